@@ -188,7 +188,7 @@ class LocalNode(abc.ABC):
             data=self._data.path,
             core=self.core,
             driver=self.driver,
-            counts=TaskCounts(self.core, self._storage.batches.archive.counts),
+            counts=TaskCounts(self.core, self._storage.submissions.archive.counts),
             membership=self.membership,
             roster=self.roster,
             ring=self._ring,
@@ -286,6 +286,6 @@ def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, stor
         reads_offsets=lambda name: issubclass(find_source(name), ReadsOffsets),
         writes_log=lambda tables: any(sink and sink.is_log for sink in map(registry.find_sink_traits, tables)),
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
-        load_archived=storage.batches.take_intact_facts,
+        load_archived=storage.submissions.take_intact_facts,
         founded=founded,
     )

@@ -271,7 +271,7 @@ class ListsCopies(Capability):
         """List the names of the tables with one statement. Some may have been dropped, or may not be the task's."""
 
 
-class FreeSlots(msgspec.Struct, frozen=True):
+class FreeReplicationSlots(msgspec.Struct, frozen=True):
     """The replication slots that a `server` can still serve, and the `settings` that limit them."""
 
     server: str
@@ -279,12 +279,12 @@ class FreeSlots(msgspec.Struct, frozen=True):
     settings: str
 
 
-class CountsSlots(Capability):
+class CountsReplicationSlots(Capability):
     """The source needs one of a limited number of replication slots."""
 
     @abstractmethod
-    async def count_free_slots(self, owner: str) -> FreeSlots | None:
-        """Return None if the task with this `ChangeContext.owner` has its slot already."""
+    async def count_free_replication_slots(self, owner: str) -> FreeReplicationSlots | None:
+        """Return None if the task with this `ChangeContext.owner` has its replication slot already."""
 
 
 class KeepsScopes(Capability):

@@ -49,7 +49,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
     has_dialect: bool = False
     has_foreign_driver: bool = False
     has_schemas: bool = False
-    has_slot: bool = False
+    has_replication_slot: bool = False
     has_safe_errors: bool = False
     discovers_views: bool = False
     stores_documents: bool = False
@@ -83,7 +83,7 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
     {
         **dict.fromkeys(("sql", "sqlite"), PluginTraits(is_sql=True, has_dialect=True)),
         "sqlalchemy": PluginTraits(is_sql=True, has_foreign_driver=True),
-        "postgresql-changes": PluginTraits(has_schemas=True, has_slot=True, has_safe_errors=True),
+        "postgresql-changes": PluginTraits(has_schemas=True, has_replication_slot=True, has_safe_errors=True),
         "mysql-changes": PluginTraits(has_safe_errors=True),
         "mongodb": PluginTraits(discovers_views=True, stores_documents=True),
         "kafka": PluginTraits(stores_documents=True),

@@ -1,6 +1,6 @@
 """Decides where a task lives: its slot, the replicas of that slot, and the replica that schedules it.
 
-    ids        task ids: region, slot, batch and index
+    ids        task ids: region, slot, submission and index
     slots      numbers the slots, and hashes names to them
     placement  ranks the nodes for a slot: its replicas, and one copy in another region
     ownership  picks the steward of a slot. The steward schedules the slot's tasks

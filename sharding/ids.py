@@ -1,4 +1,4 @@
-"""Builds and parses task ids: `<region>-<slot, 3 hex>-<batch, 13 base32><index, 3 hex>`.
+"""Builds and parses task ids: `<region>-<slot, 3 hex>-<submission, 13 base32><index, 3 hex>`.
 
 The id names the slot, so any node can route a request without a lookup.
 """
@@ -12,7 +12,7 @@ from sharding.slots import MAX_REGION_LENGTH, format_slot, get_region, make_slot
 
 _ID = re.compile(rf"^([a-z0-9]{{1,{MAX_REGION_LENGTH}}})-([0-9a-f]{{3}})-([a-z2-7]{{13}})([0-9a-f]{{3}})\Z")
 
-BATCH_LENGTH = 13
+SUBMISSION_ID_LENGTH = 13
 
 _CACHED_INDICES = 500
 _INDEX_SUFFIXES = [f"{index:03x}" for index in range(_CACHED_INDICES)]
@@ -22,50 +22,50 @@ _INDEX_SUFFIXES = [f"{index:03x}" for index in range(_CACHED_INDICES)]
 class TaskId(NamedTuple):
     """The parts of a task id.
 
-    slot: the slot number, which includes the region. batch: name of the task group. group_index: position in
-    the group, 0 to 4095. A task that was submitted alone is a group of one.
+    slot: the slot number, which includes the region. submission: the id of the submission. task_index: position in
+    the submission, 0 to 4095. A task that was submitted alone is a submission of one.
     """
 
     slot: int
-    batch: str
-    group_index: int
+    submission: str
+    task_index: int
 
     @property
     def region(self) -> str:
         return get_region(self.slot)
 
     def __str__(self) -> str:
-        return f"{format_slot(self.slot)}-{self.batch}{self.group_index:03x}"
+        return f"{format_slot(self.slot)}-{self.submission}{self.task_index:03x}"
 
 
-def format_task_ids(slot: int, batch: str, indices: Iterable[int]) -> list[str]:
-    """Return the ids of many tasks of one batch."""
-    prefix = f"{format_slot(slot)}-{batch}"
+def format_task_ids(slot: int, submission: str, indices: Iterable[int]) -> list[str]:
+    """Return the ids of many tasks of one submission."""
+    prefix = f"{format_slot(slot)}-{submission}"
     return [prefix + (_INDEX_SUFFIXES[index] if 0 <= index < _CACHED_INDICES else f"{index:03x}") for index in indices]
 
 
 def parse_task_indices(ids: Iterable[str]) -> list[int]:
-    """Return each task's index in its batch: the reverse of `format_task_ids`."""
+    """Return each task's index in its submission: the reverse of `format_task_ids`."""
     return [int(text[-3:], 16) for text in ids]
 
 
-def is_single_batch(ids: list[str]) -> bool:
-    """Check whether the list is not empty and all its ids belong to the same batch."""
+def is_single_submission(ids: list[str]) -> bool:
+    """Check whether the list is not empty and all its ids belong to the same submission."""
     first = parse_task_id(ids[0]) if ids else None
     try:
-        return first is not None and ids == format_task_ids(first.slot, first.batch, parse_task_indices(ids))
+        return first is not None and ids == format_task_ids(first.slot, first.submission, parse_task_indices(ids))
     except ValueError:
         return False
 
 
-def derive_batch_name(digest: bytes) -> str:
+def derive_submission_id(digest: bytes) -> str:
     """Encode bytes 4 to 13 of a 16-byte digest as 13 base32 characters (65 bits). Bytes 0 to 3 choose the slot."""
-    return base64.b32encode(digest[4:14]).decode().lower()[:BATCH_LENGTH]
+    return base64.b32encode(digest[4:14]).decode().lower()[:SUBMISSION_ID_LENGTH]
 
 
 def parse_task_id(text: str) -> TaskId | None:
     """Return the parts of a task id, or None if the text is not a task id."""
     if (match := _ID.match(text)) is None:
         return None
-    region, slot, batch, index = match.groups()
-    return TaskId(make_slot(region, int(slot, 16)), batch, int(index, 16))
+    region, slot, submission, index = match.groups()
+    return TaskId(make_slot(region, int(slot, 16)), submission, int(index, 16))

@@ -107,9 +107,9 @@ def hash_task_name(tenant: str, name: str) -> bytes:
     return _hash_parts("name", tenant, name.partition(".")[0])[:4] + _hash_parts("name", tenant, name)[4:]
 
 
-def hash_submit_group(tenant: str, key: str, group: int) -> bytes:
-    """Return 16 bytes that identify one group of a submit under an Idempotency-Key, the same on every node."""
-    return _hash_parts("group", tenant, key, str(group))
+def hash_submission(tenant: str, key: str, number: int) -> bytes:
+    """Return 16 bytes that identify one submission of a submit under an Idempotency-Key, the same on every node."""
+    return _hash_parts("group", tenant, key, str(number))
 
 
 def _hash_parts(*parts: str) -> bytes:

@@ -5,7 +5,7 @@
     envelope     the unit that is logged, sent and applied; splits lists into messages of a limited size
     document     one segment of a ledger as a CRDT document. Only this file imports pycrdt
     ledger       one slot's ledger: writes, applies and compacts facts
-    index        finds the facts about a batch, a task or a run
+    index        finds the facts about a submission, a task or a run
     entries      the records that the index fills
     merge        computes the state of a task from all its facts
     coverage     arithmetic of ranges: gaps and overlaps
@@ -29,10 +29,10 @@ Invariants: a replica applies an author's envelopes of a slot in order and witho
 author never reuses a sequence number. An update has at most 1 MiB and no nested values (`document.parse_update`).
 
 Compaction (`Ledger.compact`). A replica holds the envelopes `1..head` of each author, so the heads determine
-its content. Therefore any replica may compact its ledger alone, at any time. The facts of finished batches move
+its content. Therefore any replica may compact its ledger alone, at any time. The facts of finished submissions move
 to the archive (`storage.archive`), the other keys keep their newest value, and the documents and the log before
 that point are deleted. A replica that lacks envelopes from before the compaction gets the snapshot instead. It takes
-the facts of each author for which the snapshot is ahead, and drops the batches that the sender has dropped.
+the facts of each author for which the snapshot is ahead, and drops the submissions that the sender has dropped.
 
 Late updates of compacted segments are read without the CRDT library. That is exact, because each key has one
 author whose updates arrive in order. One check is lost: whether such an update continues at its author's clock.

@@ -1,4 +1,4 @@
-"""Holds the facts of a slot, grouped by batch, task and run.
+"""Holds the facts of a slot, grouped by submission, task and run.
 
 `FactIndex` fills these records and `merge` reads them. A bulk task that ended without incident costs one bit in a
 bitmap. Only a task with more to record has a `TaskFacts`.
@@ -79,8 +79,8 @@ class PartLocation(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class TaskGroup:
-    """Tasks submitted together; `batch` in keys and ids. `parts`: where their specs are stored, by first index.
+class SubmissionFacts:
+    """The facts about a submission: tasks that were stored together. `parts`: where their specs are, by first index.
 
     A fact of another author may arrive before the first part. Until then the fields of the submit have their defaults.
     """
@@ -96,7 +96,7 @@ class TaskGroup:
     count: int = 0
     created_ms: int = 1 << 62
     duplicate_created_ms: tuple[int, ...] = ()
-    """When other nodes accepted a submit of this batch, before they had heard of the first."""
+    """When other nodes accepted a submit of this submission, before they had heard of the first."""
     present: BitMap = field(default_factory=BitMap)
     done: BitMap = field(default_factory=BitMap)
     outcomes: list[BulkOutcome] = field(default_factory=list)

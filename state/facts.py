@@ -1,20 +1,20 @@
 """Defines the facts of a ledger: their keys and their values.
 
-A key is `kind|batch|…|writer…`. The writer is part of every key, so no key has two writers. A value is a
+A key is `kind|submission|…|writer…`. The writer is part of every key, so no key has two writers. A value is a
 MessagePack array of the struct named next to the key. New fields are added at the end only, with defaults.
 
-    b|batch|start|writer              SubmitPart      some tasks of a submit (immutable)
-    o|batch|writer|n                  Outcomes        first runs that ended without incident, as bitmaps (immutable)
-    w|batch|n|writer                  CommandFact     a user's request for tasks of the batch (immutable)
-    r|batch|index|run|writer          RunFact         a run as this steward saw it
-    p|batch|index|run|writer          RunPlan         the shards of a run (immutable)
-    z|batch|index|run|writer|hash|n   FactFragment    of a large RunPlan (immutable)
-    q|batch|index|run|writer          RunProgress     the running shards as this steward saw them
-    d|batch|index|run|writer|n        FinishedShards  shards that ended (immutable)
-    l|batch|index|run|writer|n        LetterList      dead letters (immutable)
-    x|batch|index|run|writer|n        ClearedLetters  dead letters that were replayed or erased (immutable)
-    s|batch|index|name|writer|hash|n  FactFragment    of a PrunedRunsSummary (immutable)
-    e|writer                          StewardClaim    this writer is the slot's steward
+    b|submission|start|writer              SubmitPart      some tasks of a submit (immutable)
+    o|submission|writer|n                  Outcomes        bitmaps of first runs that ended without incident (immutable)
+    w|submission|n|writer                  CommandFact     a user's request for tasks of the submission (immutable)
+    r|submission|index|run|writer          RunFact         a run as this steward saw it
+    p|submission|index|run|writer          RunPlan         the shards of a run (immutable)
+    z|submission|index|run|writer|hash|n   FactFragment    of a large RunPlan (immutable)
+    q|submission|index|run|writer          RunProgress     the running shards as this steward saw them
+    d|submission|index|run|writer|n        FinishedShards  shards that ended (immutable)
+    l|submission|index|run|writer|n        LetterList      dead letters (immutable)
+    x|submission|index|run|writer|n        ClearedLetters  dead letters that were replayed or erased (immutable)
+    s|submission|index|name|writer|hash|n  FactFragment    of a PrunedRunsSummary (immutable)
+    e|writer                               StewardClaim    this writer is the slot's steward
 """
 
 import builtins
@@ -37,7 +37,7 @@ with an instant.
 """
 
 MAX_INDEX = (1 << 32) - 1
-"""Largest index of a task in its batch. A bitmap silently changes larger numbers."""
+"""Largest index of a task in its submission. A bitmap silently changes larger numbers."""
 
 TaskIndex = Annotated[int, msgspec.Meta(ge=0, le=MAX_INDEX)]
 BoundedInt = Annotated[int, msgspec.Meta(ge=-(1 << 53), le=1 << 53)]
@@ -64,7 +64,7 @@ class Fact(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SubmitPart(Fact, frozen=True, array_like=True):
-    """Tasks `start..start + len(specs) - 1` of a batch of `count`.
+    """Tasks `start..start + len(specs) - 1` of a submission of `count`.
 
     key: the Idempotency-Key.
     content: hash of all specs of the submit, to notice a reused key with other specs.
@@ -107,7 +107,7 @@ class Outcomes(Fact, frozen=True, array_like=True):
 class CommandFact(Fact, frozen=True, array_like=True):
     """A command for some tasks. `state.commands` explains `kind`, `arguments` and `run`.
 
-    indices: the tasks, by index in the batch.
+    indices: the tasks, by index in the submission.
     """
 
     revision: BoundedInt
@@ -750,7 +750,7 @@ def split_into_fragments(key: str, fact: Fact) -> Iterator[tuple[str, FactFragme
 
 
 def build_plan_facts(plan: RunPlan, *key_parts: object) -> list[tuple[str, Fact]]:
-    """Return the keys and facts that record a plan. `key_parts`: batch, index, run and writer."""
+    """Return the keys and facts that record a plan. `key_parts`: submission, index, run and writer."""
     if len(encode_fact(plan)) <= MAX_FACT_BYTES:
         return [(make_fact_key("p", *key_parts), plan)]
     return list(split_into_fragments(make_fact_key("z", *key_parts), plan))

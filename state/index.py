@@ -1,11 +1,11 @@
-"""Finds the facts about a batch, a task or a run."""
+"""Finds the facts about a submission, a task or a run."""
 
 import msgspec
 from pyroaring import BitMap
 
 from sharding.ownership import NO_TOKEN, Token
 from state import facts, summaries
-from state.entries import BulkOutcome, RunFacts, TaskFacts, TaskGroup
+from state.entries import BulkOutcome, RunFacts, SubmissionFacts, TaskFacts
 from state.envelope import SegmentId, Writer, get_writer_boot, get_writer_node
 from state.facts import (
     MAX_INDEX,
@@ -40,13 +40,13 @@ def decode_specs(key: str, value: bytes, check: facts.FactValidator) -> list[byt
 
 
 class FactIndex:
-    """Groups the facts of one slot by batch, task and run. Adding a fact twice does no harm.
+    """Groups the facts of one slot by submission, task and run. Adding a fact twice does no harm.
 
-    batches: by name. claim: the largest claim to be the slot's steward.
+    submissions: by name. claim: the largest claim to be the slot's steward.
     """
 
     def __init__(self) -> None:
-        self.batches: dict[str, TaskGroup] = {}
+        self.submissions: dict[str, SubmissionFacts] = {}
         self.claim: Token = NO_TOKEN
         self.fragments: dict[str, dict[int, bytes]] = {}
         """Fragments that wait for the rest of their fact."""
@@ -59,39 +59,39 @@ class FactIndex:
         elif isinstance(fact, SubmitPart):
             self._add_part(segment, key, parts[1], fact)
         else:
-            # A fact of another author may arrive before the batch's first part.
-            if parts[1] not in self.batches:
-                self.batches[parts[1]] = TaskGroup(segment)
-            self._add_batch_fact(self.batches[parts[1]], parts, fact)
+            # A fact of another author may arrive before the submission's first part.
+            if parts[1] not in self.submissions:
+                self.submissions[parts[1]] = SubmissionFacts(segment)
+            self._add_submission_fact(self.submissions[parts[1]], parts, fact)
 
     def _add_part(self, segment: SegmentId, key: str, name: str, part: SubmitPart) -> None:
         if not 0 <= part.start <= MAX_INDEX - len(part.specs):
             raise ValueError(f"tasks from {part.start} on; the last one may be {MAX_INDEX}")
-        if name not in self.batches:
-            self.batches[name] = TaskGroup(segment)
-        self.batches[name].add_part(segment, key, part)
+        if name not in self.submissions:
+            self.submissions[name] = SubmissionFacts(segment)
+        self.submissions[name].add_part(segment, key, part)
 
-    def _add_batch_fact(self, batch: TaskGroup, parts: list[str], fact: facts.Fact) -> None:
+    def _add_submission_fact(self, submission: SubmissionFacts, parts: list[str], fact: facts.Fact) -> None:
         if isinstance(fact, Outcomes):
             for group in fact.groups:
                 outcome = BulkOutcome(fact.at_ms, group, BitMap.deserialize(group.bits))
-                batch.outcomes.append(outcome)
-                batch.done |= outcome.bits
+                submission.outcomes.append(outcome)
+                submission.done |= outcome.bits
             return
         if isinstance(fact, CommandFact):
-            batch.command_names.add(parts[2])
+            submission.command_names.add(parts[2])
             for index in fact.indices:
-                batch.ensure_task(index).commands.append(fact)
+                submission.ensure_task(index).commands.append(fact)
             return
 
-        # All other facts are about one task of the batch.
+        # All other facts are about one task of the submission.
         index = int(parts[2])
         if not 0 <= index <= MAX_INDEX:
             raise ValueError(f"task {index}; the last one may be {MAX_INDEX}")
-        self._add_task_fact(batch.ensure_task(index), parts, fact)
+        self._add_task_fact(submission.ensure_task(index), parts, fact)
 
     def _add_task_fact(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
-        """Add a fact about one task. `parts`: its key, split into kind, batch, index, run, author and the rest."""
+        """Add a fact about one task. `parts`: its key, split into kind, submission, index, run, author and the rest."""
         kind = parts[0]
         name = parts[3]
         author = Writer(parts[4])
@@ -139,8 +139,8 @@ class FactIndex:
     def is_fact_summarized(self, key: str) -> bool:
         """Check whether a summary has replaced this fact."""
         try:
-            kind, batch, index, name, author, *_ = key.split("|")
-            task_summaries = self.batches[batch].tasks[int(index)].summaries
+            kind, submission, index, name, author, *_ = key.split("|")
+            task_summaries = self.submissions[submission].tasks[int(index)].summaries
             return kind in "rpzqdlxs" and summaries.is_fact_summarized(task_summaries, kind, name, author)
         except (KeyError, ValueError):
             return False

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 from sharding.ownership import Token
 from state import facts as model
 from state.document import MAX_KEYS, Document, MalformedUpdate, ParsedUpdate, UpdateItem, parse_update
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer, chunk_by_size
 from state.facts import LetterList
 from state.index import DECODE_ERRORS, FactIndex, decode_specs
-from state.snapshot import MUTABLE_KINDS, Snapshot, StoredFact, parse_batch_name
+from state.snapshot import MUTABLE_KINDS, Snapshot, StoredFact, parse_submission_id
 from state.snapshot import VERSION as SNAPSHOT_VERSION
 
 _UNKNOWN_SEQ = 1 << 62
@@ -79,12 +79,12 @@ class Ledger:
         self.uncompacted_bytes = 0
         """Bytes of updates since the last compaction."""
         self.unresolved: dict[tuple[int, int], tuple[UpdateItem, int]] = {}
-        """New values for keys of archived batches, by the CRDT entry that each one replaces. `restore_batch` uses
-        them.
+        """New values for keys of archived submissions, by the CRDT entry that each one replaces. `restore_submission`
+        uses them.
         """
 
         self._index = FactIndex()
-        self.batches = self._index.batches
+        self.submissions = self._index.submissions
         self._chains: dict[Writer, bytes] = {}
         """Author -> a hash over all its updates so far."""
         self._segments: dict[SegmentId, _Segment] = {}
@@ -108,16 +108,16 @@ class Ledger:
     def write(
         self, author: Writer, facts: Iterable[tuple[str | None, str, model.Fact]]
     ) -> tuple[list[Envelope], list[FactChange]]:
-        """Write facts, given as `(batch, key, fact)`. Returns the envelopes to log and send, and what changed.
+        """Write facts, given as `(submission, key, fact)`. Returns the envelopes to log and send, and what changed.
 
-        A fact goes into the segment of its batch, or into the author's open segment if there is none. An author
+        A fact goes into the segment of its submission, or into the author's open segment if there is none. An author
         writes only keys that contain its name.
         """
         written: dict[SegmentId, list[tuple[str, bytes]]] = {}
         changes: list[FactChange] = []
-        for batch, key, fact in facts:
-            group = self.batches.get(batch) if batch is not None else None
-            # The segment of a batch is gone after a compaction.
+        for submission, key, fact in facts:
+            group = self.submissions.get(submission) if submission is not None else None
+            # The segment of a submission is gone after a compaction.
             segment = group.segment if group and group.segment in self._segments else self._open_segment(author)
             value = model.encode_fact(fact)
             written.setdefault(segment, []).append((key, value))
@@ -262,39 +262,44 @@ class Ledger:
     def compact(self, finished: Iterable[str] = (), expired: Iterable[str] = ()) -> dict[str, list[StoredFact]]:
         """Keep only the newest value of each key and drop all documents.
 
-        finished: batches whose facts are removed and returned, for the archive. expired: batches whose facts are
-        deleted.
+        finished: submissions whose facts are removed and returned, for the archive. expired: submissions whose facts
+        are deleted.
         """
         rows: dict[str, list[StoredFact]] = {name: [] for name in finished}
         expired = dict.fromkeys(expired)
         kept: dict[str, bytes] = {}
         for key, value in self._iter_current_facts():
-            batch = parse_batch_name(key)
-            if batch in rows:
-                rows[batch].append(self._to_stored_fact(key, value))
-            elif batch not in expired:
+            submission = parse_submission_id(key)
+            if submission in rows:
+                rows[submission].append(self._to_stored_fact(key, value))
+            elif submission not in expired:
                 kept[key] = value
 
         self._prune_bookkeeping(kept)
         self._close_segments(kept)
         for name in [*rows, *expired]:
-            self.batches.pop(name, None)
+            self.submissions.pop(name, None)
         self._spec_cache = {}
         return rows
 
     def _iter_current_facts(self) -> Iterable[tuple[str, bytes]]:
         """Yield every key once, with its newest value. Erased records and the facts of pruned runs are left out."""
         erased: dict[str | None, set[tuple[int, str]]] = {
-            name: {(index, letter) for index, task in batch.tasks.items() for letter in task.erased}
-            for name, batch in self.batches.items()
+            name: {(index, letter) for index, task in submission.tasks.items() for letter in task.erased}
+            for name, submission in self.submissions.items()
         }
-        pruned = {name for name, batch in self.batches.items() for task in batch.tasks.values() if task.summaries}
+        pruned = {
+            name
+            for name, submission in self.submissions.items()
+            for task in submission.tasks.values()
+            if task.summaries
+        }
 
         for key, value in self._iter_stored_facts():
-            if pruned and parse_batch_name(key) in pruned and self._index.is_fact_summarized(key):
+            if pruned and parse_submission_id(key) in pruned and self._index.is_fact_summarized(key):
                 continue
             # Only dead letters ("l") and commands to replay them ("w") hold records.
-            letters = erased.get(parse_batch_name(key)) if key[:1] in "lw" else None
+            letters = erased.get(parse_submission_id(key)) if key[:1] in "lw" else None
             yield key, remove_erased_records(key, value, letters) if letters else value
 
     def _iter_stored_facts(self) -> Iterable[tuple[str, bytes]]:
@@ -359,16 +364,18 @@ class Ledger:
     ) -> tuple[list[FactChange], list[str]]:
         """Merge another replica's snapshot by the rule in `state.snapshot`.
 
-        rows: the archived facts of batches that are still in memory here. Returns what changed, and the batches
+        rows: the archived facts of submissions that are still in memory here. Returns what changed, and the submissions
         that are dropped because the other replica dropped them.
         """
         ahead = {Writer(a): head for a, head in snapshot.heads.items() if head > self.heads.get(Writer(a), 0)}
         rows = rows or {}
         facts = [*snapshot.facts, *(fact for name in sorted(rows) for fact in rows[name])]
 
-        # A batch has expired if the other replica had all its parts and no longer holds it.
-        known = {parse_batch_name(fact.key) for fact in facts} | set(snapshot.archived)
-        dropped = [name for name, b in self.batches.items() if name not in known and self._is_in_snapshot(b, snapshot)]
+        # A submission has expired if the other replica had all its parts and no longer holds it.
+        known = {parse_submission_id(fact.key) for fact in facts} | set(snapshot.archived)
+        dropped = [
+            name for name, b in self.submissions.items() if name not in known and self._is_in_snapshot(b, snapshot)
+        ]
         self.compact(expired=dropped)
 
         for opener, number in snapshot.folded.items():
@@ -380,11 +387,11 @@ class Ledger:
         self._hash = None
         return changes, dropped
 
-    def _is_in_snapshot(self, batch: TaskGroup, snapshot: Snapshot) -> bool:
-        """Return True if the snapshot includes all parts of the batch that are here."""
-        return bool(batch.parts) and all(
+    def _is_in_snapshot(self, submission: SubmissionFacts, snapshot: Snapshot) -> bool:
+        """Return True if the snapshot includes all parts of the submission that are here."""
+        return bool(submission.parts) and all(
             self._recent_parts.get(location.key, self.floors.get(author, 0)) <= snapshot.heads.get(str(author), 0)
-            for location in batch.parts.values()
+            for location in submission.parts.values()
             if (author := model.parse_author(location.key)) is not None
         )
 
@@ -413,8 +420,8 @@ class Ledger:
             self._set_key_location(fact.key, _ValueLocation(None, fact.client, fact.clock, fact.seq))
         return fact.key, decoded
 
-    def restore_batch(self, facts: Iterable[StoredFact]) -> list[FactChange]:
-        """Put the facts of an archived batch back and return what changed."""
+    def restore_submission(self, facts: Iterable[StoredFact]) -> list[FactChange]:
+        """Put the facts of an archived submission back and return what changed."""
         changes: list[FactChange] = []
         for fact in facts:
             location = self._locations.get(fact.key)
@@ -462,28 +469,28 @@ class Ledger:
         """Check whether a summary of old runs has replaced this fact, so that it no longer counts."""
         return self._index.is_fact_summarized(key)
 
-    def get_spec(self, batch: str, index: int) -> bytes:
+    def get_spec(self, submission: str, index: int) -> bytes:
         """Return the canonical spec as submitted, or `facts.LOST_SPEC`. Raises KeyError."""
-        for start in sorted(self.batches[batch].parts, reverse=True):
+        for start in sorted(self.submissions[submission].parts, reverse=True):
             if start <= index:
-                specs = self.get_part_specs(batch, start)
+                specs = self.get_part_specs(submission, start)
                 if index < start + len(specs):
                     return specs[index - start]
-        if index not in self.batches[batch].present:
+        if index not in self.submissions[submission].present:
             raise KeyError(index)
         return model.LOST_SPEC
 
-    def get_specs(self, batch: str, indices: Sequence[int]) -> list[bytes]:
+    def get_specs(self, submission: str, indices: Sequence[int]) -> list[bytes]:
         """Return the specs of many tasks; see `get_spec`."""
-        if self.batches[batch].parts.keys() == {0}:
-            specs = self.get_part_specs(batch, 0)
+        if self.submissions[submission].parts.keys() == {0}:
+            specs = self.get_part_specs(submission, 0)
             if max(indices) < len(specs):
                 return [specs[index] for index in indices]
-        return [self.get_spec(batch, index) for index in indices]
+        return [self.get_spec(submission, index) for index in indices]
 
-    def get_part_specs(self, batch: str, start: int) -> list[bytes]:
+    def get_part_specs(self, submission: str, start: int) -> list[bytes]:
         """Return the specs of the part that begins at `start`. The last part that was read stays decoded."""
-        _, _, key, segment = self.batches[batch].parts[start]
+        _, _, key, segment = self.submissions[submission].parts[start]
         if (specs := self._spec_cache.get(key)) is None:
             stored_segment = self._segments.get(segment)
             value = (stored_segment and stored_segment.document.get(key)) or self._snapshot_values[key]

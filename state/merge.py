@@ -42,7 +42,7 @@ from state.commands import (
     Undelete,
     decode_command,
 )
-from state.entries import RunFacts, TaskFacts, TaskGroup
+from state.entries import RunFacts, SubmissionFacts, TaskFacts
 from state.facts import (
     FIRST_RUN,
     CarriedState,
@@ -153,8 +153,8 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     home: Home | None = None
     """None while the task has the home of its submit."""
 
-    def get_home(self, group: TaskGroup) -> Home:
-        return self.home or Home(group.roots, group.origin)
+    def get_home(self, submission: SubmissionFacts) -> Home:
+        return self.home or Home(submission.roots, submission.origin)
 
     def is_cancelled(self, request: RunRequest) -> bool:
         return request.revision <= self.cancelled_at
@@ -406,9 +406,9 @@ def _is_run_published(run: RunFacts) -> bool:
     return fact is not None and (fact.state in ("succeeded", "partial") or fact.loaded is not None)
 
 
-def build_first_request(batch: TaskGroup) -> RunRequest:
-    """Return the run that was requested by submitting the batch."""
-    return RunRequest(FIRST_RUN, 0, batch.created_ms, "run")
+def build_first_request(submission: SubmissionFacts) -> RunRequest:
+    """Return the run that was requested by submitting the submission."""
+    return RunRequest(FIRST_RUN, 0, submission.created_ms, "run")
 
 
 def pick_largest_summary(task: TaskFacts) -> PrunedRunsSummary | None:

@@ -1,12 +1,12 @@
 """Defines the snapshot: the state of a ledger after compaction.
 
 A snapshot covers all envelopes up to one head for each author. It holds the newest value of each key, except for
-finished batches: these are in the archive with all their facts. A replica that lacks envelopes from before the snapshot
-gets the snapshot and the archived batches instead (`Ledger.merge_snapshot`).
+finished submissions: these are in the archive with all their facts. A replica that lacks envelopes from before the
+snapshot gets the snapshot and the archived submissions instead (`Ledger.merge_snapshot`).
 
 Merge rule. Every key has one author, so replicas are compared author by author. If the snapshot has a larger head for
-an author, its values replace ours; otherwise ours stay. A batch is dropped here if the snapshot had seen all its parts
-and no longer holds it: its retention has ended.
+an author, its values replace ours; otherwise ours stay. A submission is dropped here if the snapshot had seen all its
+parts and no longer holds it: its retention has ended.
 """
 
 import msgspec
@@ -39,7 +39,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True):
     heads: author -> last sequence.
     chains: author -> hash over all its updates.
     folded: opener -> number of its last compacted segment.
-    archived: batches whose facts are in the archive.
+    archived: submissions whose facts are in the archive.
     """
 
     version: int
@@ -74,7 +74,7 @@ def decode_snapshot(data: bytes) -> Snapshot:
     return snapshot
 
 
-def parse_batch_name(key: str) -> str | None:
-    """Return the batch that a fact is about. None for claims."""
+def parse_submission_id(key: str) -> str | None:
+    """Return the submission that a fact is about. None for claims."""
     parts = key.split("|", 2)
     return None if parts[0] == "e" or len(parts) < 2 else parts[1]

@@ -44,7 +44,7 @@ IMPORT_ORDER = (
     "node.logs", "node.systems", "node.spec", "node.config", "node.security", "node.mesh",
     "node.mesh.transport", "node.mesh.membership", "node.core",
     "node.backup", "node.remote", "node.diff.rows", "node.execution", "node.diff", "node.diff.jobs",
-    "node.runtime", "node.api", "node.service", "node.source_slots",
+    "node.runtime", "node.api", "node.service", "node.replication_slots",
     "node.targets",
     "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app",
     "node.terminal", "node.logins", "node.local_job", "node.copy", "node.diff.addresses", "node.migrate",

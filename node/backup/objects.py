@@ -25,7 +25,7 @@ NAME = re.compile(rf"(?P<series>[^/]+/{DAY.pattern}/\d{{6}}-[^/]+)/(?P<number>\d
 
 
 class BackupEntry(msgspec.Struct, array_like=True):
-    """Facts of one slot that the node knew at a time. The facts of an archived batch stay compressed."""
+    """Facts of one slot that the node knew at a time. The facts of an archived submission stay compressed."""
 
     at_ms: int
     slot: int

@@ -12,18 +12,18 @@ from node.backup.objects import BackupObject, UnreadableObject
 from node.backup.stores import BackupStore
 from node.clock import read_wall_ms
 from node.core import user_facts
-from node.core.history import TaskGroupHistory
+from node.core.history import SubmissionHistory
 from node.security.shared_records import SharedRecords
 from node.spec.companions import is_companion_name
 from node.spec.effective import decode_spec
-from sharding.ids import TaskId, derive_batch_name
+from sharding.ids import TaskId, derive_submission_id
 from sharding.slots import digest_to_slot, hash_task_name, make_slot
 from state import facts as model
 from state import merge
 from state.commands import ReplaceSpec
 from state.envelope import Writer
 from state.facts import CommandFact, SubmitPart
-from state.snapshot import StoredFact, parse_batch_name
+from state.snapshot import StoredFact, parse_submission_id
 
 MAX_PARALLEL_READS = 16
 """Number of objects fetched at once."""
@@ -34,15 +34,15 @@ RESTORER = Writer("restore.1")
 class BackupReplay:
     """What the nodes knew at `at_ms`.
 
-    `batches`: (slot, batch) -> key -> its newest fact. `last`: node -> its last object that was read. `shared`: kind of
-    shared record -> when it last changed, and its records. `problems`: messages for the user.
+    `submissions`: (slot, submission) -> key -> its newest fact. `last`: node -> its last object that was read.
+    `shared`: kind of shared record -> when it last changed, and its records. `problems`: messages for the user.
     """
 
     def __init__(self, store: BackupStore, identities: Sequence[str], at_ms: int) -> None:
         self._store = store
         self._identities = identities
         self.at_ms = at_ms
-        self.batches: dict[tuple[int, str], dict[str, StoredFact]] = {}
+        self.submissions: dict[tuple[int, str], dict[str, StoredFact]] = {}
         self.last: dict[str, BackupObject] = {}
         self.shared: dict[str, tuple[int, bytes]] = {}
         self.problems: list[str] = []
@@ -132,31 +132,35 @@ class BackupReplay:
             self.last[content.node] = content
 
     def _add_fact(self, slot: int, fact: StoredFact, at_ms: int) -> None:
-        if (batch := parse_batch_name(fact.key)) is None:
+        if (submission := parse_submission_id(fact.key)) is None:
             return
-        facts = self.batches.setdefault((slot, batch), {})
+        facts = self.submissions.setdefault((slot, submission), {})
         if fact.seq >= facts.get(fact.key, fact).seq:
             facts[fact.key] = fact
             self._seen[slot, fact.key] = max(at_ms, self._seen.get((slot, fact.key), 0))
 
-    def iter_histories(self) -> Iterator[TaskGroupHistory]:
-        """Yield the batches with at least one task that is not deleted."""
-        for (slot, batch), facts in sorted(self.batches.items()):
+    def iter_histories(self) -> Iterator[SubmissionHistory]:
+        """Yield the submissions with at least one task that is not deleted."""
+        for (slot, submission), facts in sorted(self.submissions.items()):
             try:
-                history = TaskGroupHistory(slot, batch, self._drop_facts_of_reused_name(slot, facts))
+                history = SubmissionHistory(slot, submission, self._drop_facts_of_reused_name(slot, facts))
             except ValueError as error:
-                self.problems.append(f"task {TaskId(slot, batch, 0)}: {error}")
+                self.problems.append(f"task {TaskId(slot, submission, 0)}: {error}")
                 continue
-            if history.count_tasks() and not is_companion_name(history.group.name):  # its task creates it again
+            if history.count_tasks() and not is_companion_name(history.submission.name):  # its task creates it again
                 yield history
 
     def get_generations(self, first: TaskId) -> dict[int, int]:
-        """Map the index of each task of a batch to its generation, including deleted tasks."""
+        """Map the index of each task of a submission to its generation, including deleted tasks."""
         try:
-            history = TaskGroupHistory(first.slot, first.batch, self.batches[first.slot, first.batch].values())
+            history = SubmissionHistory(
+                first.slot, first.submission, self.submissions[first.slot, first.submission].values()
+            )
         except (KeyError, ValueError):
             return {}
-        return {index: merge.merge_commands(task.commands).generation for index, task in history.group.tasks.items()}
+        return {
+            index: merge.merge_commands(task.commands).generation for index, task in history.submission.tasks.items()
+        }
 
     def _drop_facts_of_reused_name(self, slot: int, facts: dict[str, StoredFact]) -> Iterable[StoredFact]:
         """Drop the facts of a deleted task whose name was used again, because the mesh had forgotten them."""
@@ -186,7 +190,7 @@ def _find_series_lengths(names: Iterable[str]) -> dict[str, int]:
     return {match["series"]: int(match["number"]) for match in matches}
 
 
-def find_overtaken_tasks(history: TaskGroupHistory, latest: BackupReplay) -> dict[int, int]:
+def find_overtaken_tasks(history: SubmissionHistory, latest: BackupReplay) -> dict[int, int]:
     """Map task indexes to the number of generations begun after the history ends. Sinks refuse older generations."""
     overtaken = {}
     for index, generation in latest.get_generations(history.id).items():
@@ -196,7 +200,7 @@ def find_overtaken_tasks(history: TaskGroupHistory, latest: BackupReplay) -> dic
     return overtaken
 
 
-def advance_generations(history: TaskGroupHistory, behind: dict[int, int]) -> None:
+def advance_generations(history: SubmissionHistory, behind: dict[int, int]) -> None:
     """Give overtaken tasks a newer generation than their sinks know.
 
     Their schedules start now: a sink would mistake a missed run for the run that it already holds for that time.
@@ -204,13 +208,13 @@ def advance_generations(history: TaskGroupHistory, behind: dict[int, int]) -> No
     for index, generations in behind.items():
         spec = msgspec.json.encode(history.build_task(index).effective.current, order="deterministic")
         _, key, fact = user_facts.build_command_fact(
-            history.ledger, history.id.batch, [index], ReplaceSpec(spec, generations + 1, rescheduled=True),
+            history.ledger, history.id.submission, [index], ReplaceSpec(spec, generations + 1, rescheduled=True),
             writer=RESTORER, key=f"anew-{index}-{generations}", now_ms=read_wall_ms(),
         )  # fmt: skip
-        history.ledger.restore_batch([StoredFact(key, model.encode_fact(fact))])
+        history.ledger.restore_submission([StoredFact(key, model.encode_fact(fact))])
 
 
-def rename_history(history: TaskGroupHistory, name: str) -> TaskGroupHistory:
+def rename_history(history: SubmissionHistory, name: str) -> SubmissionHistory:
     """Copy the history of a named task under another name, and so another id. Raises ValueError for a bad name."""
 
     def rename_spec(raw: bytes) -> bytes:
@@ -218,8 +222,8 @@ def rename_history(history: TaskGroupHistory, name: str) -> TaskGroupHistory:
         decode_spec(changed)
         return changed
 
-    digest = hash_task_name(history.group.tenant, name)
-    batch = derive_batch_name(digest)
+    digest = hash_task_name(history.submission.tenant, name)
+    submission = derive_submission_id(digest)
     facts = []
     for kept in history.ledger.iter_facts():
         fact = model.decode_fact(kept.key, kept.value)
@@ -230,5 +234,5 @@ def rename_history(history: TaskGroupHistory, name: str) -> TaskGroupHistory:
                 fact.arguments[key] = rename_spec(fact.arguments[key])
         elif isinstance(fact, model.RunFact) and fact.spec:
             fact = msgspec.structs.replace(fact, spec=rename_spec(fact.spec), fingerprint="")
-        facts.append(StoredFact(kept.key.replace(history.id.batch, batch, 1), model.encode_fact(fact)))
-    return TaskGroupHistory(make_slot(history.id.region, digest_to_slot(digest)), batch, facts)
+        facts.append(StoredFact(kept.key.replace(history.id.submission, submission, 1), model.encode_fact(fact)))
+    return SubmissionHistory(make_slot(history.id.region, digest_to_slot(digest)), submission, facts)

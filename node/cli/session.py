@@ -115,7 +115,7 @@ def is_mesh_named(endpoint: Endpoint) -> bool:
     return endpoint != DEFAULT_ENDPOINT or bool(os.environ.get("COLLECT_URL") or get_current_context())
 
 
-def find_target(endpoint: Endpoint) -> ConnectionTarget:
+def resolve_endpoint(endpoint: Endpoint) -> ConnectionTarget:
     """Choose the nodes and the token. If the node is starting on this host, wait until it is ready."""
     wait_for_local_node(resolve_urls(endpoint.url, endpoint.context))
     return resolve_target(endpoint.url, endpoint.token_file, endpoint.context)
@@ -126,7 +126,7 @@ def call_mesh(endpoint: Endpoint, action: Callable[[AsyncClient], Awaitable[T]],
 
     Raises CommandError if the mesh refuses (exit code 1), a value is invalid (2), or no node answers (4).
     """
-    find_target(endpoint)
+    resolve_endpoint(endpoint)
     client = AsyncClient(
         endpoint.url or None, token_file=endpoint.token_file, context=endpoint.context, timeout=timeout
     )

@@ -45,7 +45,7 @@ class SecretField:
 
 @dataclasses.dataclass(frozen=True, eq=False)
 class Setting(Generic[T_co]):
-    """A `key` that ends with ".*" stands for many keys, such as one for each target.
+    """A `key` that ends with ".*" stands for many keys, such as one for each rate key.
 
     `shape`: the msgspec type of a value. Values that depend on each other belong in one struct, because the two sides
     of a network partition may each change one key. `check`: raises ValueError for a wrong value. `private`: only admins

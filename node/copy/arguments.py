@@ -477,7 +477,7 @@ def _follow_source(task: Table, *, keep_slot: bool) -> None:
             source["tables"] = tables
 
     source |= {"plugin": addresses.choose_change_source(source), "idle_timeout": "never"}
-    if get_traits(source).has_slot:
+    if get_traits(source).has_replication_slot:
         source["temporary_slot"] = not keep_slot
     task["mode"] = "incremental"
 

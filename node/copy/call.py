@@ -147,7 +147,7 @@ class CopyCall:
     def is_own(self, sink: InspectedSink) -> bool:
         """Check whether the task in this state folder was the last to write there."""
         reader = self.node.find_task()
-        return bool(reader and sink.identity and sink.identity.created_ms == reader.group.created_ms)
+        return bool(reader and sink.identity and sink.identity.created_ms == reader.submission.created_ms)
 
     def owns_destinations(self) -> bool:
         """Check whether the state folder has a task, and nothing else has written to a destination since."""

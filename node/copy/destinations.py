@@ -51,8 +51,8 @@ def has_rows_of_others(job: CopyJob, sink: InspectedSink) -> bool:
 
 def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
     """Say what a destination holds. The messages of others in a log are never touched, so they do not count."""
-    if target := _find_unbuilt_file(job, sink):
-        return _classify_file(job, target)
+    if destination := _find_unbuilt_file(job, sink):
+        return _classify_file(job, destination)
     # The files of a `spool` are only a buffer for standard output.
     if not sink.content.has_records or (job.spool and sink.table.get("path")):
         return Content.NOTHING
@@ -81,22 +81,22 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
 def _find_unbuilt_file(job: CopyJob, sink: InspectedSink) -> Path | None:
     """Return the single file of a sink, if it has rows that the parts in its work folder lack."""
     work = files.to_local_path(sink.table.get("path"))
-    target = files.find_target(sink.table.get("path"))
-    if not (work and target and files.has_rows(target)):
+    destination = files.find_destination(sink.table.get("path"))
+    if not (work and destination and files.has_rows(destination)):
         return None
 
     origin = job.qualify_origin(job.origin)
-    is_delivered = files.is_built_from(target, work) or not files.is_foreign_file(target, origin)
+    is_delivered = files.is_built_from(destination, work) or not files.is_foreign_file(destination, origin)
     has_earlier_parts = sink.content.has_records and sink.identity and sink.identity.keeps_rows
-    return None if is_delivered and has_earlier_parts else target
+    return None if is_delivered and has_earlier_parts else destination
 
 
-def _classify_file(job: CopyJob, target: Path) -> Content:
+def _classify_file(job: CopyJob, destination: Path) -> Content:
     is_sample = job.task.spec.limit is not None
-    if not files.is_foreign_file(target, job.qualify_origin(job.origin)):
-        is_same = is_sample or not files.has_other_filter(target, hash_filter(job.task.spec))
+    if not files.is_foreign_file(destination, job.qualify_origin(job.origin)):
+        is_same = is_sample or not files.has_other_filter(destination, hash_filter(job.task.spec))
         return Content.OWN_COPY if is_same else Content.OTHER_FILTER
-    if files.is_foreign_file(target, job.qualify_origin(job.other_origin)):
+    if files.is_foreign_file(destination, job.qualify_origin(job.other_origin)):
         return Content.FOREIGN
     return Content.COMPLETE_COPY if is_sample else Content.OWN_COPY
 
@@ -255,7 +255,7 @@ class Destinations:
 
         modes = {
             "replace": sink.can_replace and self.job.task.spec.mode == "full",
-            "append": sink.can_replace and not files.find_target(sink.table.get("path")),
+            "append": sink.can_replace and not files.find_destination(sink.table.get("path")),
             "upsert": sink.can_upsert,
         }
         choices = "|".join(mode for mode, is_possible in modes.items() if is_possible)

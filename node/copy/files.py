@@ -76,7 +76,7 @@ def to_local_path(path: object) -> Path | None:
 
 def check_names(path: object) -> None:
     """Raise UsageError if this system cannot store a file or folder at the `path` of a sink."""
-    if local := find_target(path) or to_local_path(path):
+    if local := find_destination(path) or to_local_path(path):
         try:
             for name in local.parts[1:]:
                 require_valid_name(name)
@@ -92,23 +92,23 @@ def shorten_paths(text: str) -> str:
     return re.sub(absolute, lambda match: to_native_path(f"/{match[1]}"), text)
 
 
-def locate_work_file(target: str | Path) -> Path:
+def locate_work_file(destination: str | Path) -> Path:
     """Return where the sink builds a single file. Raises UsageError."""
-    path = Path(os.path.realpath(target))
-    suffix, compression = addresses.split_suffix(str(target))
+    path = Path(os.path.realpath(destination))
+    suffix, compression = addresses.split_suffix(str(destination))
     if compression and compression not in COMPRESSORS:
-        raise UsageError(f"sink {target}: {compression} cannot be written; use one of {', '.join(COMPRESSORS)}")
+        raise UsageError(f"sink {destination}: {compression} cannot be written; use one of {', '.join(COMPRESSORS)}")
     if path.is_dir():
-        raise UsageError(f"sink {target}: it is a folder; end it with / to copy into it, or choose another name")
+        raise UsageError(f"sink {destination}: it is a folder; end it with / to copy into it, or choose another name")
     return path.parent / f".{path.name}{WORK_SUFFIX}" / f"data{suffix}"
 
 
-def find_target(path: object) -> Path | None:
+def find_destination(path: object) -> Path | None:
     """Return the single file that a sink with this `path` builds, or None."""
     local = to_local_path(path)
     text = local.as_posix() if local else ""
-    target = remove_work_folders(text)
-    return None if target == text else Path(target)
+    destination = remove_work_folders(text)
+    return None if destination == text else Path(destination)
 
 
 def detect_lake_format(path: str) -> str:
@@ -147,38 +147,38 @@ def _read_version(path: str | Path) -> tuple[int, int] | None:
     return status.st_size, status.st_mtime_ns
 
 
-def _locate_receipt(target: Path) -> Path:
-    return locate_state_folder() / "files" / hash_value(os.fsencode(target))
+def _locate_receipt(destination: Path) -> Path:
+    return locate_state_folder() / "files" / hash_value(os.fsencode(destination))
 
 
-def is_foreign_file(target: Path, origin: str) -> bool:
+def is_foreign_file(destination: Path, origin: str) -> bool:
     """Check whether the file has content, and is not as a copy of this source has left it."""
-    if (version := _read_version(target)) is None or not version[0]:
+    if (version := _read_version(destination)) is None or not version[0]:
         return False
     with contextlib.suppress(OSError):
-        return hash_value([origin, version]) not in _locate_receipt(target).read_text().split()
+        return hash_value([origin, version]) not in _locate_receipt(destination).read_text().split()
     return True
 
 
-def has_other_filter(target: Path, row_filter: str) -> bool:
+def has_other_filter(destination: Path, row_filter: str) -> bool:
     """Compare `hash_filter` with the receipt of a file that is not foreign. That of version 3.0.0 has no filter."""
-    return _locate_receipt(target).read_text().split(_FILTER_MARK)[1:] not in ([], [row_filter])
+    return _locate_receipt(destination).read_text().split(_FILTER_MARK)[1:] not in ([], [row_filter])
 
 
-def is_built_from(target: Path, work: Path) -> bool:
+def is_built_from(destination: Path, work: Path) -> bool:
     """Check whether the file is as its work folder has delivered it. That needs no state folder."""
     receipt = work.with_name(_DELIVERED)
-    return receipt.exists() and hash_value(_read_version(target)) in receipt.read_text().split()
+    return receipt.exists() and hash_value(_read_version(destination)) in receipt.read_text().split()
 
 
-def has_rows(target: Path) -> bool:
+def has_rows(destination: Path) -> bool:
     """Check whether the file has content, and is not a copy without rows, such as a header alone."""
-    return is_foreign_file(target, _NO_ROWS)
+    return is_foreign_file(destination, _NO_ROWS)
 
 
-def move_work_file(work: Path, target: Path, origin: str, row_filter: str, *, is_empty: bool) -> None:
-    """Put the finished file in its place, in one step. Raises OSError, and then leaves the target as it was."""
-    if compress := COMPRESSORS.get(addresses.split_suffix(target.name)[1]):
+def move_work_file(work: Path, destination: Path, origin: str, row_filter: str, *, is_empty: bool) -> None:
+    """Put the finished file in its place, in one step. Raises OSError, and then leaves the destination as it was."""
+    if compress := COMPRESSORS.get(addresses.split_suffix(destination.name)[1]):
         with work.open("rb") as plain, work.with_name("compressed").open("wb") as file:
             with compress(file) as packed:
                 shutil.copyfileobj(plain, packed, 1 << 20)
@@ -188,17 +188,17 @@ def move_work_file(work: Path, target: Path, origin: str, row_filter: str, *, is
         work = work.with_name("compressed")
 
     with contextlib.suppress(FileNotFoundError):
-        shutil.copymode(target, work)
-    versions = [hash_value([origin, _read_version(path)]) for path in (target, work)]  # a crash may leave either
+        shutil.copymode(destination, work)
+    versions = [hash_value([origin, _read_version(path)]) for path in (destination, work)]  # a crash may leave either
     if is_empty:
         versions.append(hash_value([_NO_ROWS, _read_version(work)]))
-    replace_file(_locate_receipt(target), f"{' '.join(versions)}{_FILTER_MARK}{row_filter}".encode())
+    replace_file(_locate_receipt(destination), f"{' '.join(versions)}{_FILTER_MARK}{row_filter}".encode())
     replace_file(
-        work.with_name(_DELIVERED), " ".join(hash_value(_read_version(path)) for path in (target, work)).encode()
+        work.with_name(_DELIVERED), " ".join(hash_value(_read_version(path)) for path in (destination, work)).encode()
     )
 
-    replace_path(work, target)
-    sync_folder(target.parent)
+    replace_path(work, destination)
+    sync_folder(destination.parent)
 
 
 def detect_member_format(address: str) -> str:
@@ -256,8 +256,10 @@ def remove_unused_database(path: Path, tables: set[str]) -> None:
     with contextlib.suppress(OSError, sqlite3.Error), _lock_database(path) as db:
         names = {name for (name,) in db.execute("SELECT tbl_name FROM sqlite_master").fetchall()}
         queries = [f"SELECT target FROM {table}" for table in _list_identity_tables(db, names)]  # noqa: S608 -- quoted
-        targets = [row for query in queries for row in db.execute(query).fetchall()]
-        if all(name.startswith(INTERNAL_PREFIX) for name in names) and all(target in tables for (target,) in targets):
+        destinations = [row for query in queries for row in db.execute(query).fetchall()]
+        if all(name.startswith(INTERNAL_PREFIX) for name in names) and all(
+            destination in tables for (destination,) in destinations
+        ):
             for suffix in ("", "-wal", "-shm", "-journal", ".wal"):
                 Path(f"{path}{suffix}").unlink(missing_ok=True)
 

@@ -46,7 +46,7 @@ from state.facts import FIRST_RUN
 
 STALE_SECONDS = 30.0
 """Even an idle log has checkpoints more often. The age of an older one counts as lag."""
-UNKNOWN_SLOT_WARNING = (
+REPLICATION_SLOT_WARNING = (
     "a replication slot and a publication whose names begin with collect_ may stay in the source; "
     "see pg_replication_slots and pg_publication"
 )
@@ -120,7 +120,7 @@ class FollowDisplay(StatusDisplay):
         self.position = ChangePosition(log=None)
         self.loaded: int | None = None
         """The records that the run had written when this call began to follow."""
-        self.slot_warning = ""
+        self.replication_slot_warning = ""
 
     def update(self, task: Task, retried: str) -> None:
         self._deliver_files()
@@ -136,7 +136,7 @@ class FollowDisplay(StatusDisplay):
         self._alerts = len(self._node.alerts)
 
         if (position := find_change_position(self._node.open_task().live_task)) is not None:
-            self._warn_about_slot(position)
+            self._warn_about_replication_slot(position)
             if position.at >= self._started:  # an older position is from an earlier call
                 self.position = position
                 self._report_loads(written)
@@ -164,15 +164,15 @@ class FollowDisplay(StatusDisplay):
             notes += f", {format_size(task.run.sink_bytes_per_day)} written in 24 h"
         return f"lag {lag:.1f} s{notes}"
 
-    def _warn_about_slot(self, position: ChangePosition) -> None:
-        if self._format_drop is None or self.slot_warning:
+    def _warn_about_replication_slot(self, position: ChangePosition) -> None:
+        if self._format_drop is None or self.replication_slot_warning:
             return
         if slot := position.origin.get("slot"):
-            self.slot_warning = (
+            self.replication_slot_warning = (
                 "the replication slot stays, and the server keeps its log until the next call, which can fill its "
                 f"disk. When you no longer need the copy, run this in the source: {self._format_drop(slot)};"
             )
-            self.print_problem(f"warning: {self.slot_warning}")
+            self.print_problem(f"warning: {self.replication_slot_warning}")
 
     def _report_loads(self, written: int) -> None:
         """Print which tables have stopped, have begun to load or have been loaded since the last update."""
@@ -204,7 +204,7 @@ class FollowDisplay(StatusDisplay):
 
 
 class Follower(Copier):
-    """A signal after the first load is the normal end. With a temporary slot, each call starts over."""
+    """A signal after the first load is the normal end. With a temporary replication slot, each call starts over."""
 
     _display: FollowDisplay | None = None
     _has_compared = False
@@ -229,8 +229,8 @@ class Follower(Copier):
         finally:
             # That warning is about a resumed full copy. A change stream catches up with the source by itself.
             self.result.warnings = [text for text in self.result.warnings if text != RESUMED_WARNING]
-            if self._display is not None and self._keeps_slot:
-                self.result.warnings.append(self._display.slot_warning or UNKNOWN_SLOT_WARNING)
+            if self._display is not None and self._keeps_replication_slot:
+                self.result.warnings.append(self._display.replication_slot_warning or REPLICATION_SLOT_WARNING)
 
     @property
     def _is_following(self) -> bool:
@@ -241,10 +241,10 @@ class Follower(Copier):
         return bool(self._call.job.task.spec.source.get("temporary_slot"))
 
     @property
-    def _keeps_slot(self) -> bool:
+    def _keeps_replication_slot(self) -> bool:
         source = self._call.job.task.spec.source
-        has_slot = self._call.registry.format_release(source)
-        return bool(has_slot) and not self._has_temporary_slot
+        has_replication_slot = self._call.registry.format_release(source)
+        return bool(has_replication_slot) and not self._has_temporary_slot
 
     @property
     def _loaded_mark(self) -> Path:
@@ -432,7 +432,7 @@ class Follower(Copier):
             self._call.node,
             self._outputs.deliver_files if self._call.job.spool else lambda: None,
             is_terminal=is_terminal,
-            format_drop=format_drop if self._keeps_slot else None,
+            format_drop=format_drop if self._keeps_replication_slot else None,
             continues=self._continues,
             ends_at_once=source.get("idle_timeout") == AT_THE_END,
             is_quiet=self._call.options.is_quiet,

@@ -170,12 +170,12 @@ class CopyJob:
         return f"{origin} {source.get('schema')} {source.get('table') or source.get('collection')}"
 
     def list_single_files(self) -> list[tuple[Path, Path]]:
-        """List each single output file as the path where it is built, and its target."""
+        """List each single output file as the path where it is built, and its destination."""
         paths = [sink.get("path") for sink in self.task.spec.sink]
         return [
-            (work, target)
+            (work, destination)
             for path in paths
-            if (work := files.to_local_path(path)) and (target := files.find_target(path))
+            if (work := files.to_local_path(path)) and (destination := files.find_destination(path))
         ]
 
 
@@ -325,10 +325,10 @@ def _check_own_output(job: CopyJob) -> None:
     The check of the task sees only where that file is built, not where it goes.
     """
     source = fold_name(to_slashes(str(files.to_local_path(job.task.spec.source.get("path")))))
-    for _, target in job.list_single_files():
-        written = fold_name(target.as_posix())
+    for _, destination in job.list_single_files():
+        written = fold_name(destination.as_posix())
         if written == source or matches_pattern(written, source):
-            raise UsageError(f"sink {files.to_node_path(target)}: the source reads this file; choose another name")
+            raise UsageError(f"sink {files.to_node_path(destination)}: the source reads this file; choose another name")
 
 
 def _build_config(draft: DraftTask) -> Config:
@@ -509,7 +509,7 @@ def _hash_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
 def _keeps_name(table: str, destination: str, sink: Table) -> bool:
     """Check whether a table or folder is named after the source table. Single files have their own receipts."""
     folder = table if table == STREAM_PLACEHOLDER else name_stream_folder(sink, table)
-    return destination == table or destination.endswith(f"/{folder}") or bool(files.find_target(destination))
+    return destination == table or destination.endswith(f"/{folder}") or bool(files.find_destination(destination))
 
 
 def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
@@ -536,8 +536,8 @@ def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
 def lock_job(job: CopyJob) -> Iterator[None]:
     """Keep other commands from running the same copy, or from writing the same file. Raises CopyFailed."""
     names = {} if job.folder.is_relative_to(job.scratch) else {job.folder.name: "the same copy is already running"}
-    for _, target in job.list_single_files():
-        names[files.hash_value(os.fsencode(target))] = f"another copy is writing {target}"
+    for _, destination in job.list_single_files():
+        names[files.hash_value(os.fsencode(destination))] = f"another copy is writing {destination}"
     with contextlib.ExitStack() as stack:
         for name, problem in names.items():
             try:

@@ -54,16 +54,18 @@ class CopyOutputs:
             self._has_written_rows = True
 
     def deliver_files(self, *, is_empty: bool = False) -> None:
-        """Print the spool, and move each single file to its target. Raises CopyFailed and BrokenPipeError."""
+        """Print the spool, and move each single file to its destination. Raises CopyFailed and BrokenPipeError."""
         place = "standard output"
         try:
             if (spool := self._call.job.spool) is not None:
                 files.print_files(sorted(spool.glob("*.jsonl" if self._call.is_incremental else "data.*")))
-            for work, target in self._call.job.list_single_files():
-                place = files.to_node_path(target)
+            for work, destination in self._call.job.list_single_files():
+                place = files.to_node_path(destination)
                 if work.exists():
                     origin = self._call.job.qualify_origin(self._call.job.origin)
-                    files.move_work_file(work, target, origin, hash_filter(self._call.job.task.spec), is_empty=is_empty)
+                    files.move_work_file(
+                        work, destination, origin, hash_filter(self._call.job.task.spec), is_empty=is_empty
+                    )
         except BrokenPipeError:
             raise
         except OSError as error:
@@ -94,17 +96,17 @@ class CopyOutputs:
             files.remove_empty_folders(folder, parent)
 
     def _check_empty_file(self, task: Task) -> bool:
-        """Check whether a single file has no rows. Raises EmptyFileRefused if it must not replace its target.
+        """Check whether a single file has no rows. Raises EmptyFileRefused if it must not replace its destination.
 
         The sink cannot tell, because it builds the file in a work folder.
         """
-        targets = [target for _, target in self._call.job.list_single_files()]
-        if not targets or task.run is None or task.run.records.written or self._has_written_rows:
+        destinations = [destination for _, destination in self._call.job.list_single_files()]
+        if not destinations or task.run is None or task.run.records.written or self._has_written_rows:
             return False
 
         counts = JobCounts(dead=task.run.records.dead, skipped=task.run.records.skipped)
         reason = explain_empty_result(self._call.job.task.spec, self._call.registry, counts)
-        if reason and any(map(files.has_rows, targets)):
+        if reason and any(map(files.has_rows, destinations)):
             raise EmptyFileRefused(reason, EMPTY_INPUT)
         return True
 
@@ -115,7 +117,7 @@ class CopyOutputs:
                 is_database = get_traits(sink.table).has_dialect
                 if is_database and not path.exists():
                     self._new_databases.add(path)
-                folder = path.parent if is_database or files.find_target(sink.table["path"]) else path
+                folder = path.parent if is_database or files.find_destination(sink.table["path"]) else path
                 if not folder.exists():
                     self._new_folders[folder] = next(parent for parent in folder.parents if parent.exists())
 

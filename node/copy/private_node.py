@@ -267,12 +267,12 @@ class PrivateNode(LocalNode):
 
         Returns whether the task had none.
         """
-        if (reader := self.find_task()) is None or reader.group.checkpoint_key:
+        if (reader := self.find_task()) is None or reader.submission.checkpoint_key:
             return False
-        self.driver.compactor.restore_batch(self._submission.slot, self._submission.batch)  # it may be archived
-        group = reader.group
-        submission = replace(self._submission, specs=[reader.raw_spec], content=group.content)
-        await self._write_submit(submission, group.roots, group.created_ms)
+        self.driver.compactor.restore_submission(self._submission.slot, self._submission.id)  # it may be archived
+        submission_facts = reader.submission
+        submission = replace(self._submission, specs=[reader.raw_spec], content=submission_facts.content)
+        await self._write_submit(submission, submission_facts.roots, submission_facts.created_ms)
         return True
 
     async def _write_submit(self, submission: user_facts.Submission, roots: Mapping[str, str], created_ms: int) -> None:
@@ -282,7 +282,7 @@ class PrivateNode(LocalNode):
             roots=roots,
             slots=self.core.config.slots,
             checkpoint_key=(self.saved_log and self.saved_log.key)
-            or self._ring.current.derive_checkpoint_key(submission.batch),
+            or self._ring.current.derive_checkpoint_key(submission.id),
         )
         facts = user_facts.build_submit_facts(
             submission, origin, tenant=self._task.tenant, key=self._key, now_ms=created_ms
@@ -293,7 +293,7 @@ class PrivateNode(LocalNode):
         """Store the commands together, so that a crash leaves all of them or none. Raises Refused."""
         task = self.open_task().id
         self.health.require_disk_room()
-        self.driver.compactor.restore_batch(task.slot, task.batch)
+        self.driver.compactor.restore_submission(task.slot, task.submission)
         facts = self._store.build_facts(
             task, list(commands), uuid.uuid4().hex, restored, after=self.saved_log.revision if self.saved_log else 0
         )

@@ -59,7 +59,7 @@ class FolderState:
         """Add to `saved` what only the folder knows, such as a hidden cursor. Returns whether both agree."""
         sink = stream.sinks[0]
         local = self.recall_stream(stream.name)
-        is_own = sink.identity is not None and sink.identity.created_ms == self._reader.group.created_ms
+        is_own = sink.identity is not None and sink.identity.created_ms == self._reader.submission.created_ms
 
         stored = stream.saved
         # A refresh that has failed without touching the sink leaves the bookmark in force.

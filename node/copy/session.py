@@ -364,7 +364,7 @@ def _run_jobs(
         if options.targets and not job.task.spec.targets:
             raise UsageError("--target chooses from a list; name that with --targets, or leave out --target")
 
-        # With a temporary slot, each call loads all tables again, so messages must not suggest --stream.
+        # With a temporary replication slot, each call loads all tables again, so messages must not suggest --stream.
         loads_singly = follows and not job.task.spec.source.get("temporary_slot")
         with lock_job(job), use_wording(STREAM_WORDING if loads_singly else {}), start_workers(job, registry):
             result.warnings += job.task.hints

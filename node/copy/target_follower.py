@@ -16,7 +16,7 @@ from node.execution.jobs.inspection import InspectedStream, InspectJob
 from node.terminal.failures import INTERRUPTED, UsageError
 from state.facts import TargetTotals
 
-SLOTS_WARNING = (
+REPLICATION_SLOTS_WARNING = (
     "the replication slot of each target stays, also if it leaves the list, and its server keeps its log until the "
     "next call, which can fill its disk. When you no longer need a copy, drop the slot and the publication whose name "
     "begins with collect_; see pg_replication_slots"
@@ -69,7 +69,7 @@ class TargetFollower(TargetCopier):
             self._report_end(self._display)
         finally:
             if self._display and self._call.registry.format_release(source) and not source.get("temporary_slot"):
-                self.result.warnings.append(SLOTS_WARNING)
+                self.result.warnings.append(REPLICATION_SLOTS_WARNING)
 
     def _check_options(self) -> None:
         options = self._call.options

@@ -21,7 +21,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `change_view`: the tables and the lag of a task that captures changes
 - `conflict_view`: warnings about concurrent edits, and about tasks that share a name
 - `history`: a task with all its facts, on its way from a backup or another mesh
-- `counts`: counts tasks by state, and detects when a batch has ended
+- `counts`: counts tasks by state, and detects when a submission has ended
 
 May import `gossip`, `sharding`, `state`, `plugins`, `collect_node.schema` and `node.spec`.
 """

@@ -1,8 +1,8 @@
-"""The history of a batch: all facts about its tasks, outside of a mesh. A restore and a move bring it into one.
+"""The history of a submission: all facts about its tasks, outside of a mesh. A restore and a move bring it into one.
 
 A node may write only keys with its own name, and the tokens of one mesh mean nothing in another. So
-`TaskGroupHistory.rewrite_facts` keeps the facts that count by the rules of `state.merge`, under one writer and with the
-smallest token. The ids of tasks and runs stay. Therefore the sinks recognise them, and an interrupted run continues
+`SubmissionHistory.rewrite_facts` keeps the facts that count by the rules of `state.merge`, under one writer and with
+the smallest token. The ids of tasks and runs stay. Therefore the sinks recognise them, and an interrupted run continues
 from its last commit.
 """
 
@@ -24,7 +24,7 @@ from state.entries import RunFacts
 from state.envelope import Writer
 from state.facts import Fact, FinishedShards, RunProgress, SubmitPart, build_plan_facts, split_into_fragments
 from state.ledger import Ledger
-from state.snapshot import StoredFact, parse_batch_name
+from state.snapshot import StoredFact, parse_submission_id
 from state.summaries import ALL_WRITERS, is_run_pruned
 
 MAX_SHARDS_PER_FACT = 200
@@ -33,52 +33,60 @@ MAX_SHARDS_PER_FACT = 200
 FencedFact = TypeVar("FencedFact", model.RunFact, model.RunPlan, model.ShardProgress, model.EndedShard)
 
 
-class TaskGroupHistory:
-    """The facts of one batch, in a ledger of their own. Facts that cannot be read are left out.
+class SubmissionHistory:
+    """The facts of one submission, in a ledger of their own. Facts that cannot be read are left out.
 
-    Raises ValueError if the facts lack a task of the batch.
+    Raises ValueError if the facts lack a task of the submission.
     """
 
-    def __init__(self, slot: int, batch: str, facts: Iterable[StoredFact]) -> None:
-        self.id = TaskId(slot, batch, 0)
+    def __init__(self, slot: int, submission_id: str, facts: Iterable[StoredFact]) -> None:
+        self.id = TaskId(slot, submission_id, 0)
         self.ledger = Ledger(slot, lambda: 1, validate_fact)
-        self.ledger.restore_batch(fact for fact in facts if parse_batch_name(fact.key) == batch)
-        task_group = self.ledger.batches.get(batch)
-        if task_group is None or 0 not in task_group.present or len(task_group.present) < task_group.count:
+        self.ledger.restore_submission(fact for fact in facts if parse_submission_id(fact.key) == submission_id)
+        submission = self.ledger.submissions.get(submission_id)
+        if submission is None or 0 not in submission.present or len(submission.present) < submission.count:
             raise ValueError("the submit of the task is missing")
-        self.group = task_group
+        self.submission = submission
 
     def build_task(self, index: int = 0) -> LiveTask:
-        facts = self.group.tasks.get(index)
+        facts = self.submission.tasks.get(index)
         desired = merge.merge_commands(facts.commands if facts else ())
-        spec = apply_spec_changes(self.ledger.get_spec(self.id.batch, index), desired)
-        return LiveTask(self.id._replace(group_index=index), self.group, spec, desired)
+        spec = apply_spec_changes(self.ledger.get_spec(self.id.submission, index), desired)
+        return LiveTask(self.id._replace(task_index=index), self.submission, spec, desired)
 
     def count_tasks(self) -> int:
         """Count the tasks that are not deleted."""
-        return self.group.count - sum(merge.merge_commands(task.commands).deleted for task in self.group.tasks.values())
+        return self.submission.count - sum(
+            merge.merge_commands(task.commands).deleted for task in self.submission.tasks.values()
+        )
 
     def list_unfinished_tasks(self) -> list[LiveTask]:
         """Return the tasks that have a run to do, now or by their schedule."""
-        group = self.group
-        tasks = (self.build_task(index) for index in group.present if index in group.tasks or index not in group.done)
+        submission = self.submission
+        tasks = (
+            self.build_task(index)
+            for index in submission.present
+            if index in submission.tasks or index not in submission.done
+        )
         kept = (task for task in tasks if not task.desired.deleted)
         return [task for task in kept if task.recurring or task.find_next_request()]
 
-    def has_same_submit(self, other: "TaskGroupHistory") -> bool:
+    def has_same_submit(self, other: "SubmissionHistory") -> bool:
         """Check whether both began with one submit. Otherwise they only share a name."""
-        return (self.group.key, self.group.created_ms) == (other.group.key, other.group.created_ms)
+        return (self.submission.key, self.submission.created_ms) == (other.submission.key, other.submission.created_ms)
 
-    def is_superset(self, other: "TaskGroupHistory") -> bool:
+    def is_superset(self, other: "SubmissionHistory") -> bool:
         """Check whether this history has all runs of the other, and all its user requests."""
-        tasks = self.group.tasks
+        tasks = self.submission.tasks
         missing = other.collect_run_ids() - self.collect_run_ids()
         pruned = all(index in tasks and is_run_pruned(tasks[index].summaries, run) for index, run in missing)
-        return self.has_same_submit(other) and other.group.command_names <= self.group.command_names and pruned
+        return (
+            self.has_same_submit(other) and other.submission.command_names <= self.submission.command_names and pruned
+        )
 
     def generalize_summaries(self) -> None:
         """Make the summaries apply to all writers, because each mesh knows the same runs under other writers."""
-        for task in self.group.tasks.values():
+        for task in self.submission.tasks.values():
             late = [name for name in sorted(task.runs) if is_run_pruned(task.summaries, name)]
             task.summaries = tuple(
                 replace(summary, through={**summary.through, ALL_WRITERS: summary.last}, unfinished=late)
@@ -86,7 +94,7 @@ class TaskGroupHistory:
             )
 
     def collect_run_ids(self) -> set[tuple[int, str]]:
-        return {(index, run) for index, task in self.group.tasks.items() for run in task.runs}
+        return {(index, run) for index, task in self.submission.tasks.items() for run in task.runs}
 
     def rewrite_facts(self, writer: Writer, *, origin: str, roots: Mapping[str, str]) -> Iterator[FactWrite]:
         """Yield the facts under keys that this writer may write. `origin`, `roots`: see `SubmitPart`."""
@@ -95,7 +103,7 @@ class TaskGroupHistory:
             fact = model.decode_fact(stored.key, stored.value)
             if isinstance(fact, SubmitPart):
                 # Several nodes may have accepted a submit under the same name. Keep only the one that counts.
-                if self.group.parts[fact.start].key == stored.key:
+                if self.submission.parts[fact.start].key == stored.key:
                     yield self._build_write(replace(fact, origin=origin, roots=dict(roots)), kind, fact.start, writer)
             elif kind == "w":  # a user's command
                 yield self._build_write(fact, kind, key_parts[0], writer, _hash_fact(fact))
@@ -104,10 +112,10 @@ class TaskGroupHistory:
             elif kind in "lx":  # dead letters, and those that were cleared
                 yield self._build_write(fact, kind, *key_parts[:2], writer, _hash_fact(fact))
 
-        for index, task in self.group.tasks.items():
+        for index, task in self.submission.tasks.items():
             for summary in task.summaries:
-                key = model.make_fact_key("s", self.id.batch, index, summary.name, writer)
-                yield from ((self.id.batch, *fragment) for fragment in split_into_fragments(key, summary))
+                key = model.make_fact_key("s", self.id.submission, index, summary.name, writer)
+                yield from ((self.id.submission, *fragment) for fragment in split_into_fragments(key, summary))
             for name, run in task.runs.items():
                 yield from self._rewrite_run(run, index, name, writer)
 
@@ -115,8 +123,8 @@ class TaskGroupHistory:
         if known := merge.pick_run_fact(run.facts):
             yield self._build_write(_clear_token(known), "r", *key_parts)
         if plan := merge.pick_plan(run):
-            for key, fact in build_plan_facts(_clear_token(plan), self.id.batch, *key_parts):
-                yield self.id.batch, key, fact
+            for key, fact in build_plan_facts(_clear_token(plan), self.id.submission, *key_parts):
+                yield self.id.submission, key, fact
         if running := merge.merge_live_shards(run):
             yield self._build_write(
                 RunProgress({key: _clear_token(live) for key, live in running.items()}), "q", *key_parts
@@ -127,7 +135,7 @@ class TaskGroupHistory:
             yield self._build_write(finished, "d", *key_parts, _hash_fact(finished))
 
     def _build_write(self, fact: Fact, kind: str, *key_parts: object) -> FactWrite:
-        return self.id.batch, model.make_fact_key(kind, self.id.batch, *key_parts), fact
+        return self.id.submission, model.make_fact_key(kind, self.id.submission, *key_parts), fact
 
 
 def _clear_token(fact: FencedFact) -> FencedFact:

@@ -40,7 +40,7 @@ from state.replication.copies import CopyTracker
 from state.replication.lag import ReplicationLag
 from state.replication.messages import Send, WriteSettled
 from state.replication.replicator import Replicator
-from state.snapshot import StoredFact, parse_batch_name
+from state.snapshot import StoredFact, parse_submission_id
 
 
 class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,8 +66,8 @@ class Core:
 
     `sharded(name)`: whether this source plugin splits its runs into shards. `client_id()`: a fresh random 53-bit
     id.
-    `load_archived(slot, batch)`: the facts of an archived batch, which is live from then on. Empty if the batch is in
-    memory already, or not in the archive. `founded`: this node founds the mesh.
+    `load_archived(slot, submission)`: the facts of an archived submission, which is live from then on. Empty if the
+    submission is in memory already, or not in the archive. `founded`: this node founds the mesh.
     """
 
     def __init__(
@@ -84,13 +84,13 @@ class Core:
         reads_offsets: Callable[[str], bool] = lambda _: False,
         writes_log: Callable[[Sequence[PluginTable]], bool] = lambda _: False,
         inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse(),
-        load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _batch: (),
+        load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _submission: (),
         founded: bool = False,
     ) -> None:
         self.me = me
         self.boot = boot
         self.config = config
-        self.slot_sizes: dict[TaskId, SlotSize | None] = {}
+        self.replication_slot_sizes: dict[TaskId, SlotSize | None] = {}
         """The replication slots of the tasks that this node stewards, as last measured. They are only displayed."""
         self.backlogs: dict[TaskId, int | None] = {}
         """The same for the unread records of the tasks that read a log of messages."""
@@ -99,7 +99,7 @@ class Core:
         self.ownership = Ownership(me, config.ownership, config.region)
         sync = SyncSchedule(me, config.far_interval)
         self.replicator = Replicator(
-            me, self.writer, client_id, self._on_facts_changed, self._on_batches_removed, sync, validate_fact
+            me, self.writer, client_id, self._on_facts_changed, self._on_submissions_removed, sync, validate_fact
         )
         self.leases = QuorumLeases(
             me, boot, config.leases, replicas=config.replicas, slots=config.slots, rng=rng, founded=founded
@@ -140,8 +140,8 @@ class Core:
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
         self._read_archived = load_archived
-        self.orphan_batches: set[tuple[int, str]] = set()
-        """(slot, batch) for each batch that has facts here, but neither specs nor a row in the archive."""
+        self.orphan_submissions: set[tuple[int, str]] = set()
+        """(slot, submission) for each submission that has facts here, but neither specs nor a row in the archive."""
 
         self._boots: dict[NodeId, Boot] = {}
         self.protocol = config.protocol
@@ -209,11 +209,11 @@ class Core:
         """Start acting on changes. Call it once the log has been replayed."""
         self._loading = False
         self._set_time(now, wall_ms)
-        self.orphan_batches = {
+        self.orphan_submissions = {
             (slot, name)
             for slot, ledger in self.replicator.ledgers.items()
-            for name, task_group in ledger.batches.items()
-            if not task_group.parts
+            for name, submission in ledger.submissions.items()
+            if not submission.parts
         }
         self.leases.start(now)
         self.steward.on_members_changed(())
@@ -320,16 +320,16 @@ class Core:
             self.replicator.handle_message(sender, messages.Heads(rest, answer=False), self.now)
         self.replicator.handle_message(sender, messages.Heads(wanted, answer=answer), self.now)
 
-    def on_log_appended(self, batch: int, now: float, wall_ms: int) -> None:
+    def on_log_appended(self, serial: int, now: float, wall_ms: int) -> None:
         self._set_time(now, wall_ms)
-        self.replicator.on_log_appended(batch)
-        self.copies.on_log_appended(batch)
-        self.steward.on_log_appended(batch)
+        self.replicator.on_log_appended(serial)
+        self.copies.on_log_appended(serial)
+        self.steward.on_log_appended(serial)
 
-    def on_promises_saved(self, batch: int, now: float, wall_ms: int) -> None:
+    def on_promises_saved(self, serial: int, now: float, wall_ms: int) -> None:
         """Continue now that this node's promises as a voter are on disk."""
         self._set_time(now, wall_ms)
-        self.leases.on_promises_saved(batch)
+        self.leases.on_promises_saved(serial)
 
     def handle_runner_reports(self, reports: Iterable[JobReport | BundleReport], now: float, wall_ms: int) -> None:
         self._set_time(now, wall_ms)
@@ -389,35 +389,35 @@ class Core:
     def _on_facts_changed(self, slot: int, changes: list[FactChange], author: Writer) -> set[str]:
         if self._loading:
             return set()
-        if newer := self._load_archived_batches(slot, changes):
+        if newer := self._load_archived_submissions(slot, changes):
             changes = [change for change in changes if change[0] not in newer]
         self.steward.on_facts_changed(slot, changes, author)
         for listener in self.listeners:
             listener(slot, changes, author)
         return newer
 
-    def _load_archived_batches(self, slot: int, changes: list[FactChange]) -> set[str]:
-        """Load archived batches to which new facts refer, before these are mistaken for facts of a new batch. Returns
-        the keys of the loaded facts, which are never older than the new ones.
+    def _load_archived_submissions(self, slot: int, changes: list[FactChange]) -> set[str]:
+        """Load archived submissions to which new facts refer, before these are mistaken for facts of a new submission.
+        Returns the keys of the loaded facts, which are never older than the new ones.
         """
         ledger = self.replicator.ledgers[slot]
-        batches = []
+        submissions = []
         for key, _ in changes:
-            batch = parse_batch_name(key)
-            # The fact is a submit ("b"), or belongs to a batch whose submit is not in memory.
-            if batch and (key[0] == "b" or not ledger.batches[batch].parts):
-                batches.append(batch)
+            submission = parse_submission_id(key)
+            # The fact is a submit ("b"), or belongs to a submission whose submit is not in memory.
+            if submission and (key[0] == "b" or not ledger.submissions[submission].parts):
+                submissions.append(submission)
 
         restored_keys: set[str] = set()
-        for batch in dict.fromkeys(batches):
-            if facts := self._read_archived(slot, batch):
-                restored_keys |= self.replicator.restore_batch(slot, facts)
-            elif not ledger.batches[batch].parts:
-                self.orphan_batches.add((slot, batch))
+        for submission in dict.fromkeys(submissions):
+            if facts := self._read_archived(slot, submission):
+                restored_keys |= self.replicator.restore_submission(slot, facts)
+            elif not ledger.submissions[submission].parts:
+                self.orphan_submissions.add((slot, submission))
         return restored_keys
 
-    def _on_batches_removed(self, slot: int, batches: list[str]) -> None:
-        self.steward.forget_batches(slot, batches)
+    def _on_submissions_removed(self, slot: int, submissions: list[str]) -> None:
+        self.steward.forget_submissions(slot, submissions)
 
     def flush(self) -> list[Effect]:
         """Return all effects since the last flush, in order. Call it after each event or small group of events."""

@@ -68,11 +68,11 @@ class NameConflicts:
     def _ask_region(self, slot: int, region: str, names: dict[Name, list[str]]) -> None:
         answered = self._answered.setdefault((slot, region), {})
         claims = []
-        for name, batches in names.items():
-            version = self._count_changes(slot, batches)
+        for name, submissions in names.items():
+            version = self._count_changes(slot, submissions)
             if answered.get(name) == version:
                 continue
-            claim = self._build_claim(slot, name, batches)
+            claim = self._build_claim(slot, name, submissions)
             if claim is None or claim.is_superseded:
                 answered[name] = version
             else:
@@ -125,40 +125,40 @@ class NameConflicts:
         return claims
 
     def _index_names(self, slot: int) -> dict[Name, list[str]]:
-        """Return the batches of each name in the slot."""
+        """Return the submissions of each name in the slot."""
         names = defaultdict[Name, list[str]](list)
         if (ledger := self._scheduler.replicator.ledgers.get(slot)) is not None:
-            for batch, group in ledger.batches.items():
-                if group.name and not is_companion_name(group.name):
-                    names[group.tenant, group.name.partition(".")[0]].append(batch)
+            for submission_id, submission in ledger.submissions.items():
+                if submission.name and not is_companion_name(submission.name):
+                    names[submission.tenant, submission.name.partition(".")[0]].append(submission_id)
         return names
 
-    def _count_changes(self, slot: int, batches: list[str]) -> int:
+    def _count_changes(self, slot: int, submissions: list[str]) -> int:
         """Count the submits and commands of a name. After each of them its claim may be another."""
-        groups = self._scheduler.replicator.ledgers[slot].batches
-        return sum(1 + len(groups[batch].command_names) for batch in batches)
+        stored = self._scheduler.replicator.ledgers[slot].submissions
+        return sum(1 + len(stored[submission].command_names) for submission in submissions)
 
-    def _list_tasks(self, slot: int, batches: list[str]) -> Iterator[LiveTask]:
-        for batch in sorted(batches):
+    def _list_tasks(self, slot: int, submissions: list[str]) -> Iterator[LiveTask]:
+        for submission_id in sorted(submissions):
             ledger = self._scheduler.replicator.ledgers[slot]
-            group = ledger.batches[batch]
-            desired = merge.merge_commands(group.tasks[0].commands if 0 in group.tasks else ())
-            if 0 in group.present and not desired.deleted:
-                effective = apply_spec_changes(ledger.get_spec(batch, 0), desired)
-                yield LiveTask(TaskId(slot, batch, 0), group, effective, desired)
+            submission = ledger.submissions[submission_id]
+            desired = merge.merge_commands(submission.tasks[0].commands if 0 in submission.tasks else ())
+            if 0 in submission.present and not desired.deleted:
+                effective = apply_spec_changes(ledger.get_spec(submission_id, 0), desired)
+                yield LiveTask(TaskId(slot, submission_id, 0), submission, effective, desired)
 
-    def _build_claim(self, slot: int, name: Name, batches: list[str]) -> NameClaim | None:
+    def _build_claim(self, slot: int, name: Name, submissions: list[str]) -> NameClaim | None:
         claims = []
-        for task in self._list_tasks(slot, batches):
+        for task in self._list_tasks(slot, submissions):
             resubmits = (fact.at_ms for fact in task.facts.commands if fact.kind == Undelete.kind)
             claim = NameClaim(
                 tenant=name[0],
                 name=name[1],
                 task=str(task.id),
-                accepted_ms=max(resubmits, default=task.group.created_ms),
+                accepted_ms=max(resubmits, default=task.submission.created_ms),
                 is_recurring=task.recurring,
                 is_superseded=bool(task.desired.superseded_by),
-                version=self._count_changes(slot, batches),
+                version=self._count_changes(slot, submissions),
             )
             claims.append(claim)
         return min(claims, key=rank_claim, default=None)
@@ -168,7 +168,7 @@ class NameConflicts:
         ledger = scheduler.replicator.ledgers[task.id.slot]
         key = f"name-conflict-{task.desired.revision}"
         fact = build_command_fact(
-            ledger, task.id.batch, [0], command, writer=scheduler.writer, key=key, now_ms=scheduler.wall_ms
+            ledger, task.id.submission, [0], command, writer=scheduler.writer, key=key, now_ms=scheduler.wall_ms
         )
         scheduler.replicator.write(task.id.slot, [fact], scheduler.now)
 

@@ -59,7 +59,7 @@ from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
 from state import merge
 from state.commands import Home
-from state.entries import RunFacts, TaskFacts, TaskGroup
+from state.entries import RunFacts, SubmissionFacts, TaskFacts
 from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, TargetTotals, Totals, split_shard_key
 from state.ledger import Ledger
 from state.merge import DesiredState, RunRequest
@@ -116,22 +116,22 @@ class TaskReader:
     def __init__(self, core: Core, task: TaskId, wall_ms: int, ledger: Ledger | None = None) -> None:
         """Open the task. `ledger`: where its facts are, if they are not in the core's memory."""
         ledger = ledger or core.replicator.ledgers[task.slot]
-        self.group: TaskGroup = ledger.batches[task.batch]
-        if task.group_index not in self.group.present:
+        self.submission: SubmissionFacts = ledger.submissions[task.submission]
+        if task.task_index not in self.submission.present:
             raise KeyError(str(task))
         self.core = core
         self.id = task
         self.wall_ms = wall_ms
-        self.facts = self.group.tasks.get(task.group_index, NO_FACTS)
+        self.facts = self.submission.tasks.get(task.task_index, NO_FACTS)
         self.desired: DesiredState = merge.merge_commands(self.facts.commands)
         self._ledger = ledger
-        self.live_task = core.scheduler.tasks.get(task) or LiveTask(task, self.group, self.effective, self.desired)
+        self.live_task = core.scheduler.tasks.get(task) or LiveTask(task, self.submission, self.effective, self.desired)
         self.live_run: LiveRun | None = self.live_task.run
 
     @functools.cached_property
     def raw_spec(self) -> bytes:
         """The spec as it was submitted. Reading it from the document costs time, so it happens only on demand."""
-        return self._ledger.get_spec(self.id.batch, self.id.group_index)
+        return self._ledger.get_spec(self.id.submission, self.id.task_index)
 
     @functools.cached_property
     def effective(self) -> EffectiveSpec:
@@ -139,7 +139,7 @@ class TaskReader:
 
     @property
     def home(self) -> Home:
-        return self.desired.get_home(self.group)
+        return self.desired.get_home(self.submission)
 
     # ---- state
 
@@ -200,7 +200,7 @@ class TaskReader:
         upstream = self.live_task.upstream
         if upstream is None or upstream.after != after:
             return f"waits for {', '.join(after)} to succeed" if after else None
-        awaited = list_awaited_tasks(self.group, self.facts, self.desired, upstream)
+        awaited = list_awaited_tasks(self.submission, self.facts, self.desired, upstream)
         names = ", ".join(f"{task.name} ({task.status})" for task in awaited)
         return upstream.problem or f"waits for a new successful run of {names}"
 
@@ -260,7 +260,7 @@ class TaskReader:
 
     def _get_run_outcome(self, name: str) -> tuple[str, str | None, Fault | None] | None:
         """Return the state, the error and the fault of a run; None if it has not ended."""
-        if name == FIRST_RUN and (outcome := self.group.find_outcome(self.id.group_index)):
+        if name == FIRST_RUN and (outcome := self.submission.find_outcome(self.id.task_index)):
             return outcome.group.state, None, None
         fact = merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)
         return (fact.state, fact.error or None, fact.fault) if fact and fact.state in merge.TERMINAL else None
@@ -275,7 +275,7 @@ class TaskReader:
         """Return the last runs that have ended, oldest first. It is cheaper than `list_runs`: no shard is read."""
         outcomes = []
         for name in self._list_run_names()[-MAX_RECENT_RUNS - 1 :]:
-            bulk = self.group.find_outcome(self.id.group_index) if name == FIRST_RUN else None
+            bulk = self.submission.find_outcome(self.id.task_index) if name == FIRST_RUN else None
             if bulk:
                 outcomes.append(RecentRun(bulk.group.state, format_timestamp(bulk.at_ms), bulk.group.written))
                 continue
@@ -292,7 +292,7 @@ class TaskReader:
             return []  # any runs are those of a deleted task with this name
 
         names = set(self.facts.runs)
-        if self.id.group_index in self.group.done:  # a run that ended in bulk has no facts of its own
+        if self.id.task_index in self.submission.done:  # a run that ended in bulk has no facts of its own
             names.add(FIRST_RUN)
         if summaries := self.facts.summaries:
             last = max(summary.last for summary in summaries)
@@ -302,21 +302,21 @@ class TaskReader:
         return sorted(names)
 
     def _describe_bulk_run(self) -> Run:
-        outcome = self.group.find_outcome(self.id.group_index)
+        outcome = self.submission.find_outcome(self.id.task_index)
         assert outcome is not None
-        group = outcome.group
-        created = format_timestamp(self.group.created_ms)
+        submission = outcome.group
+        created = format_timestamp(self.submission.created_ms)
         return Run(
             id=FIRST_RUN,
-            state=group.state,
+            state=submission.state,
             scheduled_at=created,
             started_at=created,
             finished_at=format_timestamp(outcome.at_ms),
-            shards={group.state: 1},
-            records=RecordCounts(group.read, group.written, group.skipped),
-            bytes=group.bytes,
+            shards={submission.state: 1},
+            records=RecordCounts(submission.read, submission.written, submission.skipped),
+            bytes=submission.bytes,
             progress=1.0,
-            hosts=self._name_nodes([group.node]),
+            hosts=self._name_nodes([submission.node]),
         )
 
     def _name_nodes(self, nodes: Iterable[str]) -> list[str]:
@@ -330,11 +330,11 @@ class TaskReader:
         bulk = self.core.scheduler.find_bulk_group(self.id)  # a task in a bulk group has no run until it has ended
         if bulk is None:
             return []
-        node, _ = bulk.leased[self.id.group_index]
+        node, _ = bulk.leased[self.id.task_index]
         return self._name_nodes([node])
 
     def _describe_run(self, name: str) -> Run:
-        if name == FIRST_RUN and self.id.group_index in self.group.done:
+        if name == FIRST_RUN and self.id.task_index in self.submission.done:
             return self._describe_bulk_run()
 
         shards = self._open_shards(name)
@@ -458,7 +458,7 @@ class TaskReader:
         return None if (name := self._get_current_run_name()) is None else self._describe_run(name)
 
     def attach_anomalies(self, run: Run) -> Run:
-        if self.facts.runs and (past := self.live_task.past.recent.get(run.id)):
+        if self.facts.runs and (past := self.live_task.past_runs.recent.get(run.id)):
             run.anomalies = past.anomalies
         return run
 
@@ -466,7 +466,7 @@ class TaskReader:
         if run is None or len(self.facts.runs) + len(self.facts.summaries) < 2:
             return None
 
-        past = self.live_task.past
+        past = self.live_task.past_runs
         live = self.live_run
         planned = self.live_task.scheduled and not self.desired.paused
         next_ms = self.live_task.find_next_start_time(self.wall_ms) if planned else self.wall_ms
@@ -501,12 +501,12 @@ class TaskReader:
         forecast = self._build_forecast(run)
         if run and self.live_run and forecast and forecast.ends_in:
             run.eta_s = forecast.ends_in.expected
-        updated = max(self.group.created_ms, self.desired.updated_ms, _get_run_updated_ms(run))
+        updated = max(self.submission.created_ms, self.desired.updated_ms, _get_run_updated_ms(run))
 
         task = Task(
             id=str(self.id),
-            name=self.group.name,
-            tenant=self.group.tenant,
+            name=self.submission.name,
+            tenant=self.submission.tenant,
             region=self.id.region,
             mode=spec.mode,
             priority=self.effective.priority,
@@ -518,7 +518,7 @@ class TaskReader:
             last_fault=last_fault,
             dead_letters=0 if self.facts is NO_FACTS else len(merge.collect_letter_ids(self.facts)),
             revision=self.desired.revision,
-            created_at=format_timestamp(self.desired.adopted_ms or self.group.created_ms),
+            created_at=format_timestamp(self.desired.adopted_ms or self.submission.created_ms),
             updated_at=format_timestamp(updated),
             next_run_at=self._format_next_run(),
             steward=self.core.find_steward(self.id.slot),
@@ -530,7 +530,7 @@ class TaskReader:
             lag_records=self.core.backlogs.get(self.id),
             late_s=self.live_task.measure_lateness(self.wall_ms),
             as_of=format_timestamp(self.wall_ms),
-            changes=describe_changes(self.live_task, self.wall_ms, self.core.slot_sizes.get(self.id)),
+            changes=describe_changes(self.live_task, self.wall_ms, self.core.replication_slot_sizes.get(self.id)),
             warnings=self._list_conflict_warnings(run),
             lost_edits=self._list_lost_edits() if self.effective.lost else [],
             superseded_by=self.desired.superseded_by or None,
@@ -559,7 +559,7 @@ class TaskReader:
         if not self.facts.runs:  # a small task has only an outcome
             return run.started_at if run and run.state in GOOD_STATES else None
         loads = (load for load in self.live_task.iter_recent_loads() if _has_copied_all_streams(load))
-        load = next(loads, self.live_task.past.last_good)
+        load = next(loads, self.live_task.past_runs.last_good)
         return format_timestamp(self.find_read_time(load)) if load else None
 
     def find_read_time(self, load: RunFact) -> int:
@@ -574,7 +574,7 @@ class TaskReader:
         ]
 
     def _list_conflict_warnings(self, run: Run | None) -> list[str]:
-        warnings = [self._format_conflict_warning(ms, origin) for ms, origin in self.group.losing_submits]
+        warnings = [self._format_conflict_warning(ms, origin) for ms, origin in self.submission.losing_submits]
         if self.facts is NO_FACTS:
             return warnings
         transforms = list_all_transforms(self.effective.current) if self.effective.lost else []
@@ -593,7 +593,7 @@ class TaskReader:
     def _format_conflict_warning(self, ms: int, origin: str) -> str:
         member = self.core.ownership.members.get(NodeId(origin))
         node = member.meta.name if member is not None else origin
-        shared = "name" if self.group.name else "Idempotency-Key"
+        shared = "name" if self.submission.name else "Idempotency-Key"
         through = f"at {format_timestamp(ms)} through node {node}"
         request = f"another request with this {shared} and a different spec"
         return f"{request} was accepted {through}: this spec counts, but a run that has begun may use the other one"
@@ -608,7 +608,7 @@ class TaskReader:
         if (run := name or self._get_current_run_name()) is None:
             return []
         # A small task that has ended in bulk has only an outcome, so its single shard is described from that.
-        if run == FIRST_RUN and self.id.group_index in self.group.done:
+        if run == FIRST_RUN and self.id.task_index in self.submission.done:
             bulk_run = self._describe_bulk_run()
             return [
                 Shard(id="0", run=run, state=bulk_run.state, node=None, token=None, attempt=1, from_=None, to=None,

@@ -10,12 +10,12 @@ import msgspec
 
 from node.spec.edits import apply_spec_changes
 from node.spec.schedule import format_run_instant
-from sharding.ids import TaskId, derive_batch_name, format_task_ids
-from sharding.slots import GROUP_LINES, SLOTS, digest_to_slot, hash_submit_group, hash_task_name, make_slot
+from sharding.ids import TaskId, derive_submission_id, format_task_ids
+from sharding.slots import GROUP_LINES, SLOTS, digest_to_slot, hash_submission, hash_task_name, make_slot
 from state import facts as model
 from state import merge
 from state.commands import Command, Edit, encode_command
-from state.entries import TaskFacts, TaskGroup
+from state.entries import SubmissionFacts, TaskFacts
 from state.envelope import Writer, chunk_by_size
 from state.facts import ClearedLetters, Fact, SubmitPart
 from state.ledger import CHUNK_BYTES, Ledger
@@ -40,10 +40,10 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
-    """The tasks of one submit that go into the same slot as one batch."""
+    """The tasks of one submit that are stored together, in one slot. `ids`: those of the tasks."""
 
     slot: int
-    batch: str
+    id: str = msgspec.field(name="batch")
     ids: list[str]
     specs: list[bytes]
     content: str
@@ -53,25 +53,25 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
 def split_submit(
     specs: Sequence[bytes], *, tenant: str, key: str, region: str, name: str | None = None, slots: int = SLOTS
 ) -> list[Submission]:
-    """Divide a submit into groups. Task ids derive from tenant, key and line; for a named task from tenant, name and
-    home region.
+    """Divide a submit into submissions. Task ids derive from tenant, key and line; for a named task from tenant, name
+    and home region.
     """
-    groups = []
+    submissions = []
     for number, start in enumerate(range(0, len(specs), GROUP_LINES)):
         part = list(specs[start : start + GROUP_LINES])
-        digest = hash_task_name(tenant, name) if name else hash_submit_group(tenant, key, number)
+        digest = hash_task_name(tenant, name) if name else hash_submission(tenant, key, number)
         slot = make_slot(region, digest_to_slot(digest, slots))
-        batch = derive_batch_name(digest)
-        ids = format_task_ids(slot, batch, range(len(part)))
+        submission_id = derive_submission_id(digest)
+        ids = format_task_ids(slot, submission_id, range(len(part)))
         content = hashlib.blake2b(b"\n".join(part), digest_size=12).hexdigest()
-        groups.append(Submission(slot=slot, batch=batch, ids=ids, specs=part, content=content, name=name))
-    return groups
+        submissions.append(Submission(slot=slot, id=submission_id, ids=ids, specs=part, content=content, name=name))
+    return submissions
 
 
 def build_submit_facts(
     submission: Submission, origin: SubmitOrigin, *, tenant: str, key: str, now_ms: int
 ) -> list[FactWrite]:
-    """Return the facts that create the group's tasks."""
+    """Return the facts that create the submission's tasks."""
     facts: list[FactWrite] = []
     start = 0
     fits = sum(map(len, submission.specs)) <= CHUNK_BYTES  # the usual case, and much cheaper to check
@@ -89,14 +89,14 @@ def build_submit_facts(
             roots=dict(origin.roots),
             checkpoint_key=origin.checkpoint_key,
         )
-        facts.append((submission.batch, model.make_fact_key("b", submission.batch, start, origin.writer), part))
+        facts.append((submission.id, model.make_fact_key("b", submission.id, start, origin.writer), part))
         start += len(specs)
     return facts
 
 
 def build_command_fact(
     ledger: Ledger,
-    batch: str,
+    submission: str,
     indices: list[int],
     command: Command,
     *,
@@ -111,19 +111,23 @@ def build_command_fact(
     `key`: the key of the user's request. Repeating the request gives the same fact; see `is_duplicate_command`.
     `after`: a revision that is known from elsewhere.
     """
-    tasks = ledger.batches[batch].tasks
+    tasks = ledger.submissions[submission].tasks
     known = (fact.revision for index in indices if index in tasks for fact in tasks[index].commands)
     if isinstance(command, Edit) and len(indices) == 1:
-        command = _attach_base(ledger, batch, indices[0], command)
+        command = _attach_base(ledger, submission, indices[0], command)
     fact = encode_command(command, revision=1 + max([after, *known]), at_ms=now_ms, indices=indices, by=by)
-    return (batch, model.make_fact_key("w", batch, derive_command_name(command.kind, key, indices), writer), fact)
+    return (
+        submission,
+        model.make_fact_key("w", submission, derive_command_name(command.kind, key, indices), writer),
+        fact,
+    )
 
 
-def _attach_base(ledger: Ledger, batch: str, index: int, edit: Edit) -> Edit:
+def _attach_base(ledger: Ledger, submission: str, index: int, edit: Edit) -> Edit:
     """Add what this replica knows of the task, so that the edit can be merged with concurrent ones."""
-    tasks = ledger.batches[batch].tasks
+    tasks = ledger.submissions[submission].tasks
     desired = merge.merge_commands(tasks[index].commands if index in tasks else ())
-    spec = apply_spec_changes(ledger.get_spec(batch, index), desired).current
+    spec = apply_spec_changes(ledger.get_spec(submission, index), desired).current
     base = msgspec.json.encode(spec, order="deterministic")
     return msgspec.structs.replace(edit, base=base, base_generation=desired.generation, known_edits=desired.edit_count)
 
@@ -135,8 +139,8 @@ def build_erase_facts(
     run = max(facts.runs, default=model.FIRST_RUN)
     return [
         (
-            task.batch,
-            model.make_fact_key("x", task.batch, task.group_index, run, writer, f"{key}-{number}"),
+            task.submission,
+            model.make_fact_key("x", task.submission, task.task_index, run, writer, f"{key}-{number}"),
             ClearedLetters(chunk, erased=True),
         )
         for number, chunk in enumerate(chunk_by_size(sorted(ids), len, CHUNK_BYTES))
@@ -147,9 +151,9 @@ def derive_command_name(kind: str, key: str, indices: list[int]) -> str:
     return hashlib.blake2b(f"{kind}|{key}|{indices}".encode(), digest_size=8).hexdigest()
 
 
-def is_duplicate_command(batch: TaskGroup, kind: str, key: str, indices: list[int]) -> bool:
+def is_duplicate_command(submission: SubmissionFacts, kind: str, key: str, indices: list[int]) -> bool:
     """Check whether this request was already made, through any node."""
-    return derive_command_name(kind, key, indices) in batch.command_names
+    return derive_command_name(kind, key, indices) in submission.command_names
 
 
 def derive_run_id(kind: str, tenant: str, key: str, *, now_ms: int, revision: int, known: Iterable[str] = ()) -> str:

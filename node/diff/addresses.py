@@ -107,10 +107,10 @@ async def open_companion(
     """
     # A single file is compared in its place, and not in the work folder where a copy builds it.
     spec = job.task.spec
-    targets = (files.find_target(table.get("path")) for table in job.task.spec.sink)
+    destinations = (files.find_destination(table.get("path")) for table in job.task.spec.sink)
     sinks = [
-        table | ({"path": files.to_node_path(target)} if target else {})
-        for table, target in zip(spec.sink, targets, strict=True)
+        table | ({"path": files.to_node_path(destination)} if destination else {})
+        for table, destination in zip(spec.sink, destinations, strict=True)
     ]
     spec = replace(spec, sink=sinks)
     data = msgspec.json.encode(spec)

@@ -156,8 +156,8 @@ class TableComparer:
                     raise Permanent(f"table {name}: {batch.rejected[0].reason}; correct it in the source", code="value")
 
                 for field in batch.schema.fields:
-                    target = stored.get(sink.fold_case(field.name))
-                    change = target and choose_value_change(source, sink, field, target)
+                    stored_column = stored.get(sink.fold_case(field.name))
+                    change = stored_column and choose_value_change(source, sink, field, stored_column)
                     if change and change.changes(list_values(batch, field.name)):
                         report_loss(field.name, change.finding)
                 yield batch

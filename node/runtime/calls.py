@@ -76,8 +76,8 @@ class Rpc:
                 return await self.call_node(node, call, timeout=1.0)
             return None
 
-        targets = sorted(nodes)
-        return dict(zip(targets, await asyncio.gather(*map(call_or_none, targets)), strict=True))
+        callees = sorted(nodes)
+        return dict(zip(callees, await asyncio.gather(*map(call_or_none, callees)), strict=True))
 
     async def _send_call(self, to: NodeId, call: Call[Any], timeout: float) -> Any:
         """Send a call to another node, and return its answer as plain values."""

@@ -1,4 +1,4 @@
-"""Keeps memory, log and archive within bounds: compacts ledgers, archives ended batches, loads them again.
+"""Keeps memory, log and archive within bounds: compacts ledgers, archives ended submissions, loads them again.
 
 Every second a few slots are compacted: quiet slots, busy slots that have outgrown their snapshot, the largest slots if
 total growth is too high, and slots that still need the oldest file of a long log. Compacting a slot takes about a
@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.clock import read_boottime
-from node.core.counts import find_batch_end
+from node.core.counts import find_submission_end
 from node.core.machine import Core
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
@@ -37,25 +37,26 @@ ROUND_INTERVAL = 1.0
 MAX_SLOTS_PER_ROUND = 64
 """Slots compacted in one round; other work runs between them."""
 MIN_CACHED_ROW_BYTES = 64 << 10
-"""An archived batch of at least this many bytes stays decoded for a while."""
+"""An archived submission of at least this many bytes stays decoded for a while."""
 MAX_ROW_BYTES = 7 << 20
-"""Bytes. A row goes to another replica in one message, so a larger batch stays in the snapshot."""
+"""Bytes. A row goes to another replica in one message, so a larger submission stays in the snapshot."""
 EXPIRY_INTERVAL = 600.0
 ORPHAN_RETENTION = 600.0
-"""How long facts of an unknown batch are kept. The part that names its tasks may still be on its way."""
+"""How long facts of an unknown submission are kept. The part that names its tasks may still be on its way."""
 PARTITION_RETENTION = 600.0
 """Seconds that replace `CompactionPolicy.quiet` while a region is out of reach, and for `quiet` seconds afterwards."""
 MAX_RECHECK_DELAY = 600.0
-"""Seconds until a batch is checked again, if another node's clock has put its end in the future."""
+"""Seconds until a submission is checked again, if another node's clock has put its end in the future."""
 
 
 class CompactionPolicy(NamedTuple):
-    """Decides when slots are compacted and batches are archived.
+    """Decides when slots are compacted and submissions are archived.
 
     `quiet`: seconds without a change until a slot is compacted; a shorter time compacts slots that are still in use.
-    `settled`: seconds from the end of a batch until it is archived. `growth`: bytes that all slots have grown since
-    they were last compacted; above it, the largest are compacted. `files`: log files of 64 MB; above it, the slots that
-    need the oldest file are compacted. `retention`: seconds for which finished tasks without a name are remembered.
+    `settled`: seconds from the end of a submission until it is archived. `growth`: bytes that all slots have grown
+    since they were last compacted; above it, the largest are compacted. `files`: log files of 64 MB; above it, the
+    slots that need the oldest file are compacted. `retention`: seconds for which finished tasks without a name are
+    remembered.
     `slot_growth`: bytes that a busy slot must have grown before it is compacted for its own sake; a smaller value sends
     more snapshots to replicas that lag.
     """
@@ -69,7 +70,7 @@ class CompactionPolicy(NamedTuple):
 
 
 class Compactor:
-    """Compacts ledgers and archives ended batches. `flush_soon`: schedules the core's effects. `clock`: seconds."""
+    """Compacts ledgers and archives ended submissions. `flush_soon`: schedules the core's effects. `clock`: seconds."""
 
     def __init__(
         self,
@@ -82,7 +83,7 @@ class Compactor:
     ) -> None:
         self.core = core
         self.storage = storage
-        self.batches = storage.batches
+        self.submissions = storage.submissions
         self.policy = policy
         self._flush_soon = flush_soon
         self._clock = clock
@@ -97,7 +98,7 @@ class Compactor:
         self._staged: dict[int, dict[Writer, int]] = {}
         """Slot -> what its staged snapshot covers"""
         self._recompact_at: dict[int, float] = {}
-        """Slots that were compacted before all their batches had settled, and when to compact them again"""
+        """Slots that were compacted before all their submissions had settled, and when to compact them again"""
         self._orphaned_since: dict[tuple[int, str], float] = {}
         self._next_expiry = 0.0
         self._partition_seen_at = -math.inf
@@ -108,7 +109,7 @@ class Compactor:
 
     def load_snapshots(self) -> None:
         """Give the core the compacted slots. Raises BadSnapshot, CorruptData."""
-        for data in self.batches.archive.iter_snapshots():
+        for data in self.submissions.archive.iter_snapshots():
             slot_snapshot = snapshot.decode_snapshot(data)
             self.core.replicator.load_snapshot(slot_snapshot)
             self._snapshot_bytes[slot_snapshot.slot] = len(data)
@@ -117,11 +118,14 @@ class Compactor:
             )
 
     def start(self) -> None:
-        """Call after reading the log. A batch found in both archive and log is made live again. Raises CorruptData."""
+        """Call after reading the log.
+
+        A submission found in both archive and log is made live again. Raises CorruptData.
+        """
         for slot, ledger in self.core.replicator.ledgers.items():
-            for row in self.batches.list_row_headers(slot):
-                if row.batch in ledger.batches:
-                    self.core.replicator.restore_batch(slot, self.batches.take_facts(slot, row.batch))
+            for row in self.submissions.list_row_headers(slot):
+                if row.submission in ledger.submissions:
+                    self.core.replicator.restore_submission(slot, self.submissions.take_facts(slot, row.submission))
         self._next_expiry = now = self._clock()
         self._changed_at = dict.fromkeys(self.core.replicator.ledgers, now)
         self.core.listeners.append(lambda slot, _changes, _author: self.mark_slot_changed(slot))
@@ -133,14 +137,14 @@ class Compactor:
                 for _ in self.run_round():
                     await asyncio.sleep(0)
             except CorruptData as error:  # the rest is due again in a second
-                log.error("the archive is damaged", path=self.batches.archive.path, error=str(error), remedy=REMEDY)
+                log.error("the archive is damaged", path=self.submissions.archive.path, error=str(error), remedy=REMEDY)
             except OSError as error:
                 log.error("the archive cannot be read now", error=str(error))
 
     def run_round(self) -> Iterator[None]:
         """Do what is due now. Yields wherever other work may run."""
         now = self._clock()
-        self._track_orphan_batches(now)
+        self._track_orphan_submissions(now)
         for slot in self._pick_due_slots(now):
             self.compact_slot(slot)
             yield
@@ -148,7 +152,7 @@ class Compactor:
         if now >= self._next_expiry:
             self._next_expiry = now + EXPIRY_INTERVAL
             self._cached_row = None
-            self._delete_expired_batches()
+            self._delete_expired_submissions()
 
     def mark_slot_changed(self, slot: int) -> None:
         """Record a change to the slot, so that it does not count as quiet."""
@@ -200,15 +204,17 @@ class Compactor:
         return oldest[min(oldest)] if oldest else []
 
     def compact_slot(self, slot: int) -> None:
-        """Compact the slot in memory, and stage its ended batches for the archive."""
+        """Compact the slot in memory, and stage its ended submissions for the archive."""
         ledger = self.core.replicator.ledgers[slot]
         now_ms = self.core.scheduler.wall_ms
         horizon = now_ms - int(self.policy.settled * 1000)
         ended = {
-            name: end for name in list(ledger.batches) if (end := find_batch_end(self.core, slot, name)) is not None
+            name: end
+            for name in list(ledger.submissions)
+            if (end := find_submission_end(self.core, slot, name)) is not None
         }
 
-        # Batches that ended only recently stay in memory, and the slot is compacted again when they have settled.
+        # Submissions that ended only recently stay in memory, and the slot is compacted again when they have settled.
         early = [end.ended_ms - horizon for end in ended.values() if end.ended_ms > horizon]
         self._recompact_at.pop(slot, None)
         if early:
@@ -216,21 +222,21 @@ class Compactor:
         ended = {name: end for name, end in ended.items() if end.ended_ms <= horizon}
 
         expired_ms = now_ms - int(self.policy.retention * 1000)
-        # A `lasting` batch has a named task, which never expires.
+        # A `lasting` submission has a named task, which never expires.
         expired = [name for name, end in ended.items() if not end.lasting and end.ended_ms < expired_ms]
-        owners = {name: (ledger.batches[name].tenant, ledger.batches[name].name) for name in ended}
+        owners = {name: (ledger.submissions[name].tenant, ledger.submissions[name].name) for name in ended}
         to_archive = [name for name in ended if name not in expired]
-        facts_by_batch = self.core.replicator.compact_slot(
+        facts_by_submission = self.core.replicator.compact_slot(
             slot, to_archive, [*expired, *self._pop_expired_orphans(slot)]
         )
 
-        for name, facts in facts_by_batch.items():
+        for name, facts in facts_by_submission.items():
             end = ended[name]
             row = ArchiveRow(name, end.ended_ms, end.lasting, *owners[name], end.states, compress_facts(facts))
             if len(row.data) <= MAX_ROW_BYTES:
-                self.batches.put(slot, row)
+                self.submissions.put(slot, row)
             else:
-                ledger.restore_batch(facts)  # too large for one message, so it stays in the snapshot
+                ledger.restore_submission(facts)  # too large for one message, so it stays in the snapshot
 
         self.stage_snapshot(slot, ledger)
         self.compactions += 1
@@ -238,14 +244,14 @@ class Compactor:
     def stage_snapshot(self, slot: int, ledger: Ledger) -> None:
         """Stage the slot's snapshot for the next `commit_staged_rows`."""
         data = snapshot.encode_snapshot(ledger.build_snapshot())
-        self.batches.archive.stage_snapshot(slot, data)
+        self.submissions.archive.stage_snapshot(slot, data)
         self._snapshot_bytes[slot] = len(data)
         self._outgrown_since.pop(slot, None)
         self._staged[slot] = dict(ledger.floors)
 
     def commit_staged_rows(self) -> None:
         """Make the staged rows durable, then remove the log that they replace."""
-        if not (self.batches.archive.has_staged_writes or self._staged):
+        if not (self.submissions.archive.has_staged_writes or self._staged):
             return
         staged = self._staged
         self._staged = {}
@@ -255,7 +261,7 @@ class Compactor:
                 self.storage.log_index.drop_compacted(slot, authors)
             self.storage.trim_log()
 
-        self.storage.run_on_log_thread(self.batches.archive.commit, on_committed)
+        self.storage.run_on_log_thread(self.submissions.archive.commit, on_committed)
 
     def rotate_log(self) -> None:
         """Begin a new log file, and compact all slots soon. Then deleted data leaves the disk. Raises OSError."""
@@ -265,7 +271,7 @@ class Compactor:
         def rotate_files() -> None:
             with contextlib.suppress(OSError):  # on a full disk, the work that frees space must not wait
                 storage.log.rotate_file_if_active(last)
-            self.batches.archive.truncate_wal()
+            self.submissions.archive.truncate_wal()
 
         def on_rotated() -> None:
             self._recompact_at.update(
@@ -275,25 +281,25 @@ class Compactor:
 
         storage.run_on_log_thread(rotate_files, on_rotated)
 
-    def _delete_expired_batches(self) -> None:
-        """Delete batches whose retention is over."""
+    def _delete_expired_submissions(self) -> None:
+        """Delete submissions whose retention is over."""
         before = int(self.core.scheduler.wall_ms - self.policy.retention * 1000)
-        if expired := self.batches.forget_expired_batches(before):
-            self.storage.run_on_log_thread(lambda: self.batches.archive.delete_expired_rows(before), lambda: None)
+        if expired := self.submissions.forget_expired_submissions(before):
+            self.storage.run_on_log_thread(lambda: self.submissions.archive.delete_expired_rows(before), lambda: None)
             log.info("finished tasks were deleted after their retention", batches=expired)
 
-    # ---- archived batches
+    # ---- archived submissions
 
-    def find_archived_row(self, slot: int, batch: str) -> ArchiveRow | None:
-        """Return the row of an archived batch; None if the batch is alive or unknown. Raises CorruptData."""
+    def find_archived_row(self, slot: int, submission_id: str) -> ArchiveRow | None:
+        """Return the row of an archived submission; None if the submission is alive or unknown. Raises CorruptData."""
         ledger = self.core.replicator.ledgers.get(slot)
-        task_group = ledger.batches.get(batch) if ledger is not None else None
-        return None if task_group is not None and task_group.parts else self.batches.get(slot, batch)
+        submission = ledger.submissions.get(submission_id) if ledger is not None else None
+        return None if submission is not None and submission.parts else self.submissions.get(slot, submission_id)
 
-    def read_archived(self, slot: int, batch: str) -> Ledger | None:
-        """Open an archived batch as a separate ledger, for reading. Raises Refused if it is damaged."""
+    def read_archived(self, slot: int, submission: str) -> Ledger | None:
+        """Open an archived submission as a separate ledger, for reading. Raises Refused if it is damaged."""
         try:
-            row = self.find_archived_row(slot, batch)
+            row = self.find_archived_row(slot, submission)
             if row is None:
                 return None
             if len(row.data) < MIN_CACHED_ROW_BYTES:
@@ -302,76 +308,78 @@ class Compactor:
                 self._cached_row = (slot, row.data), row_to_ledger(slot, row)
             return self._cached_row[1]
         except CorruptData:
-            raise build_damage_error(self.batches.archive.path, batch) from None
+            raise build_damage_error(self.submissions.archive.path, submission) from None
 
-    def restore_batch(self, slot: int, batch: str) -> None:
-        """Put an archived batch back into its ledger, before a write about it. Raises Refused if it is damaged."""
+    def restore_submission(self, slot: int, submission: str) -> None:
+        """Put an archived submission back into its ledger, before a write about it. Raises Refused if it is damaged."""
         try:
-            if self.find_archived_row(slot, batch) is None:
+            if self.find_archived_row(slot, submission) is None:
                 return
-            self.core.replicator.restore_batch(slot, self.batches.take_facts(slot, batch))
+            self.core.replicator.restore_submission(slot, self.submissions.take_facts(slot, submission))
         except CorruptData:
-            raise build_damage_error(self.batches.archive.path, batch) from None
+            raise build_damage_error(self.submissions.archive.path, submission) from None
         self.mark_slot_changed(slot)
         self._flush_soon()
 
     def import_row(self, slot: int, row: ArchiveRow) -> None:
-        """Store a row from another replica. If part of its batch is live here, all of it becomes live again."""
-        self.batches.put(slot, row)
+        """Store a row from another replica. If part of its submission is live here, all of it becomes live again."""
+        self.submissions.put(slot, row)
         for listener in self.on_restore:
             listener(slot, row)
         ledger = self.core.replicator.ledgers.get(slot)
-        if ledger is not None and row.batch in ledger.batches:
-            self.batches.mark_batch_live(slot, row)
-            self.core.replicator.restore_batch(slot, decompress_facts(row.data))
+        if ledger is not None and row.submission in ledger.submissions:
+            self.submissions.mark_submission_live(slot, row)
+            self.core.replicator.restore_submission(slot, decompress_facts(row.data))
 
-    def _track_orphan_batches(self, now: float) -> None:
-        """Record when each unknown batch was first seen, and find the batches whose facts changed after archiving."""
-        orphans = self.core.orphan_batches
-        self.core.orphan_batches = set()
-        for slot, batch in sorted(orphans):
-            self._orphaned_since.setdefault((slot, batch), now)
+    def _track_orphan_submissions(self, now: float) -> None:
+        """Record when each unknown submission was first seen, and find the submissions whose facts changed after
+        archiving.
+        """
+        orphans = self.core.orphan_submissions
+        self.core.orphan_submissions = set()
+        for slot, submission in sorted(orphans):
+            self._orphaned_since.setdefault((slot, submission), now)
         for slot, ledger in self.core.replicator.ledgers.items():
             if ledger.unresolved:
                 self._resolve_overwrites(slot, ledger)
 
     def _resolve_overwrites(self, slot: int, ledger: Ledger) -> None:
-        """Load the archived batches whose facts have new values. If no batch has them, it was deleted."""
-        for name in self.batches.archive.list_batch_names(slot):
+        """Load the archived submissions whose facts have new values. If no submission has them, it was deleted."""
+        for name in self.submissions.archive.list_submission_ids(slot):
             with contextlib.suppress(CorruptData):
                 row = self.find_archived_row(slot, name)
                 if row is not None and any(
                     (fact.client, fact.clock) in ledger.unresolved for fact in decompress_facts(row.data)
                 ):
-                    self.restore_batch(slot, name)
+                    self.restore_submission(slot, name)
         ledger.unresolved.clear()
 
     def _pop_expired_orphans(self, slot: int) -> list[str]:
-        """Return the batches of the slot that have been unknown for too long."""
+        """Return the submissions of the slot that have been unknown for too long."""
         now = self._clock()
-        batches = self.core.replicator.ledgers[slot].batches
+        submissions = self.core.replicator.ledgers[slot].submissions
         old = [
-            batch_key
-            for batch_key, since in self._orphaned_since.items()
-            if batch_key[0] == slot and now - since > ORPHAN_RETENTION
+            submission_key
+            for submission_key, since in self._orphaned_since.items()
+            if submission_key[0] == slot and now - since > ORPHAN_RETENTION
         ]
-        for batch_key in old:
-            del self._orphaned_since[batch_key]
-        return [name for _, name in old if name in batches and not batches[name].parts]
+        for submission_key in old:
+            del self._orphaned_since[submission_key]
+        return [name for _, name in old if name in submissions and not submissions[name].parts]
 
 
 def row_to_ledger(slot: int, row: ArchiveRow) -> Ledger:
-    """Load an archived batch into a separate ledger. Raises CorruptData."""
+    """Load an archived submission into a separate ledger. Raises CorruptData."""
     ledger = Ledger(slot, lambda: 1, validate_fact)
-    ledger.restore_batch(decompress_facts(row.data))
+    ledger.restore_submission(decompress_facts(row.data))
     return ledger
 
 
-def build_damage_error(path: Path, batch: str) -> Refused:
-    """Build the error for a request for a batch whose row is damaged."""
+def build_damage_error(path: Path, submission: str) -> Refused:
+    """Build the error for a request for a submission whose row is damaged."""
     return build_refusal(
         500,
         "damaged",
-        f"{path} is damaged at {batch}; "
+        f"{path} is damaged at {submission}; "
         f"`collect cluster verify --repair` takes the batch from another node, or {REMEDY}",
     )

@@ -217,8 +217,8 @@ class CoreDriver:
         match effect:
             case Send(to, message):
                 self.send(to, message)
-            case Append(batch, items):
-                self._append_to_log(batch, items)
+            case Append(serial, items):
+                self._append_to_log(serial, items)
             case RunJobs(jobs):
                 self._runner.submit_jobs(jobs)
             case StopJob(key, drain):
@@ -233,8 +233,8 @@ class CoreDriver:
                 self.spawn_task(self._resend_envelopes(to, ranges))
             case SendSnapshot(to, slot):
                 self._transfer.queue_slot(to, slot)
-            case SavePromises(batch, items):
-                self._save_promises(batch, items)
+            case SavePromises(serial, items):
+                self._save_promises(serial, items)
             case Notice():
                 self._on_notice(effect)
 
@@ -252,29 +252,29 @@ class CoreDriver:
         """Check whether the node is in another region; messages to those are compressed."""
         return to in self.core.replicator.sync_schedule.far
 
-    def _append_to_log(self, batch: int, items: list[tuple[int, str, int, bytes]]) -> None:
+    def _append_to_log(self, serial: int, items: list[tuple[int, str, int, bytes]]) -> None:
         names = [item[:3] for item in items]
         self.storage.append(
-            [item[3] for item in items], lambda locations: self._on_log_appended(batch, names, locations)
+            [item[3] for item in items], lambda locations: self._on_log_appended(serial, names, locations)
         )
 
-    def _on_log_appended(self, batch: int, names: list[tuple[int, str, int]], locations: list[LogLocation]) -> None:
+    def _on_log_appended(self, serial: int, names: list[tuple[int, str, int]], locations: list[LogLocation]) -> None:
         released = self.storage.on_log_appended(names, locations)
-        self.core.on_log_appended(batch, read_boottime(), read_wall_ms())
+        self.core.on_log_appended(serial, read_boottime(), read_wall_ms())
         if released:
             self.core.handle_message(self.core.me, messages.Envelopes(released), read_boottime(), read_wall_ms())
         self.flush()  # at once: an answer waits for this, and a turn of a busy loop takes milliseconds
 
-    def _save_promises(self, batch: int, items: list[bytes]) -> None:
+    def _save_promises(self, serial: int, items: list[bytes]) -> None:
         as_snapshot = self._promises.needs_rewrite
         self._promises.submit_records(
             self.core.leases.encode_state() if as_snapshot else items,
-            lambda: self.storage.post_to_loop(self._on_promises_saved, batch),
+            lambda: self.storage.post_to_loop(self._on_promises_saved, serial),
             as_snapshot=as_snapshot,
         )
 
-    def _on_promises_saved(self, batch: int) -> None:
-        self.core.on_promises_saved(batch, read_boottime(), read_wall_ms())
+    def _on_promises_saved(self, serial: int) -> None:
+        self.core.on_promises_saved(serial, read_boottime(), read_wall_ms())
         self.flush()
 
     async def _resend_envelopes(self, to: NodeId, ranges: list[tuple[int, str, int, int]]) -> None:

@@ -1,8 +1,8 @@
 """Sends whole slots to other replicas, and receives them.
 
-A replica may lack envelopes that were compacted here. It gets the slot instead: the archived batches, then the
-snapshot. The receiver adopts the snapshot once all batches that it names have arrived. If a piece is lost, the sender
-offers the slot again.
+A replica may lack envelopes that were compacted here. It gets the slot instead: the archived submissions, then the
+snapshot. The receiver adopts the snapshot once all submissions that it names have arrived. If a piece is lost, the
+sender offers the slot again.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ def decode_row(data: bytes) -> ArchiveRow:
 
 
 class _IncomingTransfer(NamedTuple):
-    """A transfer in progress. `names`: the batches that have arrived."""
+    """A transfer in progress. `names`: the submissions that have arrived."""
 
     serial: int
     data: bytearray
@@ -65,7 +65,7 @@ class SlotTransfer:
     ) -> None:
         self._compactor = compactor
         self._core = compactor.core
-        self._batches = compactor.batches
+        self._submissions = compactor.submissions
         self._send_message = send
         self._flush_soon = flush_soon
         self._incoming: dict[tuple[NodeId, int], _IncomingTransfer] = {}
@@ -97,7 +97,7 @@ class SlotTransfer:
             await asyncio.sleep(0)
 
     def build_messages(self, slot: int) -> Iterable[messages.ReplicaMessage]:
-        """Compact the slot, then yield its archived batches and its snapshot in chunks.
+        """Compact the slot, then yield its archived submissions and its snapshot in chunks.
 
         Raises CorruptData, OSError.
         """
@@ -106,12 +106,12 @@ class SlotTransfer:
             return
 
         self._compactor.compact_slot(slot)
-        names = self._batches.archive.list_batch_names(slot)
-        data = encode_snapshot(ledger.build_snapshot([name for name in names if name not in ledger.batches]))
+        names = self._submissions.archive.list_submission_ids(slot)
+        data = encode_snapshot(ledger.build_snapshot([name for name in names if name not in ledger.submissions]))
         self._compactor.commit_staged_rows()
 
         serial = next(self._serials)
-        rows = ((name, self._batches.get(slot, name)) for name in names)
+        rows = ((name, self._submissions.get(slot, name)) for name in names)
         intact = ((name, encode_row(row)) for name, row in rows if row is not None)  # a damaged row is being repaired
         for chunk in chunk_by_size(intact, lambda row: len(row[1]), MAX_CHUNK_BYTES):
             yield messages.ArchivedRows(slot, serial, chunk)
@@ -143,12 +143,12 @@ class SlotTransfer:
     def _apply_rows(self, message: messages.ArchivedRows, transfer: _IncomingTransfer) -> None:
         for name, data in message.rows:
             row = decode_row(data)
-            if row.batch != name or not is_valid_slot(message.slot, self._core.config.slots):
-                raise ValueError(f"row of {row.batch!r} under the name {name!r}")
+            if row.submission != name or not is_valid_slot(message.slot, self._core.config.slots):
+                raise ValueError(f"row of {row.submission!r} under the name {name!r}")
 
             transfer.names.add(name)
             with contextlib.suppress(CorruptData):  # then only the other replica's row counts
-                local_row = self._batches.archive.get(message.slot, name)
+                local_row = self._submissions.archive.get(message.slot, name)
                 if local_row is not None:
                     row = merge_rows(local_row, row)
             self._compactor.import_row(message.slot, row)
@@ -171,9 +171,9 @@ class SlotTransfer:
         if snapshot.slot != slot or not is_valid_slot(slot, self._core.config.slots):
             raise BadSnapshot(f"base of slot {snapshot.slot} under {slot}")
         ledger = self._core.replicator.ensure_ledger(slot)
-        alive = [name for name in snapshot.archived if name in ledger.batches]
+        alive = [name for name in snapshot.archived if name in ledger.submissions]
         rows = {
-            name: decompress_facts(row.data) for name in alive if (row := self._batches.get(slot, name)) is not None
+            name: decompress_facts(row.data) for name in alive if (row := self._submissions.get(slot, name)) is not None
         }
         self._core.replicator.merge_snapshot(snapshot, rows)
         self._compactor.stage_snapshot(slot, ledger)

@@ -391,7 +391,7 @@ class NodeHealth:
         core.scheduler.outdated_nodes = self._list_outdated_nodes(now)
         if self._data.format >= FORMAT or core.scheduler.outdated_nodes or not self.synced:
             return
-        has_tasks = any(ledger.batches for ledger in core.replicator.ledgers.values())
+        has_tasks = any(ledger.submissions for ledger in core.replicator.ledgers.values())
         if has_tasks or len(core.ownership.members) > 1:  # otherwise it may be about to find an older mesh
             with contextlib.suppress(OSError):  # the next check tries again
                 self._data.record_version(self._version)

@@ -1,7 +1,7 @@
 """A node's durable state: its log, the location of every envelope in the log, and its archive.
 
 The log holds what was written since the last compaction of each slot. The archive holds the compacted slots and the
-ended batches. One thread writes both, in order: nothing is removed from the log before the archive has it.
+ended submissions. One thread writes both, in order: nothing is removed from the log before the archive has it.
 """
 
 import asyncio
@@ -52,7 +52,7 @@ class Storage:
                 slots=dropped or "all",
             )
 
-        self.batches = ArchivedBatches(Archive(path, cipher))
+        self.submissions = ArchivedSubmissions(Archive(path, cipher))
         self.log_index = LogIndex()
         self.on_damage: list[Callable[[int], None]] = []
         self.log: Log
@@ -64,7 +64,7 @@ class Storage:
         """Write everything again with the cipher. Call it before `replay_log`. Raises UnreadableStorage, OSError."""
         log.info("the encryption has changed; log and archive are rewritten")
         rewrite_log(self.folder, self._cipher)
-        self.batches.archive.reencrypt()
+        self.submissions.archive.reencrypt()
 
     def replay_log(
         self, apply: Callable[[bytes], EnvelopeId | None], on_stall: Callable[[OSError | None], None]
@@ -106,7 +106,7 @@ class Storage:
     def close(self) -> None:
         """Write what is queued, unless the disk refuses."""
         self._writer.close()
-        self.batches.archive.close()
+        self.submissions.archive.close()
 
     def append(self, payloads: Sequence[bytes], done: Callable[[list[LogLocation]], None]) -> None:
         """Append to the log. `done` is called once all payloads are durable."""
@@ -141,10 +141,10 @@ class Storage:
         self.run_on_log_thread(lambda: self.log.delete_files(before), lambda: None)
 
 
-class ArchivedBatches:
-    """The archive, and which of its batches are alive again. A live batch is counted in its ledger, not here.
+class ArchivedSubmissions:
+    """The archive, and which of its submissions are alive again. A live submission is counted in its ledger, not here.
 
-    `on_damage`: called with the slot and the name of a batch whose row is damaged.
+    `on_damage`: called with the slot and the name of a submission whose row is damaged.
     """
 
     def __init__(self, archive: Archive) -> None:
@@ -152,54 +152,54 @@ class ArchivedBatches:
         self.on_damage: list[Callable[[int, str], None]] = []
         self._live_rows: dict[tuple[int, str], ArchiveRow] = {}
 
-    def get(self, slot: int, batch: str) -> ArchiveRow | None:
-        """Return the row of a batch, alive or not. Raises CorruptData."""
+    def get(self, slot: int, submission: str) -> ArchiveRow | None:
+        """Return the row of a submission, alive or not. Raises CorruptData."""
         try:
-            return self.archive.get(slot, batch)
+            return self.archive.get(slot, submission)
         except CorruptData:
-            self._report_damage(slot, batch)
+            self._report_damage(slot, submission)
             raise
 
     def list_row_headers(self, slot: int) -> list[ArchiveRow]:
         """Return the slot's rows by name, without their data. Damaged rows are left out."""
-        return self.archive.list_row_headers(slot, lambda batch: self._report_damage(slot, batch))
+        return self.archive.list_row_headers(slot, lambda submission: self._report_damage(slot, submission))
 
-    def _report_damage(self, slot: int, batch: str) -> None:
+    def _report_damage(self, slot: int, submission: str) -> None:
         for listener in self.on_damage:
-            listener(slot, batch)
+            listener(slot, submission)
 
     def put(self, slot: int, row: ArchiveRow) -> None:
-        if (before := self._live_rows.pop((slot, row.batch), None)) is not None:
+        if (before := self._live_rows.pop((slot, row.submission), None)) is not None:
             self.archive.adjust_counts(slot, before, 1)
         self.archive.stage_row(slot, row)
 
-    def mark_batch_live(self, slot: int, row: ArchiveRow) -> None:
-        """Mark the row's batch as live: its ledger counts it from now on."""
-        if (slot, row.batch) not in self._live_rows:
-            self._live_rows[slot, row.batch] = row
+    def mark_submission_live(self, slot: int, row: ArchiveRow) -> None:
+        """Mark the row's submission as live: its ledger counts it from now on."""
+        if (slot, row.submission) not in self._live_rows:
+            self._live_rows[slot, row.submission] = row
             self.archive.adjust_counts(slot, row, -1)
 
-    def take_facts(self, slot: int, batch: str) -> list[StoredFact]:
-        """Mark an archived batch as live and return its facts; none if it was live before. Raises CorruptData."""
-        row = None if (slot, batch) in self._live_rows else self.get(slot, batch)
+    def take_facts(self, slot: int, submission: str) -> list[StoredFact]:
+        """Mark an archived submission as live and return its facts; none if it was live before. Raises CorruptData."""
+        row = None if (slot, submission) in self._live_rows else self.get(slot, submission)
         if row is None:
             return []
         facts = decompress_facts(row.data)
-        self.mark_batch_live(slot, row)
+        self.mark_submission_live(slot, row)
         return facts
 
-    def take_intact_facts(self, slot: int, batch: str) -> list[StoredFact]:
-        """Take a batch's facts as `take_facts` does, but a damaged row has none until it is repaired."""
+    def take_intact_facts(self, slot: int, submission: str) -> list[StoredFact]:
+        """Take a submission's facts as `take_facts` does, but a damaged row has none until it is repaired."""
         try:
-            return self.take_facts(slot, batch)
+            return self.take_facts(slot, submission)
         except CorruptData:
             return []
 
-    def forget_expired_batches(self, before_ms: int) -> int:
-        """Forget the batches that ended before this. Returns how many; their rows are still to be deleted."""
+    def forget_expired_submissions(self, before_ms: int) -> int:
+        """Forget the submissions that ended before this. Returns how many; their rows are still to be deleted."""
         expired = self.archive.list_expired(before_ms)
         for slot, row in expired:
-            alive = self._live_rows.pop((slot, row.batch), None)
+            alive = self._live_rows.pop((slot, row.submission), None)
             self.archive.adjust_counts(slot, row, 0 if alive else -1)
         return len(expired)
 

@@ -18,7 +18,7 @@ MAX_COUNT_TIME_SHARE = 0.2
 COUNT_TIMEOUT = 0.4
 """Seconds that a request waits for a new count. After that it gets the previous one."""
 ITEMS_PER_YIELD = 100
-"""Tasks or batches counted in one turn of the loop, which takes a few milliseconds."""
+"""Tasks or submissions counted in one turn of the loop, which takes a few milliseconds."""
 
 
 class TaskCounts:

@@ -78,9 +78,11 @@ class ClusterKey:
         message = public_key + self.join_server.public
         return hashlib.blake2b(message, digest_size=32, key=self.secret, person=b"join-proof").digest()
 
-    def derive_checkpoint_key(self, batch: str) -> str:
+    def derive_checkpoint_key(self, submission: str) -> str:
         """Return `SubmitPart.checkpoint_key`. A submit that is repeated through another node gets the same one."""
-        return hashlib.blake2b(batch.encode(), digest_size=16, key=self.secret, person=b"checkpoint-key").hexdigest()
+        return hashlib.blake2b(
+            submission.encode(), digest_size=16, key=self.secret, person=b"checkpoint-key"
+        ).hexdigest()
 
     def generate_next_key(self) -> "ClusterKey":
         """Return the next generation of this mesh's key, with a new random secret."""

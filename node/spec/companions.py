@@ -17,7 +17,7 @@ from node.spec.effective import get_placement
 from node.spec.target_templates import MARK
 from plugins.no_source import NoSource
 from plugins.registry import PluginRegistry, Registry
-from sharding.ids import TaskId, derive_batch_name, parse_task_id
+from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import hash_task_name
 
 OPTION = "compares"
@@ -60,7 +60,7 @@ def is_companion_name(name: str | None) -> bool:
 
 
 def locate_companion(task: TaskId, tenant: str, kind: str) -> TaskId:
-    return TaskId(task.slot, derive_batch_name(hash_task_name(tenant, f"{task}.{kind}")), 0)
+    return TaskId(task.slot, derive_submission_id(hash_task_name(tenant, f"{task}.{kind}")), 0)
 
 
 def parse_companion_name(name: str | None) -> TaskId | None:

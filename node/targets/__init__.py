@@ -25,7 +25,7 @@ only counts, so its state does not grow with the list.
     calls     their arguments and results
     following runs all targets of a shard at once, if their source captures changes
     logs      finds the checkpoint of such a target, and describes it to `decide_start`
-    slots     counts, measures and drops their replication slots
+    replication_slots  counts, measures and drops their replication slots
 
 The cursor of a target is a bookmark, not a part of its checkpoints, because it must move exactly when a run is
 published. The status is only for people: no cursor depends on it.
@@ -37,7 +37,7 @@ EXTENSIONS = {
     "call:inspect-targets": "node.targets.inspection:inspect_tables",
     "targets:diff-rows": "node.targets.diff:TargetRows",
     "targets:diff-subject": "node.targets.diff:TargetSubject",
-    "call:target-slots": "node.targets.slots:handle_slots",
+    "call:target-slots": "node.targets.replication_slots:handle_slots",
     "targets:trial": "node.targets.trial:narrow_to_target",
     "targets:job": "node.targets.jobs:run_targets_job",
     "call:list-targets": "node.targets.requests:list_targets",

@@ -1,4 +1,4 @@
-"""Follows the logs of all targets of one shard at once. Each has its own connections, slot and checkpoint.
+"""Follows the logs of all targets of one shard at once. Each has its own connections, replication slot and checkpoint.
 
 A target is no shard of its own, because a node runs only a few shards at once, and these never end. So a change of the
 list needs no new plan: the first shard stores it, and each shard starts or stops the targets of its range.
@@ -26,9 +26,9 @@ from node.targets.logs import enter_log
 from node.targets.model import ListedTarget, TargetStatus
 from node.targets.moves import DEFAULT_ATTEMPTS, MOVE_MEMORY, describe_local_failure, forget_earlier_run, should_move
 from node.targets.planning import TARGETS_PER_SHARD, refresh_list
+from node.targets.replication_slots import SYNC_INTERVAL
 from node.targets.scope import enter_target
 from node.targets.shards import TICK_INTERVAL, count_targets
-from node.targets.slots import SYNC_INTERVAL
 from node.targets.store import TargetStore
 from state.facts import BoundNames, Totals
 

@@ -73,7 +73,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
             # The user accepts the new tables and columns, so those that were held back become known ones.
             if names and is_earlier and ACCEPT_NEW_HINT in task.facts.job.hints:
                 names = replace(names.add(BoundNames(names.held_back)), held_back={})
-        if job.is_command and identity.is_command:  # the name of its slot depends on this time
+        if job.is_command and identity.is_command:  # the name of its replication slot depends on this time
             past = replace(past, created_ms=(identity.created_ms,))
         past = replace(past, accept_sink=past.accept_sink or generation > identity.generation)
 
@@ -134,7 +134,7 @@ def _gather_command_facts(scoped: JobPlugins, identity: TaskIdentity, *, is_aske
     own = build_log_identity(scoped)
     log = identity.log
     has_same_options = log is not None and replace(log, key=own.key) == own
-    # The checkpoint of a temporary slot is useless. A plain mirror loses nothing if it is loaded again.
+    # The checkpoint of a temporary replication slot is useless. A plain mirror loses nothing if it is loaded again.
     gets_lasting_slot = log is not None and log.is_temporary and not own.is_temporary and log.route == own.route
     is_cursor_lost = gets_lasting_slot and not identity.keeps_rows
     past = KnownPast(
@@ -165,8 +165,8 @@ def _asks_for_refresh(job: Job) -> bool:
 
 def _build_stop(facts: JobFacts, identity: TaskIdentity, reason: str) -> Permanent:
     owner = format_owner(facts.job.key.task, identity.created_ms, facts.spec.sink)
-    keeps_slot = identity.target_log and not (identity.log and identity.log.is_temporary)
-    release = format_release(facts, owner) if keeps_slot else ""
+    keeps_replication_slot = identity.target_log and not (identity.log and identity.log.is_temporary)
+    release = format_release(facts, owner) if keeps_replication_slot else ""
     first = f"run `{release}` in the database that it has followed, and " if release else ""
     return Permanent(reason, remedy=(f"to replace its rows, {first}", facts.suggest_rerun()), code="connection")
 

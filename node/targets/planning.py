@@ -18,8 +18,8 @@ from node.spec.targets import ROW_LABEL, Target, require_few_logs
 from node.targets.lists import find_target, read_targets
 from node.targets.model import ListedTarget
 from node.targets.moves import count_allowed_moves
+from node.targets.replication_slots import require_free_replication_slots
 from node.targets.scope import TARGETS_PER_NODE
-from node.targets.slots import require_free_slots
 from node.targets.store import TargetStore
 from plugins.shared.tables.scopes import hash_scope
 
@@ -97,7 +97,7 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
         chosen = [find_target(targets, name) for name in job.targets] or targets
 
     if plugins.facts.captures_changes:
-        await require_free_slots(plugins, targets)
+        await require_free_replication_slots(plugins, targets)
 
     shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.facts))
     if job.is_command:  # other commands may store their lists in the same place

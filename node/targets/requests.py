@@ -16,8 +16,8 @@ from node.spec.streams import add_subfolder, fill_stream_name
 from node.targets.calls import ErasedTarget, EraseTargetJob, ListTargetsJob
 from node.targets.lists import find_target, read_targets
 from node.targets.model import ListedTarget, TargetStatus
+from node.targets.replication_slots import release_target
 from node.targets.scope import enter_scope
-from node.targets.slots import release_target
 from node.targets.store import TargetStore, open_scopes
 from plugins.shared.tables.names import JOURNAL_TABLE
 

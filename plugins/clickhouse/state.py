@@ -227,19 +227,19 @@ class StateStore:
 
         The shared `query_id` keeps the statements of several writers from overlapping.
         """
-        target = transfer.layout + transfer.name
+        destination = transfer.layout + transfer.name
         try:
             for statement in await self._list_statements(transfer):
                 await self._db.execute(statement, query_id=transfer.prepared)
         except CollectError:
-            tables = await describe_tables(self._db, [transfer.prepared, target])
+            tables = await describe_tables(self._db, [transfer.prepared, destination])
             has_prepared = transfer.prepared in tables
-            has_target = target in tables
-            creates_target = transfer.replaces and not transfer.partition
-            lacks_columns = len(tables) == 2 and tables[target].native.keys() - tables[transfer.prepared].native
+            has_destination = destination in tables
+            creates_destination = transfer.replaces and not transfer.partition
+            lacks_columns = len(tables) == 2 and tables[destination].native.keys() - tables[transfer.prepared].native
             if transfer.partition and lacks_columns:
                 await self._finish_transfer(transfer)  # another scope has just added a column
-            elif has_prepared and (has_target or creates_target):
+            elif has_prepared and (has_destination or creates_destination):
                 raise  # otherwise another writer has finished it, or `min_rows` will reveal the dropped table
         await self.drop_table(transfer.prepared, query_id=transfer.prepared)
 
@@ -249,7 +249,7 @@ class StateStore:
             return await self._list_scope_statements(transfer)
 
         prepared = quote_name(transfer.prepared)
-        target = quote_name(transfer.layout + transfer.name)
+        destination = quote_name(transfer.layout + transfer.name)
 
         # An upsert stores its rows in the table `layout + name`, behind a view. The view must follow changed columns.
         has_view = transfer.layout and not transfer.is_load
@@ -261,14 +261,14 @@ class StateStore:
             # The table may have had another layout before, for example because it has gained or lost its key.
             others = [quote_name(prefix + transfer.name) for prefix in (VERSIONS, COUNTS) if prefix != transfer.layout]
             drops = [f"DROP TABLE IF EXISTS {name}" for name in others]
-            return [f"CREATE OR REPLACE TABLE {target} CLONE AS {prepared}", *view, *drops]
+            return [f"CREATE OR REPLACE TABLE {destination} CLONE AS {prepared}", *view, *drops]
 
         partitions = await self._db.fetch_rows(f"SELECT DISTINCT _partition_id FROM {prepared}")
         return [
-            *(f"ALTER TABLE {target} ADD COLUMN IF NOT EXISTS {format_column(field)}" for field in transfer.added),
+            *(f"ALTER TABLE {destination} ADD COLUMN IF NOT EXISTS {format_column(field)}" for field in transfer.added),
             *view,
             *(
-                f"ALTER TABLE {prepared} MOVE PARTITION ID {quote_text(partition)} TO TABLE {target}"
+                f"ALTER TABLE {prepared} MOVE PARTITION ID {quote_text(partition)} TO TABLE {destination}"
                 for (partition,) in partitions
             ),
         ]
@@ -281,7 +281,7 @@ class StateStore:
         name = transfer.layout + transfer.name
         partition = quote_text(transfer.partition)
         prepared = transfer.prepared
-        target = quote_name(name)
+        destination = quote_name(name)
 
         tables = await describe_tables(self._db, [prepared, name])
         added = []
@@ -291,10 +291,10 @@ class StateStore:
                     added.append(f"ALTER TABLE {prepared} ADD COLUMN IF NOT EXISTS {quote_name(column)} {native}")
 
         if transfer.empties:
-            return [*added, f"ALTER TABLE {target} MOVE PARTITION {partition} TO TABLE {prepared}"]
+            return [*added, f"ALTER TABLE {destination} MOVE PARTITION {partition} TO TABLE {prepared}"]
         if transfer.replaces:
-            return [*added, f"ALTER TABLE {target} REPLACE PARTITION {partition} FROM {prepared}"]
-        return [*added, f"ALTER TABLE {prepared} MOVE PARTITION {partition} TO TABLE {target}"]
+            return [*added, f"ALTER TABLE {destination} REPLACE PARTITION {partition} FROM {prepared}"]
+        return [*added, f"ALTER TABLE {prepared} MOVE PARTITION {partition} TO TABLE {destination}"]
 
 
 def build_view(name: str, layout: str) -> str:

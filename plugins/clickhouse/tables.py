@@ -187,7 +187,7 @@ class TablePreparer:
             return False
 
         if stored is None:
-            await self._refuse_twin(write.name)
+            await self._refuse_case_twin(write.name)
         elif stored.rows != 0:
             self._spare_foreign_rows(write, stored, owner.identity)
             if has_turn or not (owner.identity or write.layout):  # an append never rewrites a table of the user
@@ -234,7 +234,7 @@ class TablePreparer:
             for store, state in lost:
                 await store.forget_rows(state)
 
-    async def _refuse_twin(self, name: str) -> None:
+    async def _refuse_case_twin(self, name: str) -> None:
         """Raise Permanent if the user has a table whose name differs only in case."""
         is_twin = f"lowerUTF8(name) = lowerUTF8({quote_text(name)}) AND name != {quote_text(name)}"
         query = f"SELECT name FROM system.tables WHERE database = currentDatabase() AND comment != '{MARK}'"
@@ -247,7 +247,7 @@ class TablePreparer:
         shared = name_shared_owner(self.store.task)
         owner = await owners.read_state()
         while owner.identity != shared and stored is None:
-            await self._refuse_twin(write.name)
+            await self._refuse_case_twin(write.name)
             await owners.commit_state(replace(owner, identity=shared))
             owner = await owners.read_state()
 

@@ -76,7 +76,7 @@ class Choices:
         self._link = ""
         """Where the pages have the link to the next one, if they do. Following it needs no option."""
         self._link_option: str | None = None
-        self._doubt = ""
+        self._caveat = ""
         """The note on a page that looks cut off, although no way to a second one was found."""
         self.has_unusual_link = False
         self.advice = ""
@@ -92,7 +92,7 @@ class Choices:
     def plain_options(self) -> dict[str, Any]:
         return {**self.options, "next": self._link_option} if self._link_option else self.options
 
-    def list_labels(self, *, with_doubts: bool) -> list[str]:
+    def list_labels(self, *, with_caveats: bool) -> list[str]:
         labels = []
         if "records" in self.options:
             labels.append(f"rows: {self.options['records']}")
@@ -102,8 +102,8 @@ class Choices:
             pages = f"{pages} as {name}" if pages else f"{name}={placeholder}"
         if pages:
             labels.append(f"pages: {pages}")
-        elif self._doubt and with_doubts:
-            labels.append(self._doubt)
+        elif self._caveat and with_caveats:
+            labels.append(self._caveat)
         return labels
 
     def has_no_rows(self, response: HttpResponse) -> bool:
@@ -166,7 +166,7 @@ class Choices:
             hint = envelope.find_promise() or envelope.find_token()
             if content.count > self._longest:
                 self._longest = content.count
-                self._doubt = ""  # the size of an earlier page was not the limit
+                self._caveat = ""  # the size of an earlier page was not the limit
             is_full = content.count == self._longest and looks_full(response, content, envelope)
             if hint is None and (not is_full or asks_for_one_page(response)):
                 return None
@@ -189,7 +189,7 @@ class Choices:
         else:
             place = "body" if isinstance(self._stated.body, dict) else "params"
             remedy = f"set {place}.NAME to {_PAGING_VALUES}"
-        self._doubt = (
+        self._caveat = (
             f"pages: found only one, but its {content.count:,} rows may be a limit of the API "
             f'(if it has more, {remedy}, otherwise set next = "")'
         )
@@ -221,8 +221,8 @@ class Choices:
             each for each in conventions if response.request.url.query.get(each.parameter, "0") in ("0", "1")
         ]
         is_certain = hint is not None and hint.certain
-        is_first_doubt = (hint is not None or content.count >= MIN_LARGE_PAGE) and not self._has_searched
-        if not is_certain and not is_first_doubt:
+        is_first_suspicion = (hint is not None or content.count >= MIN_LARGE_PAGE) and not self._has_searched
+        if not is_certain and not is_first_suspicion:
             conventions = conventions[:MAX_DOUBTFUL_CONVENTIONS]
         self._has_searched = True
 

@@ -53,7 +53,7 @@ class NestedEndpoints:
 
         """
         self._prefetched_parents = min(concurrency or DEFAULT_CONCURRENCY, MAX_CONNECTIONS) - 1
-        self._request_slots: AbstractAsyncContextManager[None] = (
+        self._request_semaphore: AbstractAsyncContextManager[None] = (
             asyncio.Semaphore(concurrency) if concurrency else nullcontext()
         )
         self._levels = levels
@@ -175,7 +175,7 @@ class NestedEndpoints:
         self, depth: int, state: PageState, values: TemplateValues, response: HttpResponse | None = None
     ) -> ApiPage:
         try:
-            async with self._request_slots:
+            async with self._request_semaphore:
                 return await self._levels[depth].read_page(state, values, response)
         except Permanent as error:
             is_first_page_of_parent = depth > 0 and not state

@@ -109,8 +109,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
 
     def describe_choices(self) -> str:
         """Name the choices so far, as in "rows: results; pages: next"; "" if there are none."""
-        # Doubts wait for the end, because a later parent or window may settle them.
-        *parents, own = (choices.list_labels(with_doubts=not self._has_unread_pages) for choices in self._choices)
+        # Caveats wait for the end, because a later parent or window may settle them.
+        *parents, own = (choices.list_labels(with_caveats=not self._has_unread_pages) for choices in self._choices)
         return "; ".join([*own, *(f"parent {label}" for labels in parents for label in labels)])
 
     list_open_forms = staticmethod(list_open_forms)

@@ -49,7 +49,7 @@ SAMPLE_MESSAGES = 1000
 """How many of its first messages may be unreadable in a topic of change events."""
 _KINDS = {"r": "read", "c": "insert", "u": "update", "d": "delete"}
 _KEYLESS = "its messages have no key, so a message that the connector repeats after a crash becomes a second row"
-_DOUBTS = {
+_SUSPECT_WARNINGS = {
     "default": "Kafka Connect writes the default of the column {} in place of NULL, so the copy may have it where the "
     "table has NULL, unless the connector has value.converter.replace.null.with.default=false (for Avro: "
     "ignore.default.for.nullables=true)",
@@ -346,7 +346,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         elif content.layout is not None and not self._precedes_truncation(item, content):
             log.newest = max(log.newest, item.order)
             await self._note_layout(content.layout)
-            await self._report_doubts(content)
+            await self._report_suspects(content)
             previous = events[-1] if events else None
             events += await self._build_changes(content, content.layout.schema, previous, is_loading=is_loading)
         log.offsets[item.partition] = item.offset + 1
@@ -489,15 +489,15 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
                 f"{_NEW_SNAPSHOT}"
             )
 
-    async def _report_doubts(self, event: ChangeEvent) -> None:
+    async def _report_suspects(self, event: ChangeEvent) -> None:
         """Raise an alert for each of an event's `suspects`, once in the life of the task."""
         for name, kind in event.suspects:
-            doubts = self._position.origin.setdefault("doubts", [])
-            if [name, kind] in doubts or (kind == "array" and [name, "large"] not in doubts):
+            reported = self._position.origin.setdefault("doubts", [])
+            if [name, kind] in reported or (kind == "array" and [name, "large"] not in reported):
                 continue
-            doubts.append([name, kind])
-            if kind in _DOUBTS:
-                await self.context.alert(f"table {self._topic}: {_DOUBTS[kind].format(name)}")
+            reported.append([name, kind])
+            if kind in _SUSPECT_WARNINGS:
+                await self.context.alert(f"table {self._topic}: {_SUSPECT_WARNINGS[kind].format(name)}")
 
 
 def _has_passed(offsets: Sequence[int], ends: Sequence[int]) -> bool:

@@ -154,7 +154,7 @@ class ChangeEvent(NamedTuple):
         row: The row after the change. For a delete, the key; or the whole row if the table has no key.
         old: The row before an update of a table without a key.
         old_key: For a create that is the second half of a key change.
-        suspects: The columns whose value may be wrong, each with the kind of the doubt: "default" or "array". The
+        suspects: The columns whose value may be wrong, each with the kind of the suspicion: "default" or "array". The
             second matters only if the column has also been "large".
 
     """

@@ -245,7 +245,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         table = await self._open_table(name)
         snapshot = await self._run(load_writable, table)
         if snapshot is None:
-            await self._refuse_twin(table)
+            await self._refuse_case_twin(table)
 
         # If the rows are replaced, only the user's columns stay. A scope shares its columns with the other scopes.
         keeps_columns = self.context.scope or not (load or self._starts_afresh(name))
@@ -271,7 +271,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         stored = Schema(stored.fields, tuple(key) if shard.mode == "upsert" else ())
         return RowBuffer(table, snapshot, stored, partition, is_mirror=self._is_mirror)
 
-    async def _refuse_twin(self, table: LakeTable[Any]) -> None:
+    async def _refuse_case_twin(self, table: LakeTable[Any]) -> None:
         """Raise Permanent if the user has a table beside this new one, whose name differs only in case."""
         parent, slash, name = table.options.path.rstrip("/").rpartition("/")
         if parent.endswith("/") or name.casefold() in map(str.casefold, self._state.tables):  # a bucket, or our own
@@ -280,7 +280,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         with contextlib.suppress(CollectError):  # the task may be allowed to use only its own folder
             store = await address.open_store(table.context, parent or slash or ".")
             with contextlib.closing(store):
-                twins = await self._run(_list_twins, store, name, table.metadata_folder)
+                twins = await self._run(_list_case_twins, store, name, table.metadata_folder)
         if twins:
             raise Permanent(
                 f"the table {name!r} would be created beside the existing table {twins[0]!r}. "
@@ -368,9 +368,9 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         await self._open_table(name)
         if step.action == "begin":
             # Drop what earlier loads of the table have buffered.
-            for target in [target for target in self._buffers if target[0] == name and target[1]]:
-                await self._run(self._buffers.pop(target).discard_files)
-            self._truncated = {target for target in self._truncated if target[0] != name or not target[1]}
+            for output in [output for output in self._buffers if output[0] == name and output[1]]:
+                await self._run(self._buffers.pop(output).discard_files)
+            self._truncated = {output for output in self._truncated if output[0] != name or not output[1]}
             self._state = replace(self._state, loads=self._state.loads | {name: "?"})
 
         if step.action != "truncate":
@@ -399,8 +399,8 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
         from plugins.lakes.publishing import TRUNCATION, join_staged
 
         shard = self._shard
-        staged = {target: buffer.take_files() for target, buffer in self._buffers.items()}
-        staged |= {target: join_staged([TRUNCATION, staged.get(target, StagedRows())]) for target in self._truncated}
+        staged = {output: buffer.take_files() for output, buffer in self._buffers.items()}
+        staged |= {output: join_staged([TRUNCATION, staged.get(output, StagedRows())]) for output in self._truncated}
 
         # A swap needs an entry even if its load has no further rows.
         staged = {(name, step.load): StagedRows() for name, step in self._actions if step.action == "swap"} | staged
@@ -450,7 +450,7 @@ class LakeSink(Sink[OptionsT], Verifiable, Repairable, RoutesChanges):
             self._tables[name].store.remove_files(file.name for file in self._stored.tables[name].files)
         self._stored = self._state.log
         swapped = {name for name, step in actions if step.action == "swap"}
-        self._buffers = {target: buffer for target, buffer in self._buffers.items() if target[0] not in swapped}
+        self._buffers = {output: buffer for output, buffer in self._buffers.items() if output[0] not in swapped}
 
     def _add_changes(
         self, state: TaskState, staged: Mapping[tuple[str, str], StagedRows], actions: Sequence[tuple[str, ChangeStep]]
@@ -714,7 +714,7 @@ def _plan_swap(
     return PendingCommit(staged=rows, replaces=replaces, continues=True, on_delete=on_delete)
 
 
-def _list_twins(store: FileStore, name: str, metadata_folder: str) -> list[str]:
+def _list_case_twins(store: FileStore, name: str, metadata_folder: str) -> list[str]:
     """List the tables of a folder that no task writes, and whose names differ only in case from this one."""
     similar = [folder for folder in store.list_folders() if folder != name and folder.casefold() == name.casefold()]
     telling = {metadata_folder, STATE_FOLDER}

@@ -20,10 +20,10 @@ from plugins.mongodb.scopes import TASKS
 class BookmarkStore:
     """The bookmarks of one task in one collection. `publish`: moves the staged records of a run; idempotent."""
 
-    def __init__(self, target: Collection, task: str, publish: Callable[[RunSummary], Awaitable[None]]) -> None:
-        self._tasks = target.database[TASKS]
-        self._own = {"_id": f"{task} {target.name}"}
-        self._fields = {"task": task, "collection": target.name}
+    def __init__(self, collection: Collection, task: str, publish: Callable[[RunSummary], Awaitable[None]]) -> None:
+        self._tasks = collection.database[TASKS]
+        self._own = {"_id": f"{task} {collection.name}"}
+        self._fields = {"task": task, "collection": collection.name}
         self._publish = publish
 
     async def commit_run(self, run: RunSummary, *, is_staged: bool, replaces: bool = False) -> None:

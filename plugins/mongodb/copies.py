@@ -52,7 +52,7 @@ class CollectionCopy:
     `has_own_ids`: the `_id` of the source is stored as `_source_id`. `scope`: see `plugins.mongodb.scopes`.
     """
 
-    target: Collection
+    destination: Collection
     key: Sequence[str]
     live: Mapping[str, Any]
     written: set[str] | None
@@ -60,7 +60,7 @@ class CollectionCopy:
     scope: Scope = NO_SCOPE
 
     async def has_key_index(self) -> bool:
-        indexes = (await self.target.index_information()).values()
+        indexes = (await self.destination.index_information()).values()
         return bool(self.key) and any([field for field, _ in index["key"]] == list(self.key) for index in indexes)
 
     async def read_documents(
@@ -70,7 +70,7 @@ class CollectionCopy:
         order = [(field, 1) for field in self.key] if is_ordered else None
         seen = set[str]()
         for query in self._build_queries(selection):
-            async with self.target.find_raw_batches(
+            async with self.destination.find_raw_batches(
                 {"$and": [query, self.live]}, sort=order, batch_size=DOCUMENTS_PER_BATCH, session=session
             ) as pages:
                 async for page in pages:
@@ -93,7 +93,7 @@ class CollectionCopy:
 
     async def read_keys(self, selected: dict[str, Any]) -> AsyncGenerator[Batch, None]:
         """Yield the key fields of the documents that match a filter."""
-        async with self.target.find_raw_batches(
+        async with self.destination.find_raw_batches(
             {"$and": [selected, self.live]}, [*self.key, SOURCE_ID], batch_size=DOCUMENTS_PER_BATCH
         ) as pages:
             async for page in pages:
@@ -170,15 +170,15 @@ class CollectionCopy:
 
         if digest_rows([batch async for batch in self.read_documents(repair.selection, session)]) != repair.digest:
             return False
-        await record_deletions(self.target, sum(isinstance(write, DeleteOne) for write in writes))
+        await record_deletions(self.destination, sum(isinstance(write, DeleteOne) for write in writes))
         if writes:
-            await self.target.bulk_write(writes, session=session)
+            await self.destination.bulk_write(writes, session=session)
         return True
 
     async def _find_documents(
         self, key: Sequence[Any], session: "AsyncClientSession | None", *, numbers: bool = False
     ) -> list[RawBSONDocument]:
-        raw: Any = self.target.with_options(_RAW)
+        raw: Any = self.destination.with_options(_RAW)
         return list(await raw.find(self._match_key(key, numbers=numbers), session=session).to_list())
 
 

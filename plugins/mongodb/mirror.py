@@ -34,7 +34,7 @@ from plugins.mongodb.scopes import SOURCE_ID, TASKS, find_replaced, match_scope,
 from plugins.mongodb.staging import RUNS, match_run
 from plugins.mongodb.upserts import (
     Upsert,
-    UpsertTarget,
+    UpsertCollection,
     build_operation,
     build_upsert,
     match_key,
@@ -91,7 +91,7 @@ class ChangeCollections:
         """The collections that the next commit needs -> the visible one for which each stands."""
         self._scope = self.plugin.scope
         self._claimed = set[str]()
-        self._visible: dict[str, UpsertTarget] = {}
+        self._visible: dict[str, UpsertCollection] = {}
         self.count = 0
 
     def _match_state(self, name: str) -> dict[str, Any]:
@@ -127,7 +127,7 @@ class ChangeCollections:
         if name not in self._visible:
             await refuse_case_twin(self._database[name])
             await self._claim_for_scopes(name)
-            self._visible[name] = UpsertTarget(self._database[name], self.context.task, self.plugin)
+            self._visible[name] = UpsertCollection(self._database[name], self.context.task, self.plugin)
 
     # ---- the batches
 
@@ -143,17 +143,17 @@ class ChangeCollections:
         """Keep a batch for the next commit. `documents`: its records after `convert_record`, encoded."""
         step = batch.change or ChangeStep()
         name = self.pattern.name.replace(STREAM_PLACEHOLDER, batch.stream)
-        target = self._name_hidden(name, step.load) if step.load else name
-        for known in (name, target):
+        output = self._name_hidden(name, step.load) if step.load else name
+        for known in (name, output):
             self._names.add_table(known, batch.stream)
         await self._open_visible(name)
 
         if step.action == "begin":
-            self._begun.append((name, target))
-            await self._begin_load(name, target)
+            self._begun.append((name, output))
+            await self._begin_load(name, output)
         elif step.load or (await self._get_state(name)).get("mirrored"):
             # The changes add to a load, or to a collection that was swapped in. The commit checks that it still exists.
-            self._expected[target] = name
+            self._expected[output] = name
         elif self.context.mode == "upsert" and "shared" not in await self._get_state(name):
             # A mirror without a first load: note before its first write whether the collection has foreign documents.
             await self._update_state(name, shared=await self._is_shared(name))
@@ -161,61 +161,61 @@ class ChangeCollections:
         if step.action == "swap":
             self._swaps[name] = step
         elif step.action == "truncate":
-            await self._add_truncation(name, target, step)
+            await self._add_truncation(name, output, step)
         elif not step.action:
-            await self._add_records(name, target, batch, documents, is_load=bool(step.load))
+            await self._add_records(name, output, batch, documents, is_load=bool(step.load))
 
-    async def _add_truncation(self, name: str, target: str, step: ChangeStep) -> None:
+    async def _add_truncation(self, name: str, output: str, step: ChangeStep) -> None:
         if not step.load and await self._is_shared(name):
             raise Permanent(
                 f"the source has emptied its table, but the collection {name!r} also has documents from elsewhere",
                 remedy=("drop it, and ", self.plugin.refresh),
                 code="table-taken",
             )
-        self._writes[object()] = [_Write(target, None)]
+        self._writes[object()] = [_Write(output, None)]
 
     async def _add_records(
-        self, name: str, target: str, batch: Batch, documents: Sequence[bytes], *, is_load: bool
+        self, name: str, output: str, batch: Batch, documents: Sequence[bytes], *, is_load: bool
     ) -> None:
-        """Buffer the records for `target`: the visible collection `name`, or the hidden one of its load."""
+        """Buffer the records for `output`: the visible collection `name`, or the hidden one of its load."""
         key = batch.schema.key if self.context.mode == "upsert" else ()
         if key and self._scope:  # a scope has its key inside `_id`
             key = ("_id",)
-        await self._create_key_index(target, key)
+        await self._create_key_index(output, key)
         await self._visible[name].claim_fields(batch.records, appends=self.context.mode != "upsert" and not is_load)
 
         for record, data in zip(batch.records, documents, strict=True):
-            self._add_record(target, key, data, is_delete=record.get(CHANGE) == "delete")
+            self._add_record(output, key, data, is_delete=record.get(CHANGE) == "delete")
         self.count += len(documents)
 
-    def _add_record(self, target: str, key: Sequence[str], data: bytes, *, is_delete: bool) -> None:
+    def _add_record(self, output: str, key: Sequence[str], data: bytes, *, is_delete: bool) -> None:
         """Buffer the write for one record. It replaces the earlier writes of its key, unless it only marks a delete."""
         from pymongo import DeleteOne, InsertOne, UpdateOne
 
         document = RawBSONDocument(data, RAW_OPTIONS)
         deletes = self.on_delete == "delete"
         if not key and not (is_delete and deletes):
-            self._writes[object()] = [_Write(target, InsertOne(document), len(data), is_repeatable=False)]
+            self._writes[object()] = [_Write(output, InsertOne(document), len(data), is_repeatable=False)]
             return
 
         # Without a key, a delete matches a document by all its fields.
         query = match_key({field: document[field] for field in key or document})
-        row_key = (target, bson.encode(query)) if key else object()
+        row_key = (output, bson.encode(query)) if key else object()
         earlier = self._writes.pop(row_key, [])
         if not is_delete:
-            self._writes[row_key] = [_Write(target, build_upsert(data, key), len(data))]
+            self._writes[row_key] = [_Write(output, build_upsert(data, key), len(data))]
         elif deletes:
-            self._writes[row_key] = [_Write(target, DeleteOne(query), len(data), is_repeatable=bool(key))]
+            self._writes[row_key] = [_Write(output, DeleteOne(query), len(data), is_repeatable=bool(key))]
         else:
             mark = UpdateOne(query, {"$set": build_mark(self.on_delete, document.get(CHANGED_AT))})
-            self._writes[row_key] = [*earlier, _Write(target, mark, len(data))]
+            self._writes[row_key] = [*earlier, _Write(output, mark, len(data))]
 
-    async def _create_key_index(self, target: str, key: tuple[str, ...]) -> None:
-        if key not in ((), ("_id",)) and (target, key) not in self._indexed:
+    async def _create_key_index(self, output: str, key: tuple[str, ...]) -> None:
+        if key not in ((), ("_id",)) and (output, key) not in self._indexed:
             await self._require_collections()
             with _ignore_failure(INDEX_CONFLICT):  # it exists under another name
-                await self._database[target].create_index([(field, 1) for field in key], unique=True, name=KEY_INDEX)
-        self._indexed.add((target, key))
+                await self._database[output].create_index([(field, 1) for field in key], unique=True, name=KEY_INDEX)
+        self._indexed.add((output, key))
 
     # ---- the commit
 
@@ -328,15 +328,15 @@ class ChangeCollections:
 
         existing = await self._database.list_collection_names(filter={"name": {"$in": list(expected)}})
         if self._scope:
-            visible = [name for target, name in expected.items() if target == name and name in existing]
+            visible = [name for output, name in expected.items() if output == name and name in existing]
             for name in visible:
                 if (await self._get_state(name)).get("uuid") != await read_collection_id(self._database[name]):
                     existing.remove(name)  # another scope has created it again
 
-        for target in expected.keys() - set(existing):
-            with self._names.blame(target):
+        for output in expected.keys() - set(existing):
+            with self._names.blame(output):
                 raise Permanent(
-                    f"the collection {target!r} has been dropped, so the copy in {expected[target]!r} is incomplete",
+                    f"the collection {output!r} has been dropped, so the copy in {expected[output]!r} is incomplete",
                     remedy=("to load it again, ", self.plugin.refresh),
                     code="sink-behind",
                 )

@@ -29,69 +29,71 @@ from plugins.shared.tables.names import INTERNAL_PREFIX
 KEYS = f"{INTERNAL_PREFIX}keys"
 
 
-def _match_task(target: Collection, task: str) -> dict[str, Any]:
-    return {"_id": f"{task} {target.name}"}
+def _match_task(collection: Collection, task: str) -> dict[str, Any]:
+    return {"_id": f"{task} {collection.name}"}
 
 
-async def require_newest_run(target: Collection, context: SinkContext) -> Any:
+async def require_newest_run(collection: Collection, context: SinkContext) -> Any:
     """Return the generation and id of the last run that has opened the collection. Raises Permanent if it is newer."""
-    state = await target.database[TASKS].find_one(_match_task(target, context.task)) or {}
+    state = await collection.database[TASKS].find_one(_match_task(collection, context.task)) or {}
     opened = state.get("opened")
     require_current_run((context.generation, context.run), opened)
     return opened
 
 
-async def fence_older_runs(target: Collection, context: SinkContext) -> None:
+async def fence_older_runs(collection: Collection, context: SinkContext) -> None:
     """Shut out older runs. Call it after the position of the shard exists, so that a newer run finds that."""
-    tasks = target.database[TASKS]
-    task = _match_task(target, context.task)
+    tasks = collection.database[TASKS]
+    task = _match_task(collection, context.task)
     own = [context.generation, context.run]
-    await tasks.update_one(task, {"$setOnInsert": {"task": context.task, "collection": target.name}}, upsert=True)
-    while (opened := await require_newest_run(target, context)) != own:
+    await tasks.update_one(task, {"$setOnInsert": {"task": context.task, "collection": collection.name}}, upsert=True)
+    while (opened := await require_newest_run(collection, context)) != own:
         await tasks.update_one({**task, "opened": opened}, {"$set": {"opened": own}})
 
-    positions = target.database[POSITIONS]
-    others = positions.find({**match_run(target, context.task, {"$ne": context.run}), "superseded": None})
+    positions = collection.database[POSITIONS]
+    others = positions.find({**match_run(collection, context.task, {"$ne": context.run}), "superseded": None})
     rank = rank_run(context.generation, context.run)
     if older := [shard["_id"] async for shard in others if rank_run(shard.get("generation", 0), shard["run"]) < rank]:
         await positions.update_many({"_id": {"$in": older}}, {"$set": {"superseded": True}})
 
 
-async def lower_fence(target: Collection, task: str) -> None:
+async def lower_fence(collection: Collection, task: str) -> None:
     """Undo `fence_older_runs` for a generation that was never published."""
-    history = await read_history(target, task)
-    unpublished = {**_match_task(target, task), "opened.0": {"$gt": history.generation}}
+    history = await read_history(collection, task)
+    unpublished = {**_match_task(collection, task), "opened.0": {"$gt": history.generation}}
     change = {"$set": {"opened": [history.generation, history.run]}, "$unset": {"refresh": ""}}
-    await target.database[TASKS].update_one(unpublished, change)
+    await collection.database[TASKS].update_one(unpublished, change)
 
 
-async def track_refresh(target: Collection, context: SinkContext) -> bool:
+async def track_refresh(collection: Collection, context: SinkContext) -> bool:
     """Return whether the task is starting over. That is noted, because it lasts until a run is published completely."""
-    tasks = target.database[TASKS]
-    task = _match_task(target, context.task)
-    if context.generation > (await read_history(target, context.task)).generation:
+    tasks = collection.database[TASKS]
+    task = _match_task(collection, context.task)
+    if context.generation > (await read_history(collection, context.task)).generation:
         await tasks.update_one(task, {"$set": {"refresh": context.generation}})
     return await tasks.find_one({**task, "refresh": context.generation}) is not None
 
 
-async def forget_lost_writers(target: Collection, task: str) -> None:
+async def forget_lost_writers(collection: Collection, task: str) -> None:
     """If a collection was dropped or emptied, forget its other tasks. New documents would hide the loss from them."""
-    database = target.database
-    others = {"collection": target.name, "task": {"$ne": task}, "min_documents": {"$gt": 0}}
+    database = collection.database
+    others = {"collection": collection.name, "task": {"$ne": task}, "min_documents": {"$gt": 0}}
     tasks = await database[TASKS].distinct("task", others)
-    if tasks and not await target.find_one({}, {"_id": 1}):
+    if tasks and not await collection.find_one({}, {"_id": 1}):
         for name in (POSITIONS, KEYS, RUNS, TASKS):
             await database[name].delete_many(
-                {"collection": target.name, "task": {"$in": tasks}, "state": {"$ne": "open"}}
+                {"collection": collection.name, "task": {"$in": tasks}, "state": {"$ne": "open"}}
             )
 
 
-async def mark_overwritten_keys(target: Collection, run: SinkContext, upserts: Sequence[Upsert], session: Any) -> None:
+async def mark_overwritten_keys(
+    collection: Collection, run: SinkContext, upserts: Sequence[Upsert], session: Any
+) -> None:
     """Tell the other tasks that they have not written these documents last. With another key, that holds for all."""
-    keys = target.database[KEYS]
+    keys = collection.database[KEYS]
     fields = " ".join(run.key)
-    for task in await keys.distinct("task", {"collection": target.name, "task": {"$ne": run.task}}):
-        owner = {"collection": target.name, "task": task}
+    for task in await keys.distinct("task", {"collection": collection.name, "task": {"$ne": run.task}}):
+        owner = {"collection": collection.name, "task": task}
         ids = [{**owner, "fields": fields, "key": upsert.key} for upsert in upserts]
         query = {"$or": [{"_id": {"$in": ids}}, {**owner, "fields": {"$ne": fields}}]}
         await keys.update_many(query, {"$set": {"overwritten": True}}, session=session)
@@ -100,11 +102,11 @@ async def mark_overwritten_keys(target: Collection, run: SinkContext, upserts: S
 class SeenKeys:
     """The keys that a task has written into a collection. `key`: their fields."""
 
-    def __init__(self, target: Collection, task: str, key: Sequence[str]) -> None:
-        self._target = target
+    def __init__(self, collection: Collection, task: str, key: Sequence[str]) -> None:
+        self._collection = collection
         self._key = key
-        self._keys: Any = target.database[KEYS].with_options(codec_options=RAW_OPTIONS)
-        self._owner = {"collection": target.name, "task": task, "fields": " ".join(key)}
+        self._keys: Any = collection.database[KEYS].with_options(codec_options=RAW_OPTIONS)
+        self._owner = {"collection": collection.name, "task": task, "fields": " ".join(key)}
 
     async def create_index(self) -> None:
         await self._keys.create_index([(field, 1) for field in (*self._owner, "run")])
@@ -126,23 +128,23 @@ class SeenKeys:
 
     async def is_always_tracked(self) -> bool:
         """Tell whether runs without `on_delete` record their keys too."""
-        task = _match_task(self._target, self._owner["task"])
-        return await self._target.database[TASKS].find_one({**task, "always_tracks": True}) is not None
+        task = _match_task(self._collection, self._owner["task"])
+        return await self._collection.database[TASKS].find_one({**task, "always_tracks": True}) is not None
 
     async def track_all_runs(self, scope: Scope, *, has_untracked_rows: bool) -> None:
         """See `DeletesByKey.track_keys`."""
         if await self.is_always_tracked():
             return
         task = self._owner["task"]
-        tasks = self._target.database[TASKS]
-        has_written = await tasks.find_one({**_match_task(self._target, task), "opened": {"$exists": True}})
+        tasks = self._collection.database[TASKS]
+        has_written = await tasks.find_one({**_match_task(self._collection, task), "opened": {"$exists": True}})
         is_incomplete = has_untracked_rows or not await self._keys.find_one(self._owner)
-        if has_written and is_incomplete and (scope or not await is_collection_shared(self._target, task)):
+        if has_written and is_incomplete and (scope or not await is_collection_shared(self._collection, task)):
             await self.adopt_documents(scope)
-        await tasks.update_one(_match_task(self._target, task), {"$set": {"always_tracks": True}})
+        await tasks.update_one(_match_task(self._collection, task), {"$set": {"always_tracks": True}})
 
     async def adopt_documents(self, scope: Scope) -> None:
-        raw: Any = self._target.with_options(codec_options=RAW_OPTIONS)
+        raw: Any = self._collection.with_options(codec_options=RAW_OPTIONS)
         has_key = {field: {"$exists": True} for field in self._key}
         async with raw.find({"$and": [has_key, match_scope(scope), {DELETED_AT: None}]}, list(self._key)) as cursor:
             while documents := await cursor.to_list(DELETE_CHUNK):
@@ -150,7 +152,7 @@ class SeenKeys:
 
     async def build_own_filters(self, unseen_by: str) -> AsyncGenerator[dict[str, Any], None]:
         """Yield filters that together find the documents of `DeletesByKey.read_own_keys`."""
-        is_collated = "collation" in await self._target.options()
+        is_collated = "collation" in await self._collection.options()
         own: dict[str, Any] = {**self._owner, "overwritten": None}
         if unseen_by:
             own["run"] = {"$ne": unseen_by}
@@ -160,7 +162,7 @@ class SeenKeys:
 
     async def delete_documents(self, run: SinkContext, documents: Sequence[Any], *, is_soft: bool) -> int:
         """Delete or mark those of these raw documents that the task has written last, and count them."""
-        await require_newest_run(self._target, run)
+        await require_newest_run(self._collection, run)
         keyed = [document for document in documents if all(field in document for field in self._key)]
         ids = [{**self._owner, "key": build_upsert(document.raw, self._key).key} for document in keyed]
         own = {"_id": {"$in": ids}, "overwritten": None}
@@ -170,14 +172,14 @@ class SeenKeys:
 
     async def apply_on_delete(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         """Sweep after a complete full run. If `on_delete` is new to the task, warn of the documents that it misses."""
-        tasks = self._target.database[TASKS]
-        task = _match_task(self._target, run.task)
+        tasks = self._collection.database[TASKS]
+        task = _match_task(self._collection, run.task)
         if on_delete != "keep":
             if not (run.replaces and run.complete):
                 return
             overwritten = {**self._owner, "run": {"$ne": run.run}, "overwritten": True}
             if (await self._keys.delete_many(overwritten)).deleted_count:
-                context.warn(explain_kept_rows(f"the collection {self._target.name!r}", has_active_writer=True))
+                context.warn(explain_kept_rows(f"the collection {self._collection.name!r}", has_active_writer=True))
 
             unseen = {**self._owner, "run": {"$ne": run.run}}
             await self._sweep_documents(run, unseen, is_soft=on_delete == "soft_delete")
@@ -189,15 +191,15 @@ class SeenKeys:
 
     async def finish_refresh(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         """If the run has started over, warn of the documents that it has not written."""
-        tasks = self._target.database[TASKS]
-        task = {**_match_task(self._target, run.task), "refresh": run.generation}
+        tasks = self._collection.database[TASKS]
+        task = {**_match_task(self._collection, run.task), "refresh": run.generation}
         if not (run.complete and await tasks.find_one(task)):
             return
         if (kept := await self._count_unseen(run, on_delete, context.scope)) > 0:
             context.warn(
-                f"the collection {self._target.name!r} keeps {format_count(kept, 'document')} that this run did not "
-                "copy, because an upsert into MongoDB does not remove them when it starts over; delete them yourself, "
-                f"or, if nothing else writes there, empty the collection and {context.refresh}"
+                f"the collection {self._collection.name!r} keeps {format_count(kept, 'document')} that this run did "
+                "not copy, because an upsert into MongoDB does not remove them when it starts over; delete them "
+                f"yourself, or, if nothing else writes there, empty the collection and {context.refresh}"
             )
         await tasks.update_one(task, {"$unset": {"refresh": ""}})
         if on_delete == "keep" and not await self.is_always_tracked():
@@ -205,23 +207,23 @@ class SeenKeys:
 
     async def _count_unseen(self, run: RunSummary, on_delete: OnDelete, scope: Scope) -> int:
         live = {DELETED_AT: None} if on_delete == "soft_delete" else {}
-        documents = await self._target.count_documents({**live, **match_scope(scope)})
+        documents = await self._collection.count_documents({**live, **match_scope(scope)})
         seen: int = await self._keys.count_documents({**self._owner, "run": {"$gte": run.run}})
         return documents - seen
 
     async def _report_missed_deletes(self, run: RunSummary, on_delete: OnDelete, context: PluginContext) -> None:
         if (missed := await self._count_unseen(run, on_delete, context.scope)) > 0:
-            is_shared = await is_collection_shared(self._target, run.task)
+            is_shared = await is_collection_shared(self._collection, run.task)
             remedy = "" if is_shared else f"empty the collection and {context.refresh}"
-            context.warn(explain_missed_deletes(f"the collection {self._target.name!r}", missed, remedy))
+            context.warn(explain_missed_deletes(f"the collection {self._collection.name!r}", missed, remedy))
 
     async def _sweep_documents(self, run: RunSummary | SinkContext, unseen: dict[str, Any], *, is_soft: bool) -> None:
         """Delete or mark the documents whose keys match `unseen`. If a newer run has begun, it is left to that run."""
         from pymongo import DeleteOne, UpdateOne
 
-        database = self._target.database
-        is_collated = "collation" in await self._target.options()
-        newest = {**_match_task(self._target, run.task), "opened": [run.generation, run.run]}
+        database = self._collection.database
+        is_collated = "collation" in await self._collection.options()
+        newest = {**_match_task(self._collection, run.task), "opened": [run.generation, run.run]}
         mark = {"$set": {DELETED_AT: dt.datetime.now(dt.UTC)}}
 
         async def sweep_chunk(session: Any) -> bool:
@@ -230,8 +232,8 @@ class SeenKeys:
                 return False
             queries = [match_key(key["key"], is_collated=is_collated) for key in ids]
             writes: list[Any] = [UpdateOne(query, mark) if is_soft else DeleteOne(query) for query in queries]
-            await record_deletions(self._target, 0 if is_soft else len(writes))
-            await self._target.bulk_write(writes, session=session)
+            await record_deletions(self._collection, 0 if is_soft else len(writes))
+            await self._collection.bulk_write(writes, session=session)
             await self._keys.delete_many({"_id": {"$in": ids}}, session=session)
             return True
 
@@ -245,8 +247,8 @@ class SeenKeys:
                     has_more = await sweep_chunk(None)
 
 
-async def erase_keys(target: Collection, field: str, conditions: Sequence[dict[str, Any]], task: str) -> None:
+async def erase_keys(collection: Collection, field: str, conditions: Sequence[dict[str, Any]], task: str) -> None:
     """Forget the keys that have an erased value. A scope has its key inside `_id`."""
     paths = (f"_id.key.{field}", f"_id.key._id.{field}")
     erased = [{path: condition} for path in paths for condition in conditions]
-    await target.database[KEYS].delete_many({"collection": target.name, "task": task, "$or": erased})
+    await collection.database[KEYS].delete_many({"collection": collection.name, "task": task, "$or": erased})

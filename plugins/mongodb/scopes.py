@@ -48,39 +48,39 @@ def restore_id(document: dict[str, Any]) -> dict[str, Any]:
     return document
 
 
-async def claim_collection(target: Collection, task: str, scope: Scope) -> None:
+async def claim_collection(collection: Collection, task: str, scope: Scope) -> None:
     """Reserve a collection for the scopes of a task. Raises Permanent if anybody else uses it."""
-    tasks = target.database[TASKS]
+    tasks = collection.database[TASKS]
     owner = name_shared_owner(task)
-    claim = {"_id": f"{owner} {target.name}"}
+    claim = {"_id": f"{owner} {collection.name}"}
     if await tasks.find_one(claim):
         return
-    others = {"collection": target.name, "task": {"$ne": name_main_task(task)}}
-    is_used = await read_collection_id(target) and (await target.find_one({}) or await tasks.find_one(others))
+    others = {"collection": collection.name, "task": {"$ne": name_main_task(task)}}
+    is_used = await read_collection_id(collection) and (await collection.find_one({}) or await tasks.find_one(others))
     # Read the claim again: another scope may have begun meanwhile.
-    if target.name.startswith((INTERNAL_PREFIX, "system.")) or (is_used and not await tasks.find_one(claim)):
+    if collection.name.startswith((INTERNAL_PREFIX, "system.")) or (is_used and not await tasks.find_one(claim)):
         raise Permanent(
-            f"the collection {target.name!r} was not created by the {scope.noun}s of this task; "
+            f"the collection {collection.name!r} was not created by the {scope.noun}s of this task; "
             "choose another collection, or drop it",
             code="table-taken",
         )
-    await tasks.update_one(claim, {"$set": {"task": owner, "collection": target.name}}, upsert=True)
+    await tasks.update_one(claim, {"$set": {"task": owner, "collection": collection.name}}, upsert=True)
 
 
-async def open_collection(target: Collection, task: str, scope: Scope) -> None:
+async def open_collection(collection: Collection, task: str, scope: Scope) -> None:
     """Claim a collection, and create it with its index."""
-    await claim_collection(target, task, scope)
-    await target.create_index(scope.column)
+    await claim_collection(collection, task, scope)
+    await collection.create_index(scope.column)
 
 
-async def read_collection_id(target: Collection) -> Any:
+async def read_collection_id(collection: Collection) -> Any:
     """Return a value that changes when the collection is dropped and created again; None if it does not exist."""
-    entries = await (await target.database.list_collections(filter={"name": target.name})).to_list()
+    entries = await (await collection.database.list_collections(filter={"name": collection.name})).to_list()
     return entries[0]["info"].get("uuid", "view") if entries else None
 
 
 async def find_replaced(
-    target: Collection, scope: Scope, source: Collection, id_field: str, absent: Mapping[str, Any]
+    collection: Collection, scope: Scope, source: Collection, id_field: str, absent: Mapping[str, Any]
 ) -> AsyncIterator[dict[str, Any]]:
     """Yield filters for the documents of a scope that `source` lacks.
 
@@ -93,6 +93,6 @@ async def find_replaced(
         {"$match": absent},
         {"$project": {"_id": 1}},
     ]
-    async with await target.with_options(codec_options=RAW_OPTIONS).aggregate(steps) as cursor:
+    async with await collection.with_options(codec_options=RAW_OPTIONS).aggregate(steps) as cursor:
         while documents := await cursor.to_list(DELETE_CHUNK):
             yield {"_id": {"$in": [document["_id"] for document in documents]}}

@@ -80,7 +80,7 @@ from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, m
 from plugins.mongodb.newest_rows import CollectionMarks
 from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, open_bookmarks, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
-from plugins.mongodb.upserts import Upsert, UpsertTarget, build_upsert, find_existing
+from plugins.mongodb.upserts import Upsert, UpsertCollection, build_upsert, find_existing
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.tables.buffer import BufferedBatch, WriteBuffer
 from plugins.shared.tables.row_marks import (
@@ -163,28 +163,28 @@ class MongoSink(
         scope = self.context.scope
         self._context = context
         with translate_mongo_errors(self.options):
-            self._target = await self._mongo.get_collection()
-            self._positions: Collection = self._target.database[POSITIONS]
-            self._upserts = UpsertTarget(self._target, context.task, self.context)
+            self._collection = await self._mongo.get_collection()
+            self._positions: Collection = self._collection.database[POSITIONS]
+            self._upserts = UpsertCollection(self._collection, context.task, self.context)
 
-            await verify.refuse_case_twin(self._target)
+            await verify.refuse_case_twin(self._collection)
             if not context.replaces:
-                await open_bookmarks(self._target, context.task, self.context).finish_pending_run()
+                await open_bookmarks(self._collection, context.task, self.context).finish_pending_run()
             if not context.changes:
-                self._validator = await validation.read_validator(self._target)
+                self._validator = await validation.read_validator(self._collection)
                 self._types = validation.list_declared_types(self._validator) | self.options.types
             if not (scope or context.changes or context.consumed):
-                await runs.forget_lost_writers(self._target, context.task)
+                await runs.forget_lost_writers(self._collection, context.task)
             if scope and not context.changes:
-                await scopes.open_collection(self._target, context.task, self.context.scope)
+                await scopes.open_collection(self._collection, context.task, self.context.scope)
 
             if context.changes:
                 await self._open_changes()
             elif context.mode == "upsert":
-                await verify.restart_emptied_upsert(self._target, context, scope)
+                await verify.restart_emptied_upsert(self._collection, context, scope)
                 return await self._open_upsert()
             else:
-                self._staging = StagingCollection(self._target, context)
+                self._staging = StagingCollection(self._collection, context)
                 await self._staging.open(is_shared=bool(scope))
             return await self._load_checkpoint()
 
@@ -192,7 +192,7 @@ class MongoSink(
         if STREAM_PLACEHOLDER in self.options.url:
             raise Permanent("the changes of all tables go into one database; remove {stream} from url", code="options")
         self._changes = ChangeCollections(
-            self._target,
+            self._collection,
             self._context,
             self.context,
             choose_on_delete(self.options.on_delete, changes=self._context.mode == "upsert"),
@@ -234,14 +234,14 @@ class MongoSink(
         with translate_mongo_errors(self.options):
             upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
             is_shared = not self.context.scope and (
-                self._has_joined or await verify.has_other_writer(self._target, self._context.task)
+                self._has_joined or await verify.has_other_writer(self._collection, self._context.task)
             )
             if is_shared:  # the documents may be another writer's, so they stay
                 if not batch.is_only_version or await self._upserts.may_have_keys(upserts):
-                    self.context.warn(explain_kept_rows(f"the collection {self._target.name!r}"))
+                    self.context.warn(explain_kept_rows(f"the collection {self._collection.name!r}"))
                 return
             removals = await self._upserts.build_removals([upsert.key for upsert in upserts], is_soft=is_soft)
-            await verify.record_deletions(self._target, 0 if is_soft else len(removals))
+            await verify.record_deletions(self._collection, 0 if is_soft else len(removals))
         self._buffer.add(batch.end, removals, sum(map(len, documents)))
 
     def _list_key_fields(self, key: Sequence[str]) -> Sequence[str]:
@@ -257,9 +257,9 @@ class MongoSink(
         if not (self._validator and documents):
             return
         with translate_mongo_errors(self.options):
-            invalid = await validation.find_invalid(self._target, self._validator, documents)
+            invalid = await validation.find_invalid(self._collection, self._validator, documents)
         if invalid:
-            reason = f"the validator of {self._target.name!r} refuses it; correct the row, or change the validator"
+            reason = f"the validator of {self._collection.name!r} refuses it; correct the row, or change the validator"
             raise RecordsRefused([RecordError(batch.records[index], reason, code="refused") for index in invalid])
 
     async def _refuse_taken_ids(self, batch: Batch, documents: Sequence[bytes]) -> None:
@@ -271,11 +271,11 @@ class MongoSink(
             index: build_upsert(documents[index], ["_id"]) for index, row in enumerate(batch.records) if "_id" in row
         }
         if ids and (
-            await verify.has_joined_collection(self._target, context.task)
-            or await verify.has_other_writer(self._target, context.task)
+            await verify.has_joined_collection(self._collection, context.task)
+            or await verify.has_other_writer(self._collection, context.task)
         ):
             reason = 'the collection has a document with this _id; to replace it, give the sink key = ["_id"]'
-            if taken := await find_existing(self._target, ids):
+            if taken := await find_existing(self._collection, ids):
                 raise RecordsRefused([RecordError(batch.records[index], reason, code="key") for index in taken])
 
     async def check_batch(self, batch: Batch) -> None:
@@ -308,18 +308,18 @@ class MongoSink(
 
     async def publish(self, run: RunSummary) -> None:
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
-            bookmarks = open_bookmarks(target, run.task, self.context)
-            await publish_run(target, run, self.context, bookmarks)
+            collection = await self._mongo.get_collection()
+            bookmarks = open_bookmarks(collection, run.task, self.context)
+            await publish_run(collection, run, self.context, bookmarks)
             await bookmarks.finish_pending_run()
             marks = await self._open_marks(run.task)
             if run.key:
-                seen_keys = runs.SeenKeys(target, run.task, self._list_key_fields(run.key))
+                seen_keys = runs.SeenKeys(collection, run.task, self._list_key_fields(run.key))
                 on_delete = choose_on_delete(self.options.on_delete, changes=False)
                 async with marks.track_marked_rows(may_delete=on_delete != "keep"):
                     await seen_keys.apply_on_delete(run, on_delete, self.context)
                 await seen_keys.finish_refresh(run, on_delete, self.context)
-            await verify.record_published_count(target, run, self.context.scope)
+            await verify.record_published_count(collection, run, self.context.scope)
             await marks.publish_marks(run)
 
     async def _open_marks(self, task: str) -> CollectionMarks:
@@ -351,7 +351,7 @@ class MongoSink(
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
             seeks = await collection.has_key_index()
-            is_shared = not self.context.scope and await verify.is_collection_shared(collection.target, copy.task)
+            is_shared = not self.context.scope and await verify.is_collection_shared(collection.destination, copy.task)
 
         named = []
         for path, name in self.options.types.items():
@@ -383,16 +383,16 @@ class MongoSink(
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
             limit: dict[str, Any] = {"limit": copy.count_limit} if copy.count_limit else {}
-            return await collection.target.count_documents(collection.live, **limit)
+            return await collection.destination.count_documents(collection.live, **limit)
 
     async def find_highest_value(self, copy: CopyContext, field: str, now: float) -> Any:  # noqa: ARG002 -- the contract's
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
-            return await find_present_maximum(target, scopes.match_scope(self.context.scope), field, now)
+            collection = await self._mongo.get_collection()
+            return await find_present_maximum(collection, scopes.match_scope(self.context.scope), field, now)
 
     async def was_erased(self, copy: CopyContext) -> bool:
         with translate_mongo_errors(self.options):
-            return await verify.was_erased((await self._open_copy(copy)).target, copy.task)
+            return await verify.was_erased((await self._open_copy(copy)).destination, copy.task)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
         self._context = SinkContext(task=copy.task, run="", shard="", key=copy.key, mode=copy.mode)
@@ -415,19 +415,19 @@ class MongoSink(
             collection = await self._open_copy(copy)
 
             if self.context.scope:
-                await scopes.claim_collection(collection.target, copy.task, self.context.scope)
+                await scopes.claim_collection(collection.destination, copy.task, self.context.scope)
 
             # `written` is None if the task has never written to this collection.
             if collection.written is not None:
-                await UpsertTarget(collection.target, copy.task, self.context).claim_fields(records)
+                await UpsertCollection(collection.destination, copy.task, self.context).claim_fields(records)
             tracks_keys = copy.mode == "upsert" and not copy.changes and on_delete != "keep"  # see `runs`
             if encoded and tracks_keys:
                 key = self._list_key_fields(copy.key)
-                seen_keys = runs.SeenKeys(collection.target, copy.task, key)
+                seen_keys = runs.SeenKeys(collection.destination, copy.task, key)
                 await seen_keys.adopt_keys([build_upsert(data, key) for data in encoded])
 
             write = functools.partial(collection.repair_documents, repair, encoded, mark)
-            async with CollectionMarks(collection.target, copy.task).track_marked_rows():
+            async with CollectionMarks(collection.destination, copy.task).track_marked_rows():
                 if not await self._has_transactions():
                     return await write(None)
                 async with (await self._mongo.get_client()).start_session() as session:
@@ -454,7 +454,7 @@ class MongoSink(
     async def read_own_keys(self, copy: CopyContext, *, unseen_by: str = "") -> AsyncGenerator[Batch, None]:
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
-            seen_keys = runs.SeenKeys(collection.target, copy.task, self._list_key_fields(copy.key))
+            seen_keys = runs.SeenKeys(collection.destination, copy.task, self._list_key_fields(copy.key))
             async with contextlib.aclosing(seen_keys.build_own_filters(unseen_by)) as filters:
                 async for selected in filters:
                     for batch in [batch async for batch in collection.read_keys(selected)]:
@@ -464,7 +464,7 @@ class MongoSink(
         with translate_mongo_errors(self.options):
             collection = await self._open_copy(copy)
             documents = list(filter(None, [await collection.find_document(key) for key in keys]))
-            seen_keys = runs.SeenKeys(collection.target, copy.task, self._list_key_fields(copy.key))
+            seen_keys = runs.SeenKeys(collection.destination, copy.task, self._list_key_fields(copy.key))
             async with (await self._open_marks(copy.task)).track_marked_rows():
                 deleted = await seen_keys.delete_documents(
                     run, documents, is_soft=self.options.on_delete == "soft_delete"
@@ -478,11 +478,11 @@ class MongoSink(
         elif self.options.on_delete == "soft_delete":
             live = {DELETED_AT: None}
         name = self.options.collection.replace(STREAM_PLACEHOLDER, copy.stream) if copy.changes else ""
-        target = await self._mongo.get_collection(name)
-        written = await UpsertTarget(target, copy.task, self.context).read_written_fields()
+        collection = await self._mongo.get_collection(name)
+        written = await UpsertCollection(collection, copy.task, self.context).read_written_fields()
         own_ids = copy.changes and has_own_ids(copy.key)
         scope = self.context.scope
-        return CollectionCopy(target, copy.key, live | scopes.match_scope(scope), written, own_ids, scope)
+        return CollectionCopy(collection, copy.key, live | scopes.match_scope(scope), written, own_ids, scope)
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
         checksum = 0
@@ -497,37 +497,37 @@ class MongoSink(
 
     async def take_over(self, task: str) -> None:
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
-            await target.database[runs.KEYS].delete_many({"collection": target.name, "task": {"$ne": task}})
-            await verify.take_over_collection(target, task)
+            collection = await self._mongo.get_collection()
+            await collection.database[runs.KEYS].delete_many({"collection": collection.name, "task": {"$ne": task}})
+            await verify.take_over_collection(collection, task)
 
     async def read_history(self, task: str) -> SinkHistory:
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
-            history = await verify.read_history(target, task)
+            collection = await self._mongo.get_collection()
+            history = await verify.read_history(collection, task)
             if history.identity or self.context.scope:
                 return history
-            return msgspec.structs.replace(history, others=await verify.list_other_writers(target, task))
+            return msgspec.structs.replace(history, others=await verify.list_other_writers(collection, task))
 
     async def write_identity(self, task: str, identity: str) -> None:
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
+            collection = await self._mongo.get_collection()
             if self.context.scope:
-                await scopes.claim_collection(target, task, self.context.scope)
-            await verify.write_identity(target, task, identity)
+                await scopes.claim_collection(collection, task, self.context.scope)
+            await verify.write_identity(collection, task, identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
-            return await verify.verify_published(target, task, self.context.scope, accept=accept)
+            collection = await self._mongo.get_collection()
+            return await verify.verify_published(collection, task, self.context.scope, accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
-            await verify.restart_emptied_upsert(target, context, self.context.scope)
-            return await verify.verify_shards(target, context, shards, discard=discard)
+            collection = await self._mongo.get_collection()
+            await verify.restart_emptied_upsert(collection, context, self.context.scope)
+            return await verify.verify_shards(collection, context, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
         """Erase published records only."""
@@ -536,29 +536,33 @@ class MongoSink(
         wanted = {"$or": [{erasure.field: condition} for condition in _build_erase_conditions(erasure)]}
         wanted |= scopes.match_scope(self.context.scope)
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
-            count = await target.count_documents(wanted)
-            if count and erasure.spares_shared and await verify.list_other_writers(target, erasure.task):
-                raise build_shared_expiry_error(f"collection {target.name!r}")
+            collection = await self._mongo.get_collection()
+            count = await collection.count_documents(wanted)
+            if count and erasure.spares_shared and await verify.list_other_writers(collection, erasure.task):
+                raise build_shared_expiry_error(f"collection {collection.name!r}")
             if erasure.plan:
                 return count
 
-            await verify.record_deletions(target, count)
-            async with CollectionMarks(target, erasure.task).track_marked_rows():
-                deleted = (await target.delete_many(wanted)).deleted_count
-            await verify.record_deletions(target, deleted)  # again, because a publish may have counted them meanwhile
-            await verify.record_erasure(target, erasure.task, self.context.scope, deleted)
-            await runs.erase_keys(target, erasure.field, _build_erase_conditions(erasure), erasure.task)
+            await verify.record_deletions(collection, count)
+            async with CollectionMarks(collection, erasure.task).track_marked_rows():
+                deleted = (await collection.delete_many(wanted)).deleted_count
+            await verify.record_deletions(
+                collection, deleted
+            )  # again, because a publish may have counted them meanwhile
+            await verify.record_erasure(collection, erasure.task, self.context.scope, deleted)
+            await runs.erase_keys(collection, erasure.field, _build_erase_conditions(erasure), erasure.task)
             return deleted
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
         with translate_mongo_errors(self.options):
-            target = await self._mongo.get_collection()
-            async for shard in target.database[POSITIONS].find({"task": erasure.task, "collection": target.name}):
+            collection = await self._mongo.get_collection()
+            async for shard in collection.database[POSITIONS].find(
+                {"task": erasure.task, "collection": collection.name}
+            ):
                 stored = (msgspec.json.decode(shard.get(name) or "null") for name in ("position", "high"))
                 if erasure.occurs_in_checkpoint(*stored):
                     return [f"the collection {POSITIONS}"]
-            history = await verify.read_history(target, erasure.task)
+            history = await verify.read_history(collection, erasure.task)
         return [f"the collection {scopes.TASKS}"] if occurs_in_bookmarks(erasure, history.bookmarks) else []
 
     async def shutdown(self) -> None:
@@ -571,12 +575,12 @@ class MongoSink(
     async def _open_upsert(self) -> Checkpoint:
         context = self._context
         checkpoint = await self._load_checkpoint()
-        await runs.fence_older_runs(self._target, context)
+        await runs.fence_older_runs(self._collection, context)
         self._transactions = await self._has_transactions()
-        self._has_joined = not self.context.scope and await verify.has_joined_collection(self._target, context.task)
+        self._has_joined = not self.context.scope and await verify.has_joined_collection(self._collection, context.task)
         self._seen_keys: runs.SeenKeys | None = None
-        is_refresh = await runs.track_refresh(self._target, context)
-        seen_keys = runs.SeenKeys(self._target, context.task, self._list_key_fields(context.key))
+        is_refresh = await runs.track_refresh(self._collection, context)
+        seen_keys = runs.SeenKeys(self._collection, context.task, self._list_key_fields(context.key))
         deletes = choose_on_delete(self.options.on_delete, changes=False) != "keep"
         if is_refresh or deletes or await seen_keys.is_always_tracked():
             self._seen_keys = seen_keys
@@ -590,12 +594,12 @@ class MongoSink(
 
         if list(key) == ["_id"]:
             return
-        await self._upserts.refuse_twin_fields(key)
+        await self._upserts.refuse_case_twin_fields(key)
         try:
-            await self._target.create_index([(field, 1) for field in key], unique=True)
+            await self._collection.create_index([(field, 1) for field in key], unique=True)
         except DuplicateKeyError:
             raise Permanent(
-                f"several documents of {self._target.name!r} have the same {', '.join(key)}, or none; "
+                f"several documents of {self._collection.name!r} have the same {', '.join(key)}, or none; "
                 "correct or delete them, or choose another key",
                 code="key",
             ) from None
@@ -606,7 +610,7 @@ class MongoSink(
 
         context = self._context
         null = encode_position(None)
-        shard_fields = {**match_run(self._target, context.task, context.run), "shard": context.shard}
+        shard_fields = {**match_run(self._collection, context.task, context.run), "shard": context.shard}
         self._checkpoint_filter = {"_id": " ".join(shard_fields.values())}
         initial = {
             **shard_fields,
@@ -671,7 +675,7 @@ class MongoSink(
 
     async def _write_batch(self, session: "AsyncClientSession | None", expected: Position, step: BufferedBatch) -> None:
         if session is None:  # no transaction would take the documents back, so the position is checked first
-            await runs.require_newest_run(self._target, self._context)
+            await runs.require_newest_run(self._collection, self._context)
             if (stored := await self._read_position()) != encode_position(expected):
                 raise PositionMoved(msgspec.json.decode(stored))
 
@@ -680,8 +684,10 @@ class MongoSink(
             if self._seen_keys is not None and upserts:
                 await self._seen_keys.record_keys(upserts, self._context.run, session)
             if upserts and not self.context.scope:
-                await runs.mark_overwritten_keys(self._target, self._context, upserts, session)
-            await self._target.bulk_write(await self._upserts.build_operations(step.writes, session), session=session)
+                await runs.mark_overwritten_keys(self._collection, self._context, upserts, session)
+            await self._collection.bulk_write(
+                await self._upserts.build_operations(step.writes, session), session=session
+            )
         await self._advance_checkpoint(expected, step.end, len(upserts), session=session)
 
     async def _advance_checkpoint(
@@ -702,7 +708,7 @@ class MongoSink(
             change["$push"] = {"marks": commit_id}
         query = {**self._checkpoint_filter, "position": encode_position(expected), "superseded": None}
         if not (await self._positions.update_one(query, change, session=session)).matched_count:
-            await runs.require_newest_run(self._target, self._context)
+            await runs.require_newest_run(self._collection, self._context)
             raise PositionMoved(msgspec.json.decode(await self._read_position()))
 
     async def _read_position(self) -> str:

@@ -36,7 +36,7 @@ from collect_node.plugin.tables import build_foreign_rows_error, build_taken_err
 from plugins.mongodb.bookmarks import BookmarkStore
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS, find_replaced, match_scope
-from plugins.mongodb.upserts import FIELDS, UpsertTarget, select_fields
+from plugins.mongodb.upserts import FIELDS, UpsertCollection, select_fields
 from plugins.shared.tables.names import INTERNAL_PREFIX
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
@@ -48,10 +48,10 @@ CONVERSION_FAILURE = 241
 class StagingCollection:
     """The staged records of one shard."""
 
-    def __init__(self, target: Collection, context: SinkContext) -> None:
-        self._target = target
+    def __init__(self, collection: Collection, context: SinkContext) -> None:
+        self._collection = collection
         self._context = context
-        self._staged = get_staging_collection(target, context.task, context.run)
+        self._staged = get_staging_collection(collection, context.task, context.run)
         self._commit_id = ObjectId()
         self._count = 0
 
@@ -60,15 +60,15 @@ class StagingCollection:
         from pymongo import ReturnDocument
 
         context = self._context
-        runs = self._target.database[RUNS]
+        runs = self._collection.database[RUNS]
         if context.mode == "replace" and not is_shared:
-            other = await _find_other_task(self._target, context.task)
+            other = await _find_other_task(self._collection, context.task)
             if other:
-                raise build_taken_error(f"the collection {self._target.name!r}", other)
+                raise build_taken_error(f"the collection {self._collection.name!r}", other)
 
-        run = match_run(self._target, context.task, context.run)
+        run = match_run(self._collection, context.task, context.run)
         stored: Any = await runs.find_one_and_update(
-            {"_id": _format_run_id(self._target, context.task, context.run)},
+            {"_id": _format_run_id(self._collection, context.task, context.run)},
             {"$setOnInsert": {**run, "generation": context.generation, "state": "open"}},
             upsert=True,
             return_document=ReturnDocument.AFTER,
@@ -96,29 +96,29 @@ class StagingCollection:
         return count, commit_id if count else None
 
 
-def open_bookmarks(target: Collection, task: str, plugin: PluginContext) -> BookmarkStore:
-    return BookmarkStore(target, task, lambda run: publish_run(target, run, plugin, None))
+def open_bookmarks(collection: Collection, task: str, plugin: PluginContext) -> BookmarkStore:
+    return BookmarkStore(collection, task, lambda run: publish_run(collection, run, plugin, None))
 
 
 async def publish_run(
-    target: Collection, run: RunSummary, plugin: PluginContext, bookmarks: BookmarkStore | None
+    collection: Collection, run: RunSummary, plugin: PluginContext, bookmarks: BookmarkStore | None
 ) -> None:
-    """Add the finished shards of a run to the target, or replace the target's documents by them.
+    """Add the finished shards of a run to the collection, or replace its documents by them.
 
     `bookmarks`: None if they have the run already.
     """
-    runs = target.database[RUNS]
-    run_document = await runs.find_one({"_id": _format_run_id(target, run.task, run.run)})
+    runs = collection.database[RUNS]
+    run_document = await runs.find_one({"_id": _format_run_id(collection, run.task, run.run)})
     if run_document is not None and run_document["state"] != "complete":
-        await _publish_staged_records(target, run, run_document, plugin, bookmarks)
+        await _publish_staged_records(collection, run, run_document, plugin, bookmarks)
     elif run_document is None and bookmarks:
         await bookmarks.commit_run(run, is_staged=False)
     if run.complete:
-        await target.database[POSITIONS].delete_many(match_run(target, run.task, {"$lt": run.run}))
+        await collection.database[POSITIONS].delete_many(match_run(collection, run.task, {"$lt": run.run}))
 
 
 async def _publish_staged_records(
-    target: Collection,
+    collection: Collection,
     run: RunSummary,
     run_document: dict[str, Any],
     plugin: PluginContext,
@@ -126,13 +126,13 @@ async def _publish_staged_records(
 ) -> None:
     """Take a run through the states that the module describes, and then discard the older runs."""
     scope = plugin.scope
-    runs = target.database[RUNS]
+    runs = collection.database[RUNS]
     if run_document["state"] == "dropped":
         if run.replaces:
             return
         raise build_superseded_error(run.run)
 
-    others = match_run(target, run.task, {"$ne": run.run})
+    others = match_run(collection, run.task, {"$ne": run.run})
     before = await runs.find_one({**others, "state": {"$in": PUBLISHED_STATES}}, sort=[("generation", -1), ("run", -1)])
     publication = decide_publication(run, None if before is None else (before["generation"], before["run"]))
     # DEFER: the run would replace the published result, so it stays hidden until it is complete.
@@ -141,72 +141,74 @@ async def _publish_staged_records(
 
     replaces = publication is Publication.REPLACE
     is_first = before is None and run_document["state"] == "open"
-    if replaces and not scope and await _has_foreign_documents(target, run.task, is_first=is_first):
-        raise build_foreign_rows_error(f"the collection {target.name!r}")
+    if replaces and not scope and await _has_foreign_documents(collection, run.task, is_first=is_first):
+        raise build_foreign_rows_error(f"the collection {collection.name!r}")
 
     if bookmarks:
         await bookmarks.commit_run(run, is_staged=True, replaces=replaces and not scope)
     await runs.update_one({"_id": run_document["_id"], "state": "open"}, {"$set": {"state": "begun"}})
     has_own_documents = before is not None and before["run"] != "0"  # that run stands for a collection taken over
-    kept = await _plan_kept_values(target, run, plugin) if replaces and has_own_documents else []
-    is_moved = await _move_staged_records(target, run, run_document, scope, replaces=replaces, kept=kept)
+    kept = await _plan_kept_values(collection, run, plugin) if replaces and has_own_documents else []
+    is_moved = await _move_staged_records(collection, run, run_document, scope, replaces=replaces, kept=kept)
     if not (is_moved and run.complete):
         return
 
     await runs.update_one({"_id": run_document["_id"]}, {"$set": {"state": "complete"}})
-    await get_staging_collection(target, run.task, run.run).drop()
+    await get_staging_collection(collection, run.task, run.run).drop()
     async for older in runs.find(others):
         if rank_run(older["generation"], older["run"]) < rank_run(run_document["generation"], run_document["run"]):
-            await _drop_old_run(target, older, replaces=replaces)
+            await _drop_old_run(collection, older, replaces=replaces)
 
 
-async def _find_other_task(target: Collection, task: str) -> str:
+async def _find_other_task(collection: Collection, task: str) -> str:
     """Return another task that has staged or upserted documents; "" if there is none."""
-    others = {"collection": target.name, "task": {"$ne": task}}
-    other = await target.database[RUNS].find_one(others)
-    other = other or await target.database[TASKS].find_one({**others, "opened": {"$exists": True}})
+    others = {"collection": collection.name, "task": {"$ne": task}}
+    other = await collection.database[RUNS].find_one(others)
+    other = other or await collection.database[TASKS].find_one({**others, "opened": {"$exists": True}})
     return str(other["task"]) if other else ""
 
 
-async def _has_foreign_documents(target: Collection, task: str, *, is_first: bool) -> bool:
+async def _has_foreign_documents(collection: Collection, task: str, *, is_first: bool) -> bool:
     """Check for documents that the task has not written. Before its first staged run, only its upserts count."""
-    if not (is_first or await _find_other_task(target, task)):
+    if not (is_first or await _find_other_task(collection, task)):
         return False
-    states = await target.database[TASKS].find({"collection": target.name}).to_list()
+    states = await collection.database[TASKS].find({"collection": collection.name}).to_list()
     upserted = [state for state in states if state["task"] == task and "upserted" in state]
     is_own = len(states) == 1 and any(state.get("joined") is False for state in upserted)
-    return not is_own and await target.find_one({}, {"_id": 1}) is not None
+    return not is_own and await collection.find_one({}, {"_id": 1}) is not None
 
 
-async def _plan_kept_values(target: Collection, run: RunSummary, plugin: PluginContext) -> list[dict[str, Any]]:
+async def _plan_kept_values(collection: Collection, run: RunSummary, plugin: PluginContext) -> list[dict[str, Any]]:
     """Return the steps that give each record the user's fields of the document that it replaces, or else warn."""
-    others = await UpsertTarget(target, run.task, plugin).find_other_fields(match_scope(plugin.scope))
+    others = await UpsertCollection(collection, run.task, plugin).find_other_fields(match_scope(plugin.scope))
     if not others:
         return []
-    written = await target.database[FIELDS].distinct("_id.field", {"_id.collection": target.name})  # by any task
+    written = await collection.database[FIELDS].distinct(
+        "_id.field", {"_id.collection": collection.name}
+    )  # by any task
     others = [name for name in others if name not in written]
-    sample = await get_staging_collection(target, run.task, run.run).find_one()
+    sample = await get_staging_collection(collection, run.task, run.run).find_one()
     if not (others and sample):
         return []
 
-    indexes = (await target.index_information()).values()
+    indexes = (await collection.index_information()).values()
     unique = [index["key"][0][0] for index in indexes if index.get("unique") and len(index["key"]) == 1]
     key = next((name for name in (*unique, "_id") if name in sample["record"]), None)
 
     # Values are carried over only by a unique field that the new records have, and not in a collection that scopes
     # (such as sites) share.
     if key is None or plugin.scope:
-        plugin.warn(explain_lost_values(f"the collection {target.name!r}", others))
+        plugin.warn(explain_lost_values(f"the collection {collection.name!r}", others))
         return []
     old_values = {"$ifNull": [select_fields(others, {"$arrayElemAt": ["$old", 0]}), {}]}
     return [
-        {"$lookup": {"from": target.name, "localField": f"record.{key}", "foreignField": key, "as": "old"}},
+        {"$lookup": {"from": collection.name, "localField": f"record.{key}", "foreignField": key, "as": "old"}},
         {"$set": {"record": {"$mergeObjects": ["$record", old_values]}}},
     ]
 
 
 async def _move_staged_records(
-    target: Collection,
+    collection: Collection,
     run: RunSummary,
     run_document: dict[str, Any],
     scope: Scope,
@@ -220,8 +222,8 @@ async def _move_staged_records(
     """
     from pymongo.errors import OperationFailure
 
-    commit_ids = await _list_commit_ids(target, run)
-    staged = get_staging_collection(target, run.task, run.run)
+    commit_ids = await _list_commit_ids(collection, run)
+    staged = get_staging_collection(collection, run.task, run.run)
 
     # If a run matches `late`, converting its `_id` to a number fails, and so does the whole aggregation.
     newer = {
@@ -229,15 +231,15 @@ async def _move_staged_records(
         "$expr": {"$gt": [["$generation", "$run"], [run_document["generation"], run.run]]},
     }
     over = {"_id": run_document["_id"], "state": {"$nin": ["begun"]}}
-    late = {"task": run.task, "collection": target.name, "$or": [newer, over] if replaces else [over]}
+    late = {"task": run.task, "collection": collection.name, "$or": [newer, over] if replaces else [over]}
     fails = {"$project": {"late": {"$toInt": "$_id"}}}
-    merge = {"$merge": {"into": target.name, "whenMatched": "replace"}}
+    merge = {"$merge": {"into": collection.name, "whenMatched": "replace"}}
     steps: list[dict[str, Any]] = [
         {"$match": {"mark": {"$in": commit_ids}}},
         *kept,
         {"$replaceWith": {"$mergeObjects": [{"_id": "$_id"}, "$record"]}},
         {"$unionWith": {"coll": RUNS, "pipeline": [{"$match": late}, fails]}},
-        {"$out": target.name} if replaces and not scope else merge,
+        {"$out": collection.name} if replaces and not scope else merge,
     ]
     try:
         await staged.aggregate(steps)
@@ -248,39 +250,39 @@ async def _move_staged_records(
 
     if scope and replaces:
         await staged.create_index("record._id")
-        async for query in find_replaced(target, scope, staged, "record._id", {"found.mark": {"$nin": commit_ids}}):
-            if not await _delete_unless_late(target, query, run_document["_id"], late):
+        async for query in find_replaced(collection, scope, staged, "record._id", {"found.mark": {"$nin": commit_ids}}):
+            if not await _delete_unless_late(collection, query, run_document["_id"], late):
                 return False
     return True
 
 
-async def _delete_unless_late(target: Collection, query: dict[str, Any], run_id: str, late: dict[str, Any]) -> bool:
+async def _delete_unless_late(collection: Collection, query: dict[str, Any], run_id: str, late: dict[str, Any]) -> bool:
     """Delete documents, unless the run is `late`; return whether it was not.
 
     The update of the run makes the transaction conflict with a node that completes it.
     """
-    runs = target.database[RUNS]
+    runs = collection.database[RUNS]
 
     async def delete(session: Any) -> bool:
         touched = await runs.update_one({"_id": run_id}, {"$inc": {"deletes": 1}}, session=session)
         if not touched.matched_count or await runs.find_one(late, session=session):
             return False
-        await target.delete_many(query, session=session)
+        await collection.delete_many(query, session=session)
         return True
 
-    if not await has_transactions(target.database):
+    if not await has_transactions(collection.database):
         return await delete(None)
-    async with target.database.client.start_session() as session:
+    async with collection.database.client.start_session() as session:
         return await session.with_transaction(delete)
 
 
-async def _list_commit_ids(target: Collection, run: RunSummary) -> list[ObjectId]:
+async def _list_commit_ids(collection: Collection, run: RunSummary) -> list[ObjectId]:
     """List the ids of all commits. Raises Retryable if committed records are missing."""
-    query = {**match_run(target, run.task, run.run), "shard": {"$in": list(run.shards)}}
-    shards = await target.database[POSITIONS].find(query).to_list()
+    query = {**match_run(collection, run.task, run.run), "shard": {"$in": list(run.shards)}}
+    shards = await collection.database[POSITIONS].find(query).to_list()
     commit_ids = [commit_id for shard in shards for commit_id in shard["marks"]]
     records = sum(shard["records"] for shard in shards)
-    staging = get_staging_collection(target, run.task, run.run)
+    staging = get_staging_collection(collection, run.task, run.run)
     staged_count = await staging.count_documents({"mark": {"$in": commit_ids}})
     if staged_count < records or (len(shards) < len(run.shards) and records < run.records):
         raise Retryable(
@@ -291,10 +293,10 @@ async def _list_commit_ids(target: Collection, run: RunSummary) -> list[ObjectId
     return commit_ids
 
 
-async def _drop_old_run(target: Collection, run: dict[str, Any], *, replaces: bool) -> None:
+async def _drop_old_run(collection: Collection, run: dict[str, Any], *, replaces: bool) -> None:
     """Discard the leftovers of an older run. If the result then lacks its records, mark the run as dropped."""
-    await get_staging_collection(target, run["task"], run["run"]).drop()
-    runs = target.database[RUNS]
+    await get_staging_collection(collection, run["task"], run["run"]).drop()
+    runs = collection.database[RUNS]
     query = {"_id": run["_id"]}
     if replaces or run["state"] == "complete":
         await runs.delete_one(query)
@@ -302,15 +304,15 @@ async def _drop_old_run(target: Collection, run: dict[str, Any], *, replaces: bo
         await runs.update_one(query, {"$set": {"state": "dropped"}})
 
 
-def match_run(target: Collection, task: str, run: Any) -> dict[str, Any]:
+def match_run(collection: Collection, task: str, run: Any) -> dict[str, Any]:
     """Match the documents of a run in `RUNS` or `POSITIONS`. `run`: its id, or a condition on it."""
-    return {"task": task, "collection": target.name, "run": run}
+    return {"task": task, "collection": collection.name, "run": run}
 
 
-def _format_run_id(target: Collection, task: str, run: str) -> str:
-    return f"{task} {run} {target.name}"
+def _format_run_id(collection: Collection, task: str, run: str) -> str:
+    return f"{task} {run} {collection.name}"
 
 
-def get_staging_collection(target: Collection, task: str, run: str) -> Collection:
-    digest = hashlib.blake2b(_format_run_id(target, task, run).encode(), digest_size=8).hexdigest()
-    return target.database[f"{INTERNAL_PREFIX}staged_{digest}"]
+def get_staging_collection(collection: Collection, task: str, run: str) -> Collection:
+    digest = hashlib.blake2b(_format_run_id(collection, task, run).encode(), digest_size=8).hexdigest()
+    return collection.database[f"{INTERNAL_PREFIX}staged_{digest}"]

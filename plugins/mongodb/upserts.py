@@ -79,7 +79,7 @@ def select_fields(names: Sequence[str], document: Any = "$$ROOT") -> dict[str, A
 
 
 @dataclasses.dataclass(eq=False)
-class UpsertTarget:
+class UpsertCollection:
     """A collection into which a task writes."""
 
     collection: Collection
@@ -99,7 +99,7 @@ class UpsertTarget:
         names = {claim["_id"]["field"] async for claim in self.collection.database[FIELDS].find(own)}
         return {*names, *_ADDED_FIELDS} if names else None
 
-    async def refuse_twin_fields(self, names: Names[str]) -> None:
+    async def refuse_case_twin_fields(self, names: Names[str]) -> None:
         """Raise Permanent if the documents of the user spell one of these fields in another case."""
         sample = self.collection.with_options(codec_options=RAW_OPTIONS).find(limit=SAMPLED_DOCUMENTS)
         stored = {name async for document in sample for name in document}
@@ -145,8 +145,8 @@ class UpsertTarget:
     async def claim_fields(self, records: Sequence[Record], *, replaces: bool = False, appends: bool = False) -> None:
         """Store that the task writes the fields of these records. Call it outside of transactions.
 
-        Raises Permanent as `refuse_twin_fields` does, unless the run `replaces` the stored documents. Also raises it as
-        `check_added_values` does, unless the run only `appends` to them.
+        Raises Permanent as `refuse_case_twin_fields` does, unless the run `replaces` the stored documents. Also raises
+        it as `check_added_values` does, unless the run only `appends` to them.
         """
         from pymongo import ReplaceOne
 
@@ -154,7 +154,7 @@ class UpsertTarget:
             self._is_collated = "collation" in await self.collection.options()
         if names := set[str]().union(*records) - self._written:
             if not (replaces or self.context.scope):  # the fields of one scope must not stop the others
-                await self.refuse_twin_fields(names)
+                await self.refuse_case_twin_fields(names)
             if not appends:
                 await self._protect_added_values(names)
             claims: list[Any] = [ReplaceOne({"_id": self._identify_field(name)}, {}, upsert=True) for name in names]

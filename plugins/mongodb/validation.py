@@ -26,9 +26,9 @@ _TYPE_NAMES = {
 }
 
 
-async def read_validator(target: Collection) -> Mapping[str, Any]:
+async def read_validator(collection: Collection) -> Mapping[str, Any]:
     """Return the query that each new document must match; empty if the collection takes any."""
-    options = await target.options()
+    options = await collection.options()
     is_enforced = options.get("validationLevel") != "off" and options.get("validationAction") != "warn"
     return options.get("validator", {}) if is_enforced else {}
 
@@ -44,13 +44,13 @@ def list_declared_types(validator: Mapping[str, Any]) -> dict[str, str]:
     return declared
 
 
-async def find_invalid(target: Collection, validator: Mapping[str, Any], documents: Sequence[bytes]) -> list[int]:
+async def find_invalid(collection: Collection, validator: Mapping[str, Any], documents: Sequence[bytes]) -> list[int]:
     """Let the server match the documents against a validator, and return the indexes of those that fail.
 
     MongoDB 4.4 lacks `$documents`, so they take the place of a document of `POSITIONS`, which must have one.
     """
     sent = [_add_id(data) for data in documents]
-    positions: Any = target.database[POSITIONS].with_options(codec_options=RAW_OPTIONS)
+    positions: Any = collection.database[POSITIONS].with_options(codec_options=RAW_OPTIONS)
     invalid = set[bytes]()
     for chunk in chunk_by_size(sent, lambda document: len(document.raw), QUERY_BYTES):
         steps = [

@@ -21,10 +21,10 @@ from plugins.mongodb.scopes import TASKS, match_scope
 from plugins.mongodb.staging import POSITIONS, PUBLISHED_STATES, RUNS, get_staging_collection, match_run
 
 
-async def read_history(target: Collection, task: str) -> SinkHistory:
-    state = await read_state(target, task)
-    staged = await target.database[RUNS].find_one(
-        {"task": task, "collection": target.name, "state": {"$in": PUBLISHED_STATES}},
+async def read_history(collection: Collection, task: str) -> SinkHistory:
+    state = await read_state(collection, task)
+    staged = await collection.database[RUNS].find_one(
+        {"task": task, "collection": collection.name, "state": {"$in": PUBLISHED_STATES}},
         sort=[("generation", -1), ("run", -1)],
     )
     runs = [(last["generation"], last["run"]) for last in (staged, state.get("upserted")) if last]
@@ -37,117 +37,119 @@ async def read_history(target: Collection, task: str) -> SinkHistory:
     )
 
 
-async def list_other_writers(target: Collection, task: str) -> dict[str, str]:
+async def list_other_writers(collection: Collection, task: str) -> dict[str, str]:
     """Return `SinkHistory.others`. A task that has stored nothing but its identity has not written yet."""
     has_written = [{"min_documents": {"$gt": 0}}, {"shared": {"$exists": True}}]
-    query = {"collection": target.name, "task": {"$ne": task}, "$or": has_written}
-    states = await target.database[TASKS].find(query).to_list(MAX_LISTED_WRITERS)
-    if not (states and await target.find_one({}, {"_id": 1})):
+    query = {"collection": collection.name, "task": {"$ne": task}, "$or": has_written}
+    states = await collection.database[TASKS].find(query).to_list(MAX_LISTED_WRITERS)
+    if not (states and await collection.find_one({}, {"_id": 1})):
         return {}
     return {state["task"]: state.get("identity", "") for state in states}
 
 
-async def read_content(target: Collection, task: str) -> SinkContent:
-    documents = await _count_documents(target)
-    state = await read_state(target, task)
+async def read_content(collection: Collection, task: str) -> SinkContent:
+    documents = await _count_documents(collection)
+    state = await read_state(collection, task)
     known = documents if state.get("shared") is False else state.get("min_documents", 0)
-    other = await target.database[RUNS].find_one({"collection": target.name, "task": {"$ne": task}})
-    history = await read_history(target, task)
+    other = await collection.database[RUNS].find_one({"collection": collection.name, "task": {"$ne": task}})
+    history = await read_history(collection, task)
     is_foreign = other is not None or documents > known or bool(documents and state.get("joined"))
     return SinkContent(history=history, has_records=bool(documents or state.get("pending")), is_foreign=is_foreign)
 
 
-async def is_collection_shared(target: Collection, task: str) -> bool:
+async def is_collection_shared(collection: Collection, task: str) -> bool:
     """Tell whether the collection may have documents from before this task, or from another task."""
-    state = await read_state(target, task)
-    return bool(state.get("joined") or state.get("shared")) or await has_other_writer(target, task)
+    state = await read_state(collection, task)
+    return bool(state.get("joined") or state.get("shared")) or await has_other_writer(collection, task)
 
 
-async def has_other_writer(target: Collection, task: str) -> bool:
-    return await target.database[TASKS].find_one({"collection": target.name, "task": {"$ne": task}}) is not None
+async def has_other_writer(collection: Collection, task: str) -> bool:
+    return await collection.database[TASKS].find_one({"collection": collection.name, "task": {"$ne": task}}) is not None
 
 
-async def has_joined_collection(target: Collection, task: str) -> bool:
+async def has_joined_collection(collection: Collection, task: str) -> bool:
     """Tell whether the collection had documents before the task's first run, and has not been emptied since."""
-    stored = (await read_state(target, task)).get("joined")
-    has_documents = await target.find_one({}, {"_id": 1}) is not None
+    stored = (await read_state(collection, task)).get("joined")
+    has_documents = await collection.find_one({}, {"_id": 1}) is not None
     if not has_documents:
         is_joined = False
     elif stored is None:
-        is_joined = not (await read_history(target, task)).run
+        is_joined = not (await read_history(collection, task)).run
     else:
         is_joined = stored
     if is_joined != stored:
-        await update_state(target, task, {"$set": {"joined": is_joined}})
+        await update_state(collection, task, {"$set": {"joined": is_joined}})
     return bool(is_joined)
 
 
-async def refuse_case_twin(target: Collection) -> None:
+async def refuse_case_twin(collection: Collection) -> None:
     """Raise Permanent if the collection is missing, and the user has one whose name differs only in case."""
-    pattern = {"$regex": f"^{re.escape(target.name)}$", "$options": "i"}
-    names = await target.database.list_collection_names(filter={"name": pattern})
-    if target.name in names:
+    pattern = {"$regex": f"^{re.escape(collection.name)}$", "$options": "i"}
+    names = await collection.database.list_collection_names(filter={"name": pattern})
+    if collection.name in names:
         return
     for name in names:
-        if not any([await target.database[state].find_one({"collection": name}) for state in (TASKS, RUNS)]):
+        if not any([await collection.database[state].find_one({"collection": name}) for state in (TASKS, RUNS)]):
             raise Permanent(
-                f"the collection {target.name!r} would be created beside {name!r}, which differs only in case; "
-                f"set collection = {name!r}, or create {target.name!r} yourself if you want both",
+                f"the collection {collection.name!r} would be created beside {name!r}, which differs only in case; "
+                f"set collection = {name!r}, or create {collection.name!r} yourself if you want both",
                 code="case-twin",
             )
 
 
-async def take_over_collection(target: Collection, task: str) -> None:
+async def take_over_collection(collection: Collection, task: str) -> None:
     """Forget the other tasks, and let the documents count as a run that is older than any other."""
     for name in (RUNS, TASKS):
-        await target.database[name].delete_many({"collection": target.name, "task": {"$ne": task}})
-    run = {**match_run(target, task, "0"), "generation": 0, "state": "complete"}
-    await target.database[RUNS].replace_one({"_id": f"{task} 0 {target.name}"}, run, upsert=True)
-    await update_state(target, task, {"$set": {"joined": False}})
+        await collection.database[name].delete_many({"collection": collection.name, "task": {"$ne": task}})
+    run = {**match_run(collection, task, "0"), "generation": 0, "state": "complete"}
+    await collection.database[RUNS].replace_one({"_id": f"{task} 0 {collection.name}"}, run, upsert=True)
+    await update_state(collection, task, {"$set": {"joined": False}})
 
 
-async def write_identity(target: Collection, task: str, identity: str) -> None:
-    await update_state(target, task, {"$set": {"identity": identity}})
+async def write_identity(collection: Collection, task: str, identity: str) -> None:
+    await update_state(collection, task, {"$set": {"identity": identity}})
 
 
-async def record_published_count(target: Collection, run: RunSummary, scope: Scope) -> None:
+async def record_published_count(collection: Collection, run: RunSummary, scope: Scope) -> None:
     """Record the present size of the collection. Also record an upsert, which has no document in `RUNS`."""
-    change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(target, scope)}}
-    if not await target.database[RUNS].find_one(match_run(target, run.task, run.run)):
+    change: dict[str, Any] = {"$set": {"min_documents": await _count_documents(collection, scope)}}
+    if not await collection.database[RUNS].find_one(match_run(collection, run.task, run.run)):
         change["$max"] = {"upserted": {"generation": run.generation, "run": run.run}}
-    await update_state(target, run.task, change)
+    await update_state(collection, run.task, change)
 
 
-async def record_erasure(target: Collection, task: str, scope: Scope, deleted: int) -> None:
+async def record_erasure(collection: Collection, task: str, scope: Scope, deleted: int) -> None:
     """Record whether an erasure has deleted most documents; see `Comparable.was_erased`."""
-    if deleted and await _count_documents(target, scope) <= deleted:
-        await update_state(target, task, {"$set": {"erased": True}})
+    if deleted and await _count_documents(collection, scope) <= deleted:
+        await update_state(collection, task, {"$set": {"erased": True}})
 
 
-async def was_erased(target: Collection, task: str) -> bool:
-    return bool((await read_state(target, task)).get("erased"))
+async def was_erased(collection: Collection, task: str) -> bool:
+    return bool((await read_state(collection, task)).get("erased"))
 
 
-async def record_deletions(target: Collection, documents: int) -> None:
+async def record_deletions(collection: Collection, documents: int) -> None:
     """Record that the sink deletes this many documents, so that no task takes them for lost."""
-    await target.database[TASKS].update_many({"collection": target.name}, {"$inc": {"min_documents": -documents}})
+    await collection.database[TASKS].update_many(
+        {"collection": collection.name}, {"$inc": {"min_documents": -documents}}
+    )
 
 
-async def verify_published(target: Collection, task: str, scope: Scope, *, accept: bool) -> str:
-    documents = await _count_documents(target, scope)
+async def verify_published(collection: Collection, task: str, scope: Scope, *, accept: bool) -> str:
+    documents = await _count_documents(collection, scope)
     if accept:
-        await update_state(target, task, {"$set": {"min_documents": documents}})
+        await update_state(collection, task, {"$set": {"min_documents": documents}})
         return ""
-    expected = (await read_state(target, task)).get("min_documents", 0)
+    expected = (await read_state(collection, task)).get("min_documents", 0)
     if documents < expected:
         count = format_count(documents, "document")
         if scope:
             count += f" of this {scope.noun}"
-        return f"the collection {target.name!r} has {count}, but had at least {expected:,}"
+        return f"the collection {collection.name!r} has {count}, but had at least {expected:,}"
     return ""
 
 
-async def restart_emptied_upsert(target: Collection, context: SinkContext, scope: Scope) -> None:
+async def restart_emptied_upsert(collection: Collection, context: SinkContext, scope: Scope) -> None:
     """Forget the positions of an upsert whose collection was dropped or emptied since it committed records.
 
     Call it before each shard, because the next commit fills the collection again and hides the loss. A wrong alarm only
@@ -155,17 +157,17 @@ async def restart_emptied_upsert(target: Collection, context: SinkContext, scope
     """
     if context.mode != "upsert" or context.consumed or context.changes:
         return
-    if not await target.find_one(match_scope(scope), {"_id": 1}):
-        committed = {**match_run(target, context.task, context.run), "records": {"$gt": 0}}
-        await target.database[POSITIONS].delete_many(committed)
+    if not await collection.find_one(match_scope(scope), {"_id": 1}):
+        committed = {**match_run(collection, context.task, context.run), "records": {"$gt": 0}}
+        await collection.database[POSITIONS].delete_many(committed)
 
 
 async def verify_shards(
-    target: Collection, context: SinkContext, shards: Sequence[str], *, discard: bool
+    collection: Collection, context: SinkContext, shards: Sequence[str], *, discard: bool
 ) -> dict[str, Position]:
     """Return the positions of the shards that still have all their staged records."""
-    run = match_run(target, context.task, context.run)
-    positions = target.database[POSITIONS]
+    run = match_run(collection, context.task, context.run)
+    positions = collection.database[POSITIONS]
     stored = await positions.find({**run, "shard": {"$in": list(shards)}}).to_list()
 
     damaged = []
@@ -174,10 +176,10 @@ async def verify_shards(
             {"$match": {"mark": {"$in": marks}}},
             {"$group": {"_id": "$shard", "count": {"$sum": 1}}},
         ]
-        groups = await get_staging_collection(target, context.task, context.run).aggregate(steps)
+        groups = await get_staging_collection(collection, context.task, context.run).aggregate(steps)
         staged = {group["_id"]: group["count"] async for group in groups}
         # Look at the run afterwards: a publish that is complete has dropped the staging collection.
-        if not await target.database[RUNS].find_one({**run, "state": "complete"}):
+        if not await collection.database[RUNS].find_one({**run, "state": "complete"}):
             damaged = [shard["shard"] for shard in stored if staged.get(shard["shard"], 0) < shard["records"]]
 
     if damaged and discard:  # their staged records lose their marks, and are never published
@@ -185,14 +187,14 @@ async def verify_shards(
     return {shard["shard"]: msgspec.json.decode(shard["position"]) for shard in stored if shard["shard"] not in damaged}
 
 
-async def _count_documents(target: Collection, scope: Scope = NO_SCOPE) -> int:
-    return await target.count_documents(match_scope(scope), limit=MAX_VERIFIED_ROWS)
+async def _count_documents(collection: Collection, scope: Scope = NO_SCOPE) -> int:
+    return await collection.count_documents(match_scope(scope), limit=MAX_VERIFIED_ROWS)
 
 
-async def read_state(target: Collection, task: str) -> dict[str, Any]:
-    return await target.database[TASKS].find_one({"_id": f"{task} {target.name}"}) or {}
+async def read_state(collection: Collection, task: str) -> dict[str, Any]:
+    return await collection.database[TASKS].find_one({"_id": f"{task} {collection.name}"}) or {}
 
 
-async def update_state(target: Collection, task: str, change: dict[str, Any]) -> None:
-    change = {**change, "$setOnInsert": {"task": task, "collection": target.name}}
-    await target.database[TASKS].update_one({"_id": f"{task} {target.name}"}, change, upsert=True)
+async def update_state(collection: Collection, task: str, change: dict[str, Any]) -> None:
+    change = {**change, "$setOnInsert": {"task": task, "collection": collection.name}}
+    await collection.database[TASKS].update_one({"_id": f"{task} {collection.name}"}, change, upsert=True)

@@ -1226,12 +1226,12 @@ class MysqlWriter(DatabaseWriter[Mysql]):
     async def insert_rows(
         self, schema: str | None, table: str, columns: Mapping[str, Sequence[Any]], on_conflict: str = ""
     ) -> None:
-        target = self._db.quote_table(schema, table)
+        quoted = self._db.quote_table(schema, table)
         listed = self._db.quote_columns(columns)
         max_rows = MAX_INSERT_VALUES // len(columns)
         for start in range(0, len(next(iter(columns.values()))), max_rows):
             chunk = [column[start : start + max_rows] for column in columns.values()]
-            await self._insert_in_packets(f"{self.build_insert_prefix(target, listed)} VALUES", chunk, on_conflict)
+            await self._insert_in_packets(f"{self.build_insert_prefix(quoted, listed)} VALUES", chunk, on_conflict)
 
     async def _insert_in_packets(self, prefix: str, columns: Sequence[Sequence[Any]], suffix: str) -> None:
         """Insert rows with statements that fit into max_allowed_packet. The server disconnects after a larger one."""

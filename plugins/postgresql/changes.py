@@ -55,7 +55,7 @@ from collect_node.plugin.changes import (
 from collect_node.plugin.errors import LogAhead
 from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin.options import InvalidOption, about
-from plugins.capabilities import CountsSlots, FreeSlots
+from plugins.capabilities import CountsReplicationSlots, FreeReplicationSlots
 from plugins.changes.log import (
     Alter,
     CatalogChange,
@@ -75,7 +75,7 @@ from plugins.postgresql.dialect import DIALECT, Postgresql
 from plugins.postgresql.forms import NumberedForm, compare_forms, find_present_names, holds_values, lies_between
 from plugins.postgresql.pgoutput import START, EarlierRowDecoder, LogRelation, RowDecoder
 from plugins.postgresql.replication import ReplicationStream, format_lsn, parse_lsn
-from plugins.postgresql.slot import ReplicationSlot, count_free_slots
+from plugins.postgresql.slot import ReplicationSlot, count_free_replication_slots
 from plugins.postgresql.standby import (
     LOG_END,
     SERVER_START,
@@ -156,7 +156,7 @@ class _OutdatedCatalog(Exception):
     """A table has other columns than at the last look at the catalogue."""
 
 
-class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
+class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsReplicationSlots):
     """Changes of the tables of a PostgreSQL database, each with the row as it is afterwards."""
 
     defining_options = frozenset({
@@ -250,14 +250,14 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
             rows = await db.fetch_rows(_SLOT_SIZE, own.name)
         return next((SlotSize(int(unread), int(kept), self.context.clock()) for unread, kept in rows), None)
 
-    async def count_free_slots(self, owner: str) -> FreeSlots | None:
+    async def count_free_replication_slots(self, owner: str) -> FreeReplicationSlots | None:
         async with self.borrow_connection() as db:
             if await db.fetch_rows(_SLOT_SIZE, self._name_slot(owner).name):
                 return None
             [[started]] = await db.fetch_rows(SERVER_START)
             [[senders]] = await db.fetch_rows(_FREE_SENDERS)
-            count = min(senders, await count_free_slots(db))
-        return FreeSlots(started, count, "max_replication_slots and max_wal_senders")
+            count = min(senders, await count_free_replication_slots(db))
+        return FreeReplicationSlots(started, count, "max_replication_slots and max_wal_senders")
 
     async def _withdraw_unsafe_tables(self, db: Database, slot: ReplicationSlot) -> None:
         for text, fault in await slot.withdraw_unsafe_tables(db):
@@ -387,7 +387,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsSlots):
         confirmed = await self._slot.take_over(db)
         if confirmed is None:
             return await self._create_slot(db, stream, self._slot, is_temporary=self.options.temporary_slot)
-        if not (names and await count_free_slots(db)):
+        if not (names and await count_free_replication_slots(db)):
             return max(confirmed, await self.find_log_end())
 
         # The slot exists already, so a second one is created only to export a snapshot.

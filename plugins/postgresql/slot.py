@@ -264,7 +264,7 @@ def _omits_changes(publication: Sequence[Row], tables: Sequence[CatalogTable]) -
     return not all(is_complete and (via_root or are_ordinary) for is_complete, via_root in publication)
 
 
-async def count_free_slots(db: Database) -> int:
+async def count_free_replication_slots(db: Database) -> int:
     [[free]] = await db.fetch_rows(
         "SELECT current_setting('max_replication_slots')::int - count(*) FROM pg_replication_slots"
     )

@@ -60,7 +60,7 @@ class SinkTableState(msgspec.Struct):
     saved: list[int] = []
 
 
-class TargetState(msgspec.Struct):
+class DestinationState(msgspec.Struct):
     tasks: dict[str, Task] = {}
     tables: dict[str, SinkTableState] = {}
     last_chunk: int = 0
@@ -102,59 +102,65 @@ def define_tables(schema: str | None) -> tuple[sa.Table, sa.Table]:
     return positions, chunks
 
 
-class TargetStore:
+class DestinationStore:
     """The state and the chunks for one value of the option `table`."""
 
     def __init__(self, db: sa.Connection, schema: str | None, table: str, scope: str = "") -> None:
         self.db = db
         self.schema = schema
-        self.target = hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()
+        self.destination = hashlib.blake2b(table.lower().encode(), digest_size=8).hexdigest()
         self._positions, self._chunks = define_tables(schema)
-        self._is_own = self._positions.c.target == self.target
-        self._scope_target = scope and hashlib.blake2b(f"{self.target} {scope}".encode(), digest_size=16).hexdigest()
-        self._is_scope = self._positions.c.target == self._scope_target
+        self._is_own = self._positions.c.target == self.destination
+        self._scope_destination = (
+            scope and hashlib.blake2b(f"{self.destination} {scope}".encode(), digest_size=16).hexdigest()
+        )
+        self._is_scope = self._positions.c.target == self._scope_destination
         self._is_ready = False
         self._table = table
 
-    def read_state(self) -> TargetState:
+    def read_state(self) -> DestinationState:
         """Read the state without creating or locking anything."""
         if not (self._is_ready or sa.inspect(self.db).has_table(self._positions.name, self.schema)):
-            return TargetState()
+            return DestinationState()
 
         content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_own))
-        state = TargetState()
+        state = DestinationState()
         if content is not None:
             stored_format = msgspec.json.decode(content, type=_Header).format
-            own_rows = f"the rows of {self._positions.name} and {self._chunks.name} whose target is '{self.target}'"
+            own_rows = (
+                f"the rows of {self._positions.name} and {self._chunks.name} whose target is '{self.destination}'"
+            )
             require_state_format(stored_format, place=f"table {self._table!r}", state=f"that table and {own_rows},")
-            state = msgspec.json.decode(content, type=TargetState)
+            state = msgspec.json.decode(content, type=DestinationState)
 
-        if self._scope_target:
+        if self._scope_destination:
             content = self.db.scalar(sa.select(self._positions.c.content).where(self._is_scope))
             self._other_tasks = state.tasks
             state.tasks = msgspec.json.decode(content or "{}", type=dict[str, Task])
         return state
 
-    def read_all_states(self) -> list[TargetState]:
+    def read_all_states(self) -> list[DestinationState]:
         """Read the states for all values of the option `table`, except those of scopes and of other versions."""
         if not sa.inspect(self.db).has_table(self._positions.name, self.schema):
             return []
         contents = self.db.scalars(sa.select(self._positions.c.content)).all()
         return [
-            msgspec.json.decode(content, type=TargetState)
+            msgspec.json.decode(content, type=DestinationState)
             for content in contents
             if msgspec.json.decode(content, type=_Header).format == STATE_FORMAT
         ]
 
-    def _write_state(self, state: TargetState) -> None:
-        if self._scope_target:
+    def _write_state(self, state: DestinationState) -> None:
+        if self._scope_destination:
             content = msgspec.json.encode(state.tasks)
             state.tasks = self._other_tasks
             if not self.db.execute(self._positions.update().where(self._is_scope).values(content=content)).rowcount:
-                self.db.execute(self._positions.insert().values(target=self._scope_target, commits=0, content=content))
+                self.db.execute(
+                    self._positions.insert().values(target=self._scope_destination, commits=0, content=content)
+                )
         self.db.execute(self._positions.update().where(self._is_own).values(content=msgspec.json.encode(state)))
 
-    def change_state(self, change: Callable[[TargetState], T]) -> T:
+    def change_state(self, change: Callable[[DestinationState], T]) -> T:
         """Call a function in a transaction that holds the lock. Chunks that the state no longer names are deleted."""
         while True:
             self._lock_state()
@@ -185,8 +191,10 @@ class TargetStore:
                     self.db.commit()
                     self._is_ready = True
                 if not self.db.execute(update).rowcount:
-                    content = msgspec.json.encode(TargetState())
-                    self.db.execute(self._positions.insert().values(target=self.target, commits=0, content=content))
+                    content = msgspec.json.encode(DestinationState())
+                    self.db.execute(
+                        self._positions.insert().values(target=self.destination, commits=0, content=content)
+                    )
             except sa.exc.DBAPIError as error:
                 if error.connection_invalidated or attempt >= (_MAX_CONFLICTS if self._is_ready else 3):
                     raise
@@ -194,12 +202,12 @@ class TargetStore:
                 return
 
     def _select_chunk(self, number: int) -> sa.ColumnElement[bool]:
-        return (self._chunks.c.target == self.target) & (self._chunks.c.chunk == number)
+        return (self._chunks.c.target == self.destination) & (self._chunks.c.chunk == number)
 
-    def add_chunk(self, state: TargetState, chunk: Chunk) -> int:
+    def add_chunk(self, state: DestinationState, chunk: Chunk) -> int:
         state.last_chunk += 1
         content = zlib.compress(msgspec.json.encode(chunk), 1)
-        self.db.execute(self._chunks.insert().values(target=self.target, chunk=state.last_chunk, content=content))
+        self.db.execute(self._chunks.insert().values(target=self.destination, chunk=state.last_chunk, content=content))
         return state.last_chunk
 
     def read_chunks(self, numbers: list[int]) -> Iterator[Chunk]:
@@ -210,4 +218,4 @@ class TargetStore:
     def list_stored_chunks(self) -> set[int]:
         if not sa.inspect(self.db).has_table(self._chunks.name, self.schema):
             return set()
-        return set(self.db.scalars(sa.select(self._chunks.c.chunk).where(self._chunks.c.target == self.target)))
+        return set(self.db.scalars(sa.select(self._chunks.c.chunk).where(self._chunks.c.target == self.destination)))

@@ -35,7 +35,7 @@ from plugins.shared.tables.scopes import (
 from plugins.sqlalchemy.columns import build_loader, declare_column, dump_value, is_text_column, select_records
 from plugins.sqlalchemy.connection import describe_error
 from plugins.sqlalchemy.reading import describe_table, reflect_table, split_records
-from plugins.sqlalchemy.state import Chunk, CommitFirst, SinkTableState, TargetState, TargetStore
+from plugins.sqlalchemy.state import Chunk, CommitFirst, DestinationState, DestinationStore, SinkTableState
 
 _MAX_PARAMETERS = 200
 """Of a statement that looks up keys. Firebird nests a list of conditions, and limits the depth."""
@@ -73,7 +73,7 @@ def build_chunk(fields: Sequence[Field], columns: Iterable[Iterable[Any]]) -> Ch
 class DestinationTable:
     """One table, as a transaction sees it. `schema` has its columns, with the types of the values in them."""
 
-    def __init__(self, store: TargetStore, context: PluginContext, state: TargetState, name: str) -> None:
+    def __init__(self, store: DestinationStore, context: PluginContext, state: DestinationState, name: str) -> None:
         self._store = store
         self._db = store.db
         self._context = context
@@ -163,7 +163,7 @@ class DestinationTable:
         if own.step:
             self._continue_creation(columns, key)
         elif self.table is None:
-            self._refuse_twin()
+            self._refuse_case_twin()
             if not self._context.scope:
                 own.owner = ""
             own.step = "create"
@@ -191,7 +191,7 @@ class DestinationTable:
             return self._add_columns()
         return True
 
-    def _refuse_twin(self) -> None:
+    def _refuse_case_twin(self) -> None:
         for existing in sa.inspect(self._db).get_table_names(self._store.schema):
             if existing.casefold() == self.name.casefold():
                 raise build_twin_error("table", self.name, existing)
@@ -234,7 +234,7 @@ class DestinationTable:
                 code="schema-changed",
             )
 
-        self._create_table(f"{INTERNAL_PREFIX}{self._store.target}", wanted, is_trial=True)
+        self._create_table(f"{INTERNAL_PREFIX}{self._store.destination}", wanted, is_trial=True)
         records = iter(()) if starts_over else select_records(self._db, sa.select(table), self.schema)
         for rows, _ in split_records(records, 10_000, BATCH_BYTES):
             chunk = build_chunk(self.schema.fields, zip(*map(dict.values, rows), strict=True))

@@ -48,7 +48,7 @@ from collect_node.plugin.tables import (
 from plugins.shared.tables.scopes import build_lost_rows_error, get_scope_type
 from plugins.sqlalchemy import columns
 from plugins.sqlalchemy.reading import split_records
-from plugins.sqlalchemy.state import Chunk, CommitFirst, TargetState, TargetStore, Task
+from plugins.sqlalchemy.state import Chunk, CommitFirst, DestinationState, DestinationStore, Task
 from plugins.sqlalchemy.tables import DestinationTable, build_chunk, is_refusal, merge_columns
 
 
@@ -78,7 +78,7 @@ class Writer:
         self._context = context
         self._options = context.options
         self._system = columns.get_system(db.dialect)
-        self._store = TargetStore(db, self._options.schema, self._options.table, context.scope.value)
+        self._store = DestinationStore(db, self._options.schema, self._options.table, context.scope.value)
         self._evolutions: dict[tuple[str, str], tuple[SchemaEvolution, set[str]]] = {}
         self._writes: list[_Write] = []
         self._names = DestinationNames()
@@ -86,7 +86,7 @@ class Writer:
         self._checked_fields: dict[str, set[str]] = {}
         """Table -> the fields that have passed `_protect_added_values`, in lower case."""
 
-    def open_table(self, state: TargetState | None = None, name: str = "") -> DestinationTable:
+    def open_table(self, state: DestinationState | None = None, name: str = "") -> DestinationTable:
         state = state or self._store.read_state()
         return DestinationTable(self._store, self._context, state, name or self._options.table)
 
@@ -339,7 +339,7 @@ class Writer:
                 raise
             self._store.change_state(functools.partial(commit, searches=True))
 
-    def _refuse_records(self, state: TargetState, writes: list[_Write], run: RunEntry[int]) -> None:
+    def _refuse_records(self, state: DestinationState, writes: list[_Write], run: RunEntry[int]) -> None:
         """Write the rows on trial. If the database refuses some, keep the others and raise RecordsRefused.
 
         Staged rows are tried too, because it would be too late for dead letters when they are published.
@@ -377,7 +377,13 @@ class Writer:
         return table.has_foreign_rules and not table.own.step and not will_be_remade
 
     def _commit_writes(
-        self, writes: list[_Write], expected: Position, to: Checkpoint, state: TargetState, *, searches: bool = False
+        self,
+        writes: list[_Write],
+        expected: Position,
+        to: Checkpoint,
+        state: DestinationState,
+        *,
+        searches: bool = False,
     ) -> None:
         """Store the writes and the position. `searches`: the database has refused a row, so find each such row."""
         shard = self._shard
@@ -427,10 +433,10 @@ class Writer:
             yield
         self._failed_table = ""
 
-    def _stage_chunk(self, state: TargetState, chunk: Chunk) -> list[int]:
+    def _stage_chunk(self, state: DestinationState, chunk: Chunk) -> list[int]:
         return [self._store.add_chunk(state, chunk)] if chunk.rows else []
 
-    def _apply_action(self, state: TargetState, write: _Write, tables: Mapping[str, DestinationTable]) -> None:
+    def _apply_action(self, state: DestinationState, write: _Write, tables: Mapping[str, DestinationTable]) -> None:
         task = state.get_task(self._shard.task)
         if write.step.action == "begin":
             task.loads[write.table] = (write.step.load, TableChange(table=write.table))
@@ -441,7 +447,7 @@ class Writer:
         else:  # a "truncate" of the visible table
             self._write_rows(state, self._shard.task, tables[write.table], None, ())
 
-    def _prepare_tables(self, state: TargetState, writes: list[_Write]) -> dict[str, DestinationTable]:
+    def _prepare_tables(self, state: DestinationState, writes: list[_Write]) -> dict[str, DestinationTable]:
         """Do all DDL before any row is written, because each change ends the transaction.
 
         A scope also prepares the table for its hidden rows, so that all scopes agree on the types.
@@ -463,7 +469,7 @@ class Writer:
                     raise build_lost_rows_error(name, self._context.scope.noun, self._context.refresh)
         return tables
 
-    def _prepare_table(self, state: TargetState, table: DestinationTable, writes: Sequence[_Write]) -> None:
+    def _prepare_table(self, state: DestinationState, table: DestinationTable, writes: Sequence[_Write]) -> None:
         """Give a table the columns for its writes. If one of them swaps in a load, it starts over with that load."""
         fields = list[Field]()
         key = next((write.key for write in writes if write.key), ())
@@ -489,7 +495,7 @@ class Writer:
             )
         return task.loads[table][1]
 
-    def _swap_load(self, state: TargetState, table: DestinationTable, load: str) -> None:
+    def _swap_load(self, state: DestinationState, table: DestinationTable, load: str) -> None:
         task = state.get_task(self._shard.task)
         staged = self._get_load(task, table.name, load)
         self._delete_replaced_rows(state, self._shard.task, table, staged)
@@ -497,7 +503,7 @@ class Writer:
         del task.loads[table.name]
 
     def _write_replacing_rows(
-        self, state: TargetState, task: str, table: DestinationTable, change: TableChange[int]
+        self, state: DestinationState, task: str, table: DestinationTable, change: TableChange[int]
     ) -> None:
         """Write the rows after `_delete_replaced_rows`. Those that have stayed may exchange their unique values."""
         if change.key and table.foreign:
@@ -556,7 +562,7 @@ class Writer:
             self._context.warn(explain_lost_values(f"table {table.name!r}", filled))
 
     def _delete_replaced_rows(
-        self, state: TargetState, task: str, table: DestinationTable, change: TableChange[int]
+        self, state: DestinationState, task: str, table: DestinationTable, change: TableChange[int]
     ) -> None:
         """Make room for the rows of a change. In a table with columns of the user, the rows with its keys stay."""
         if not (change.key and change.rows and table.foreign):
@@ -569,7 +575,7 @@ class Writer:
 
     def _write_rows(
         self,
-        state: TargetState,
+        state: DestinationState,
         task: str,
         table: DestinationTable,
         chunks: Iterable[Chunk] | None,
@@ -607,7 +613,7 @@ class Writer:
     def publish_run(self, run: RunSummary) -> None:
         self._store.change_state(functools.partial(self._publish_run, run))
 
-    def _publish_run(self, run: RunSummary, state: TargetState) -> None:
+    def _publish_run(self, run: RunSummary, state: DestinationState) -> None:
         task = deepcopy(state.get_task(run.task))  # CommitFirst stores the state, which must not have moved by then
         changes = task.publish_run(run, self._options.on_delete, self._options.table)
         if changes is None:
@@ -671,7 +677,7 @@ class Writer:
         self._store.change_state(lambda state: state.get_task(task).reopen_generation())
 
     def take_over(self, task: str) -> None:
-        def change_owner(state: TargetState) -> None:
+        def change_owner(state: DestinationState) -> None:
             self.open_table(state).own.owner = task
             state.get_task(task).take_over()
             state.tasks = {task: state.tasks[task]}
@@ -683,7 +689,7 @@ class Writer:
             self._store.change_state(lambda state: state.get_task(task).discard_unpublished())
 
     def verify_published(self, task: str, *, accept: bool) -> str:
-        def list_losses(state: TargetState) -> list[str]:
+        def list_losses(state: DestinationState) -> list[str]:
             losses = []
             min_rows = state.get_task(task).min_rows
             for name, expected in min_rows.items():
@@ -701,7 +707,7 @@ class Writer:
         return "" if accept else "; ".join(losses)
 
     def verify_shards(self, context: SinkContext, shards: Sequence[str], *, discard: bool) -> Mapping[str, Position]:
-        def list_positions(state: TargetState) -> Mapping[str, Position]:
+        def list_positions(state: DestinationState) -> Mapping[str, Position]:
             stored = self._store.list_stored_chunks()
             return state.get_task(context.task).verify_shards(context.run, shards, stored.__contains__, discard=discard)
 
@@ -731,7 +737,7 @@ class Writer:
         except RecordsRefused as refused:
             raise Permanent(f"table {name!r} refuses a row of the repair: {refused}", code="not-repairable") from None
 
-        def repair_rows(state: TargetState) -> bool:
+        def repair_rows(state: DestinationState) -> bool:
             table = self.open_table(state, name)
             task = state.get_task(copy.task)
             if self._context.scope:

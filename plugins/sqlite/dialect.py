@@ -516,15 +516,15 @@ class SqliteEditor(DatabaseEditor[Sqlite]):
             f"SELECT sql FROM sqlite_master WHERE tbl_name = {PLACEHOLDER} AND sql NOT NULL ORDER BY type <> 'table'"
         )
         definition, *attached = (sql for (sql,) in await self._db.fetch_rows(statement, name))
-        target = self._db.quote_name(name)
+        quoted = self._db.quote_name(name)
         generated = (await self._db.catalog.read_write_rules(schema, name)).generated
         listed = self._db.quote_columns(column for column in table.columns if column not in generated)
 
-        await self._db.execute(f"CREATE TABLE _collect_rebuilt AS SELECT {listed} FROM {target}")
+        await self._db.execute(f"CREATE TABLE _collect_rebuilt AS SELECT {listed} FROM {quoted}")
         statements = [
-            f"DROP TABLE {target}",
+            f"DROP TABLE {quoted}",
             self._edit_definition(definition, change),
-            f"INSERT INTO {target} ({listed}) SELECT * FROM _collect_rebuilt",
+            f"INSERT INTO {quoted} ({listed}) SELECT * FROM _collect_rebuilt",
             "DROP TABLE _collect_rebuilt",
             *attached,
         ]

@@ -79,7 +79,7 @@ class Downloader:
         self._site = site
         self._is_preview = is_preview
         self._store: FileStore | None = None
-        self._slots = asyncio.Semaphore(client.options.concurrency)
+        self._semaphore = asyncio.Semaphore(client.options.concurrency)
         self._paths: dict[str, str | None] = {}
         self.expected_urls = set[str]()
         """Files that records link to. The crawl does not also request them as pages."""
@@ -131,7 +131,7 @@ class Downloader:
 
         assert self._store is not None
         name = name_file(url)
-        async with self._slots:
+        async with self._semaphore:
             stored = None if self._is_preview else await self._call_store(_read_version, self._store, name)
             if only_stored and stored is None:
                 del self._paths[link]

@@ -49,7 +49,7 @@ class LoginSession:
         self._url = normalize_url(login.url) or login.url
         self._lock = asyncio.Lock()
         self._logins = 0
-        self._slots = asyncio.Semaphore(client.options.concurrency)
+        self._semaphore = asyncio.Semaphore(client.options.concurrency)
         self._closed_folders = set[str]()
         """The folders in which a new login has not helped, because the user has no access."""
         self.failure: CollectError | None = None
@@ -62,7 +62,7 @@ class LoginSession:
         """Call `fetch` within a valid session. Raises Permanent if the URL needs other rights; see also `failure`."""
         folder = url.partition("?")[0].rpartition("/")[0]
         session = 0
-        async with self._slots:  # or the request would queue up again, and the new session expire meanwhile
+        async with self._semaphore:  # or the request would queue up again, and the new session expire meanwhile
             for _ in range(MAX_LOGINS + 1):
                 session = await self._renew_session(session)
                 response = await fetch()

@@ -5,7 +5,7 @@ compared. CRDT state vectors and diffs are never used, because they mix authors 
 updates.
 
 Near peers (same region) are compared twice a second, so that replicas are equal within one second. Far peers
-(other regions) are compared every few seconds, so that changes travel in one batch. After a partition or a
+(other regions) are compared every few seconds, so that changes travel together. After a partition or a
 restart a far peer is compared as often as a near one, until a comparison shows that nothing is missing here.
 
 The copy of a slot in another region is compared with several replicas, but it asks only one of them for missing
@@ -27,7 +27,7 @@ from state.ledger import Ledger
 NEAR_INTERVAL = 0.5
 """Seconds between digests to each near peer; replicas should be equal within a second."""
 FAR_INTERVAL = 5.0
-"""Seconds between digests to each far peer. Longer: larger batches that compress better, but an older copy."""
+"""Seconds between digests to each far peer. Longer: larger messages that compress better, but an older copy."""
 NEAR_SNAPSHOT_INTERVAL = 3.0
 """Seconds between two offers of one slot's snapshot to a near peer. It takes a while to arrive."""
 FAR_SNAPSHOT_INTERVAL = 15.0

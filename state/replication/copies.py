@@ -74,7 +74,7 @@ class CopyTracker:
         self._unanswered: dict[NodeId, int] = {}
         self._next_query_at: dict[NodeId, float] = {}
         self._pending_replies: list[tuple[int, NodeId, messages.CopyReply]] = []
-        """Replies that wait for a batch of the log to become durable: that batch, the receiver, the reply."""
+        """Replies that wait for an append to the log to become durable: its serial, the receiver, the reply."""
         self._effects: list[Effect] = []
         self._query_number = 0
         self._next_round_at = 0.0
@@ -83,7 +83,7 @@ class CopyTracker:
         self._replica_slots: set[int] = set()
         """Slots of which this node is known to be a replica under this placement."""
         self._live: frozenset[NodeId] = frozenset()
-        self._target_copies: dict[str, int] = {}
+        self._wanted_copies: dict[str, int] = {}
 
     # ---- state
 
@@ -113,22 +113,22 @@ class CopyTracker:
             if not ledger.heads or live[:1] != [self._me]:
                 continue
             lagging = self._unconfirmed.get(slot, set()).intersection(live)
-            if len(live) - len(lagging) >= self.get_target_copies(slot):
+            if len(live) - len(lagging) >= self.get_wanted_copies(slot):
                 continue
             slots += 1
             dead.update(node for node in owners if node not in self._live)
             copying.update(lagging)
         return MissingCopies(slots, dict(dead), dict(copying))
 
-    def get_target_copies(self, slot: int) -> int:
+    def get_wanted_copies(self, slot: int) -> int:
         """Return how many copies the slot should have: R, or the number of eligible live nodes in its region, if
         that is smaller.
         """
         region = get_region(slot)
-        if region not in self._target_copies:
+        if region not in self._wanted_copies:
             eligible = sum(node in self._live for node in self._placement.list_eligible_nodes(slot))
-            self._target_copies[region] = min(self._placement.replicas, eligible)
-        return self._target_copies[region]
+            self._wanted_copies[region] = min(self._placement.replicas, eligible)
+        return self._wanted_copies[region]
 
     def should_fetch_slot(self, slot: int) -> bool:
         """Return True if this node still fetches new data of the slot. A draining or stopping node does not, once
@@ -147,7 +147,7 @@ class CopyTracker:
         old_live = self._live
         self._placement = placement
         self._live = live
-        self._target_copies = {}
+        self._wanted_copies = {}
         self._replica_slots = set()
 
         for slot, ledger in self._replicator.ledgers.items():
@@ -213,12 +213,12 @@ class CopyTracker:
         answer = messages.CopyReply(query.number, slots)
         self._pending_replies.append((self._replicator.add_barrier(), sender, answer))
 
-    def on_log_appended(self, batch: int) -> None:
+    def on_log_appended(self, serial: int) -> None:
         if self._pending_replies:
             self._effects += [
-                Send(sender, reply) for barrier, sender, reply in self._pending_replies if barrier <= batch
+                Send(sender, reply) for barrier, sender, reply in self._pending_replies if barrier <= serial
             ]
-            self._pending_replies = [item for item in self._pending_replies if item[0] > batch]
+            self._pending_replies = [item for item in self._pending_replies if item[0] > serial]
 
     def handle_reply(self, sender: NodeId, answer: messages.CopyReply) -> None:
         number, slots = self._pending_queries.get(sender, (0, {}))
@@ -263,7 +263,7 @@ class CopyTracker:
     def _is_slot_replicated(self, slot: int) -> bool:
         """Return True if enough replicas have all data that is here."""
         copies = sum(self._is_replica_up_to_date(slot, node) for node in self._list_live_replicas(slot))
-        return copies >= max(1, self.get_target_copies(slot)) or (self.stopping and copies >= COPIES_BEFORE_STOP)
+        return copies >= max(1, self.get_wanted_copies(slot)) or (self.stopping and copies >= COPIES_BEFORE_STOP)
 
     def _is_replica_up_to_date(self, slot: int, node: NodeId) -> bool:
         confirmed_heads = self._confirmed.get(slot, {}).get(node)

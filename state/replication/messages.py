@@ -59,7 +59,7 @@ class Heads(ReplicaMessage, frozen=True, array_like=True):
 
 
 class ArchivedRows(ReplicaMessage, frozen=True, array_like=True, tag="Archived"):
-    """Finished batches of a slot, `(name, row)`. A replica sends these before the chunks of snapshot `serial`
+    """Finished submissions of a slot, `(name, row)`. A replica sends these before the chunks of snapshot `serial`
     to a replica that lacks them. The receiver uses the snapshot only if all rows arrived.
     """
 
@@ -98,12 +98,12 @@ class CopyReply(ReplicaMessage, frozen=True, array_like=True, tag="Held"):
 
 
 class Append(msgspec.Struct, frozen=True):
-    """Make these envelopes durable, in order and after all earlier ones. Then call `on_appended(batch)`.
+    """Make these envelopes durable, in order and after all earlier ones. Then call `on_log_appended(serial)`.
 
     items: (slot, author, seq, encoded envelope).
     """
 
-    batch: int
+    serial: int
     items: list[tuple[int, str, int, bytes]]
 
 
@@ -122,7 +122,7 @@ class Resend(msgspec.Struct, frozen=True):
 
 
 class SendSnapshot(msgspec.Struct, frozen=True):
-    """Compact the slot and send its archived batches and its snapshot. The receiver lacks envelopes that are no
+    """Compact the slot and send its archived submissions and its snapshot. The receiver lacks envelopes that are no
     longer in the log.
     """
 

@@ -10,7 +10,7 @@ digest. If it differs, the peers compare digests by slot, then heads, and a repl
 envelopes sends them from its log. The copy of a slot in another region is updated only in this way. A node that
 is no longer a replica of a slot offers it to the replicas in the same way, so no accepted write is lost.
 
-Compaction (`compact_slot`) moves finished batches to the archive and allows the old log to be deleted. A replica
+Compaction (`compact_slot`) moves finished submissions to the archive and allows the old log to be deleted. A replica
 that lacks envelopes from before that gets the snapshot and the archive instead (`SendSnapshot`, `merge_snapshot`).
 
 Invariant (I1): `WriteSettled(level=n)` is never reported before n disks hold the write.
@@ -116,7 +116,7 @@ class Replicator:
     on_change(slot, changes, author): called at once for every fact that becomes known here. It returns
     the keys for which it has meanwhile reported newer facts.
 
-    on_gone(slot, batches): called for batches that left memory because they were archived or dropped.
+    on_gone(slot, submissions): called for submissions that left memory because they were archived or dropped.
     """
 
     def __init__(
@@ -152,15 +152,15 @@ class Replicator:
 
         self._effects: list[Effect] = []
         self._pending: list[tuple[int, str, int, bytes]] = []
-        """The envelopes for the next batch of the log; see `Append.items`."""
+        """The envelopes for the next append to the log; see `Append.items`."""
         self._waiting: list[tuple[int, NodeId | None, list[tuple[int, str, int]]]] = []
-        """What waits for the next batch: `(write id, None, envelopes)` for a write of this node,
+        """What waits for the next append: `(write id, None, envelopes)` for a write of this node,
         `(0, sender, envelopes)` for an acknowledgement, and `(0, None, [])` for a barrier.
         """
         self._outbox: dict[NodeId, list[bytes]] = {}
-        self._batch = 0
+        self._append_serial = 0
         self._appending: dict[int, list[tuple[int, NodeId | None, list[tuple[int, str, int]]]]] = {}
-        """The `_waiting` of each batch that is not durable yet."""
+        """The `_waiting` of each append that is not durable yet."""
         self._writes: dict[int, PendingWrite] = {}
         self._by_envelope: dict[tuple[int, int], int] = {}
         """`(slot, sequence)` of an envelope of this node -> the id of its write."""
@@ -225,7 +225,7 @@ class Replicator:
         self.ensure_ledger(snapshot.slot).merge_snapshot(snapshot)
 
     def compact_slot(self, slot: int, finished: Iterable[str], expired: Iterable[str]) -> dict[str, list[StoredFact]]:
-        """Compact a slot and return the facts of the batches `finished`; see `Ledger.compact`."""
+        """Compact a slot and return the facts of the submissions `finished`; see `Ledger.compact`."""
         finished = list(finished)
         expired = list(expired)
         rows = self.ensure_ledger(slot).compact(finished, expired)
@@ -241,9 +241,9 @@ class Replicator:
             self._on_gone(snapshot.slot, dropped)
         self._report_changes(snapshot.slot, changes)
 
-    def restore_batch(self, slot: int, facts: Iterable[StoredFact]) -> set[str]:
-        """Put an archived batch back into its ledger. Returns the keys that changed."""
-        changes = self.ensure_ledger(slot).restore_batch(facts)
+    def restore_submission(self, slot: int, facts: Iterable[StoredFact]) -> set[str]:
+        """Put an archived submission back into its ledger. Returns the keys that changed."""
+        changes = self.ensure_ledger(slot).restore_submission(facts)
         self._report_changes(slot, changes)
         return {key for key, _ in changes}
 
@@ -265,9 +265,9 @@ class Replicator:
         if not (self._pending or self._waiting or self._outbox or self._effects):
             return []
         if self._pending or self._waiting:
-            self._batch += 1
-            self._appending[self._batch] = self._waiting
-            self._effects.append(Append(self._batch, self._pending))
+            self._append_serial += 1
+            self._appending[self._append_serial] = self._waiting
+            self._effects.append(Append(self._append_serial, self._pending))
             self._pending = []
             self._waiting = []
         for peer, items in self._outbox.items():
@@ -284,19 +284,19 @@ class Replicator:
         return bool(self._writes)
 
     def add_barrier(self) -> int:
-        """Return a batch number. When `on_log_appended` is called with it, everything applied here until
+        """Return the serial of an append. When `on_log_appended` is called with it, everything applied here until
         now is durable.
         """
         if not self._waiting:
             self._waiting.append((0, None, []))
-        return self._batch + 1
+        return self._append_serial + 1
 
     # ---- events
 
-    def on_log_appended(self, batch: int) -> None:
-        """Settle this node's writes and acknowledge those of others, now that the log has made a batch durable."""
+    def on_log_appended(self, serial: int) -> None:
+        """Settle this node's writes and acknowledge those of others, now that the log has made an append durable."""
         stored: dict[NodeId, list[tuple[int, str, int]]] = {}
-        for write_id, sender, names in self._appending.pop(batch, []):
+        for write_id, sender, names in self._appending.pop(serial, []):
             if sender is not None:
                 stored.setdefault(sender, []).extend(names)
             elif (write := self._writes.get(write_id)) is not None:

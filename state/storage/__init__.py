@@ -3,7 +3,7 @@
     log        append-only files of checksummed records
     log_files  the manifest: which files belong to the log
     writer     a thread that appends to the log and syncs once for many records
-    archive    snapshots and finished batches, in SQLite
+    archive    snapshots and finished submissions, in SQLite
     durable    replaces small files atomically
     cipher     encrypts records and rows
     check      finds damage in the log and the archive, and repairs the archive

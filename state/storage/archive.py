@@ -1,4 +1,4 @@
-"""Stores what compaction took out of memory and log: slot snapshots and finished batches.
+"""Stores what compaction took out of memory and log: slot snapshots and finished submissions.
 
 The archive is one SQLite file per node. `stage_row` and `stage_snapshot` collect writes, and `commit` makes them
 durable. `commit` runs on the log's thread, in order with the log. So no envelope that builds on a snapshot is
@@ -45,14 +45,14 @@ ROW_COLUMNS = "batch, ended_ms, lasting, tenant, name, states, data, sum from ar
 
 
 class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
-    """A finished batch.
+    """A finished submission. In the table `archived`, its id is the column `batch`.
 
     states: number of its tasks in each state.
     lasting: the row never expires.
     data: the facts, see `compress_facts`.
     """
 
-    batch: str
+    submission: str
     ended_ms: int
     lasting: bool
     tenant: str
@@ -115,7 +115,7 @@ def merge_rows(local: ArchiveRow, remote: ArchiveRow) -> ArchiveRow:
 
 
 class Archive:
-    """The SQLite file with the snapshots and the finished batches of this node.
+    """The SQLite file with the snapshots and the finished submissions of this node.
 
     Two threads use it: `commit` and `delete_expired_rows` run on the log's thread, everything else on the event loop's.
     The constructor raises UnreadableStorage if the file cannot be opened.
@@ -170,14 +170,14 @@ class Archive:
     def stage_row(self, slot: int, row: ArchiveRow) -> None:
         """Add or replace a row."""
         try:
-            before = self.get(slot, row.batch)
+            before = self.get(slot, row.submission)
         except CorruptData:
             before = row  # a damaged row was counted like the row that replaces it
         if before is not None:
             self._add_counts(slot, before.tenant, before.states, -1)
         self._add_counts(slot, row.tenant, row.states, 1)
         with self._lock:
-            self._staged[slot, row.batch] = row
+            self._staged[slot, row.submission] = row
 
     def stage_snapshot(self, slot: int, data: bytes) -> None:
         with self._lock:
@@ -217,7 +217,7 @@ class Archive:
 
     def _put_row(self, slot: int, row: ArchiveRow) -> None:
         states = msgspec.msgpack.encode(row.states)
-        columns = (slot, row.batch, row.ended_ms, int(row.lasting), row.tenant, row.name, states, row.data)
+        columns = (slot, row.submission, row.ended_ms, int(row.lasting), row.tenant, row.name, states, row.data)
         self._writer.execute(
             "insert or replace into archived values (?, ?, ?, ?, ?, ?, ?, ?, ?)", (*columns, checksum_row(slot, row))
         )
@@ -273,7 +273,7 @@ class Archive:
             self._writer.execute("pragma wal_checkpoint(truncate)").fetchall()
 
     def adjust_counts(self, slot: int, row: ArchiveRow, sign: int) -> None:
-        """Add (1) or remove (-1) the row's tasks in `counts`. While a batch is back in memory, its tasks are
+        """Add (1) or remove (-1) the row's tasks in `counts`. While a submission is back in memory, its tasks are
         counted there.
         """
         self._add_counts(slot, row.tenant, row.states, sign)
@@ -292,13 +292,13 @@ class Archive:
                 verify_checksum(checksum, checksum_snapshot(slot, data))
                 yield self._cipher.decrypt(data)
 
-    def get(self, slot: int, batch: str) -> ArchiveRow | None:
-        """Return the row of a batch. Raises CorruptData."""
+    def get(self, slot: int, submission: str) -> ArchiveRow | None:
+        """Return the row of a submission. Raises CorruptData."""
         with self._lock:
-            staged = self._staged.get((slot, batch))
+            staged = self._staged.get((slot, submission))
         if staged is not None:
             return staged
-        results = self._run_query(f"select {ROW_COLUMNS} where slot = ? and batch = ?", slot, batch)
+        results = self._run_query(f"select {ROW_COLUMNS} where slot = ? and batch = ?", slot, submission)
         if not results:
             return None
         row = columns_to_row(results[0][:-1])
@@ -330,13 +330,13 @@ class Archive:
             except CorruptData:
                 on_corrupt(columns[0])
         with self._lock:
-            rows |= {batch: row for (row_slot, batch), row in self._staged.items() if row_slot == slot}
-        return [rows[batch] for batch in sorted(rows)]
+            rows |= {submission: row for (row_slot, submission), row in self._staged.items() if row_slot == slot}
+        return [rows[submission] for submission in sorted(rows)]
 
-    def list_batch_names(self, slot: int) -> list[str]:
-        names = {batch for (batch,) in self._run_query("select batch from archived where slot = ?", slot)}
+    def list_submission_ids(self, slot: int) -> list[str]:
+        names = {submission for (submission,) in self._run_query("select batch from archived where slot = ?", slot)}
         with self._lock:
-            names |= {batch for row_slot, batch in self._staged if row_slot == slot}
+            names |= {submission for row_slot, submission in self._staged if row_slot == slot}
         return sorted(names)
 
     def close(self) -> None:
@@ -346,8 +346,10 @@ class Archive:
 
 def columns_to_row(columns: Sequence[Any]) -> ArchiveRow:
     """Build a row from the columns `batch` to `data`. Raises CorruptData."""
-    batch, ended_ms, lasting, tenant, name, states, data = columns
+    submission, ended_ms, lasting, tenant, name, states, data = columns
     try:
-        return ArchiveRow(batch, ended_ms, bool(lasting), tenant, name, _states_decoder.decode(states), bytes(data))
+        return ArchiveRow(
+            submission, ended_ms, bool(lasting), tenant, name, _states_decoder.decode(states), bytes(data)
+        )
     except (msgspec.DecodeError, UnicodeDecodeError, TypeError) as error:
         raise CorruptData(f"not a row of the archive: {error}") from None

@@ -29,14 +29,17 @@ from state.storage.log import EMPTY_FILE_BYTES, HEADER_SIZE, Log
 from state.storage.log_files import find_missing_files
 
 SNAPSHOT_NAME = ""
-"""Used in place of a batch name for the snapshot of a slot."""
+"""Used in place of a submission name for the snapshot of a slot."""
 
 
 class ArchiveDamage(NamedTuple):
-    """One damaged part of the archive. batch: its name, or SNAPSHOT_NAME. slot: -1 if the whole file is damaged."""
+    """One damaged part of the archive.
+
+    submission: its name, or SNAPSHOT_NAME. slot: -1 if the whole file is damaged.
+    """
 
     slot: int
-    batch: str
+    submission: str
     reason: str
 
 
@@ -166,8 +169,8 @@ def describe_damage(folder: Path, archive: Path) -> Iterator[str]:
             # An interrupted write at the end of the last file is no damage: the next start cuts it off.
             if not (number == files[-1] and end == size and _is_torn_write(log, number, offset)):
                 yield f"{path} is damaged from byte {offset} to {end}"
-    for slot, batch, reason in audit_archive(archive, (-1, ""), -1).damaged:
-        yield f"{archive} is damaged at slot {slot} {batch}: {reason}"
+    for slot, submission, reason in audit_archive(archive, (-1, ""), -1).damaged:
+        yield f"{archive} is damaged at slot {slot} {submission}: {reason}"
 
 
 def has_stored_state(folder: Path, archive: Path) -> bool:
@@ -193,7 +196,7 @@ def _is_torn_write(log: Log, number: int, offset: int) -> bool:
 def salvage_archive(path: Path) -> list[int] | None:
     """Remove the slots with damaged data from the archive and return their numbers.
 
-    Other nodes send a slot only as a whole, so one damaged snapshot or batch removes the entire slot. Returns
+    Other nodes send a slot only as a whole, so one damaged snapshot or submission removes the entire slot. Returns
     None if the file is no longer a readable archive; then a new one begins. The old file is kept as
     `NAME.damaged`. Raises OSError, with the file unchanged.
     """

@@ -1,4 +1,4 @@
-"""Encrypts single values for the disk: records of the log, snapshots, archived batches, secrets.
+"""Encrypts single values for the disk: records of the log, snapshots, archived submissions, secrets.
 
 Format: `MAGIC <id of the key, 4> <salt, 16> <counter, 8> <AES-256-GCM>`. No MessagePack, zlib or UTF-8 begins like
 MAGIC, so encrypted and plain values can be stored side by side. Lengths and checksums cover the encrypted bytes.

@@ -26,7 +26,7 @@ from node.app import NodeApp
 from node.core.scheduling.state import KEEP_RUNS
 from node.execution.host import loop
 from node.runtime.driver import CoreDriver
-from sharding.slots import SLOTS, digest_to_slot, hash_submit_group
+from sharding.slots import SLOTS, digest_to_slot, hash_submission
 from state import snapshot
 from state.storage.log import Log
 from tests.bench.load import build_task_line
@@ -86,7 +86,7 @@ def _count_succeeded(apps: Sequence[NodeApp]) -> int:
 def _generate_keys(slots: int) -> Iterator[str]:
     """Keys whose tasks lie in the first `slots` slots."""
     keys = (f"request-{number}" for number in itertools.count())
-    return (key for key in keys if digest_to_slot(hash_submit_group("default", key, 0)) < slots)
+    return (key for key in keys if digest_to_slot(hash_submission("default", key, 0)) < slots)
 
 
 class _Clients:

@@ -18,7 +18,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TERMINAL
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh, find_target
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, call_mesh, resolve_endpoint
 from node.services.tasks.report import measure_seconds
 from node.terminal.failures import FAILED, OK, CommandError, UsageError
 from node.terminal.output import format_pairs
@@ -67,7 +67,7 @@ def measure_tasks(
     """
     if min(tasks, batch, connections) < 1:
         raise UsageError("--tasks, --batch and --connections must be at least 1")
-    token = find_target(endpoint).token
+    token = resolve_endpoint(endpoint).token
     rng = random.Random(seed)
     return call_mesh(
         endpoint, lambda client: TaskBenchmark(client, token, durability, rng).run(tasks, batch, connections, timeout)

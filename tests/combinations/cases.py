@@ -4,7 +4,7 @@ from typing import NamedTuple, Self
 
 from tests.combinations.sources import SOURCES
 from tests.combinations.transforms import TRANSFORMS
-from tests.plugins.shared.tables.targets import TARGETS
+from tests.plugins.shared.tables.stores import STORES
 
 PARTS = {
     "source": tuple(name for name in SOURCES if name not in ("python", "http")),
@@ -13,7 +13,7 @@ PARTS = {
     "route": ("direct", "site"),
     "key": ("no-key", "primary-key", "other-key", "transformed-key"),
     "transform": (*TRANSFORMS,),
-    "sink": (*TARGETS,),
+    "sink": (*STORES,),
     "table": ("our-table", "user-table"),
     "on_delete": ("default", "delete", "keep", "soft_delete"),
 }

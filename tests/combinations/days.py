@@ -21,7 +21,7 @@ from collect_node.plugin import Record
 from tests.combinations.cases import GROUP_SINKS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.copy.conftest import COMMAND
-from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore
 from tests.support.waiting import HANG_TIMEOUT
 
 _CURSOR = ("--incremental", "version")
@@ -44,7 +44,7 @@ TRANSFORMS = {
     "filter": (("--where", "id % 3 > 0"), "SELECT * FROM {} WHERE id % 3 > 0"),
     "mask": (("--set", f"transform={json.dumps([_MASK])}"), "SELECT id, day, version, hmac(email) FROM {}"),
 }
-SINKS = (*TARGETS, "folder")
+SINKS = (*STORES, "folder")
 EVENTS = (
     "lose_state",
     "add_table",
@@ -82,7 +82,7 @@ class Days:
     def __init__(self, job: Job, servers: Callable[[str], Any]) -> None:
         self._job = job
         self._folder: Path = servers("tmp_path")
-        self._target = TARGETS[job.sink](servers) if job.sink in TARGETS else None
+        self._store = STORES[job.sink](servers) if job.sink in STORES else None
         self._tables = ["items"]
         self._cursors: dict[tuple[str, str], int] = {}
         self._version = 0
@@ -169,12 +169,12 @@ class Days:
             self._copy_with_one_warning()
 
     def _delete_stored_rows(self, column: str, value: int) -> None:
-        if isinstance(self._target, MongoTarget):
-            with self._target.open_collection("items") as items:
+        if isinstance(self._store, MongoStore):
+            with self._store.open_collection("items") as items:
                 items.delete_many({column: value})
         else:
-            assert isinstance(self._target, SqlTarget)
-            self._target.fetch_rows(f"DELETE FROM items WHERE {column} = {value}")
+            assert isinstance(self._store, SqlStore)
+            self._store.fetch_rows(f"DELETE FROM items WHERE {column} = {value}")
 
     def _copy_with_one_warning(self) -> None:
         result = self._call("east")
@@ -219,11 +219,11 @@ class Days:
         return json.loads(done.stdout)
 
     def _locate_sink(self) -> list[str]:
-        if self._target is None:
+        if self._store is None:
             return ["lake/", *['--set=sink.partition=["day"]'] * (self._job.write == "replace-by")]
         if self._job.sink in ("delta", "iceberg"):
             return [f"{self._job.sink}:./"]
-        options = self._target.locate_table("")
+        options = self._store.locate_table("")
         return [options.get("path") or options["url"].replace("sqlite:", "sqlite+pysqlite:")]
 
     def _update_model(self, source: str) -> None:
@@ -245,8 +245,8 @@ class Days:
             assert stored == expected, f"{table} has {stored}, but the model has {expected}"
 
     def _read_rows(self, table: str) -> list[Record]:
-        if self._target is not None:
-            return self._target.read_table(table)
+        if self._store is not None:
+            return self._store.read_table(table)
         files = (self._folder / "lake" / table).glob(
             "day=*/*.parquet" if self._job.write == "replace-by" else "*.parquet"
         )

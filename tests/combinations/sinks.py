@@ -1,4 +1,4 @@
-"""Prepares and reads the sink of a case through its own client. `TARGETS` of the table suite lists the sinks."""
+"""Prepares and reads the sink of a case through its own client. `STORES` of the table suite lists the sinks."""
 
 from collections.abc import Callable, Mapping
 from importlib.metadata import entry_points
@@ -9,7 +9,7 @@ from collect_node.plugin import Field, Record, Schema
 from collect_node.plugin.types import INT64, TEXT
 from tests.combinations.cases import Case
 from tests.combinations.sources import SOURCES, TABLE
-from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore
 
 SITE = "berlin"
 TARGET = "acme"
@@ -25,19 +25,19 @@ class SinkTable:
     def __init__(self, case: Case, servers: Callable[[str], Any], folder: Path) -> None:
         self._case = case
         self._folder = folder
-        self._target = TARGETS[case.sink](lambda name: folder if name == "tmp_path" else servers(name))
+        self._store = STORES[case.sink](lambda name: folder if name == "tmp_path" else servers(name))
         self._definition: Mapping[str, str] = {}
 
     def locate_table(self) -> dict[str, Any]:
         """Return the `[sink]` of the task."""
-        options = dict(self._target.locate_table(TABLE if self._case.scope == "one-table" else "{stream}"))
+        options = dict(self._store.locate_table(TABLE if self._case.scope == "one-table" else "{stream}"))
         if "path" in options:
             options["path"] = f"{self._folder.name}/{options['path']}"
         elif "url" in options:
             options["url"] = options["url"].replace("sqlite:///", f"sqlite:///{self._folder.name}/")
         if not self._definition:
             options["types"] = {"price": "int64"}
-        sink = self._target.sink
+        sink = self._store.sink
         entries = _SINK_ENTRY_POINTS.select(module=sink.__module__, attr=sink.__name__)
         return {"plugin": min(entries.names), **options}
 
@@ -49,19 +49,19 @@ class SinkTable:
         row: Record = {**values, **ids, **sample, "memo": ""}
         del row["is_deleted"]
         fields = [Field(name, INT64 if isinstance(row[name], int) else TEXT, name not in keys) for name in row]
-        self._target.create_table(TABLE, Schema(tuple(fields), keys), [])
-        self._definition = self._target.describe_table(TABLE)
+        self._store.create_table(TABLE, Schema(tuple(fields), keys), [])
+        self._definition = self._store.describe_table(TABLE)
 
     def check_definition(self) -> None:
         """A table that we did not create keeps its columns and their types. It may get more."""
         if self._definition:
-            definition = self._target.describe_table(TABLE)
+            definition = self._store.describe_table(TABLE)
             assert self._definition.items() <= definition.items(), f"{self._definition} has become {definition}"
 
     def read_rows(self, name: str = TABLE, target: str = TARGET) -> list[Record]:
         """Return the rows as the model has them."""
         rows = []
-        for row in self._target.read_table(name):
+        for row in self._store.read_table(name):
             assert row.get("_site") == (SITE if self._case.route == "site" else None), row
             assert row.get("_target") in ((TARGET, TWIN) if self._case.route == "targets" else (None,)), row
             if row.get("_target", target) != target:
@@ -72,28 +72,28 @@ class SinkTable:
         return _cancel_deleted_rows(rows) if not self._case.has_key and self._case.deleted_rows != "delete" else rows
 
     def add_unique_index(self, column: str) -> None:
-        assert isinstance(self._target, SqlTarget)
-        self._target.fetch_rows(f"CREATE UNIQUE INDEX added ON {TABLE} ({column})")
+        assert isinstance(self._store, SqlStore)
+        self._store.fetch_rows(f"CREATE UNIQUE INDEX added ON {TABLE} ({column})")
 
     def damage_row(self, price: int) -> bool:
         """Change the price of the row that has this one. Returns False if the system's client cannot do that."""
-        if isinstance(self._target, MongoTarget):
-            with self._target.open_collection(TABLE) as collection:
+        if isinstance(self._store, MongoStore):
+            with self._store.open_collection(TABLE) as collection:
                 collection.update_many({"price": price}, {"$set": {"price": -1}})
-        elif isinstance(self._target, SqlTarget) and "user_upsert" not in self._target.refuses:
+        elif isinstance(self._store, SqlStore) and "user_upsert" not in self._store.refuses:
             scope = f" AND _target = '{TARGET}'" * (self._case.route == "targets")
-            self._target.fetch_rows(f"UPDATE {TABLE} SET price = -1 WHERE price = {price}{scope}")
+            self._store.fetch_rows(f"UPDATE {TABLE} SET price = -1 WHERE price = {price}{scope}")
         else:
             return False
         return True
 
     def delete_rows(self) -> None:
-        if isinstance(self._target, MongoTarget):
-            with self._target.open_collection(TABLE) as collection:
+        if isinstance(self._store, MongoStore):
+            with self._store.open_collection(TABLE) as collection:
                 collection.delete_many({})
         else:
-            assert isinstance(self._target, SqlTarget)
-            self._target.fetch_rows(f"DELETE FROM {TABLE}")
+            assert isinstance(self._store, SqlStore)
+            self._store.fetch_rows(f"DELETE FROM {TABLE}")
 
 
 def _cancel_deleted_rows(rows: list[Record]) -> list[Record]:

@@ -17,7 +17,7 @@ from tests.combinations.outcomes import REFUSALS, STOPS, ends_early, find_refusa
 from tests.combinations.plan import explore_cases, plan_cases
 from tests.combinations.rounds import MAX_CASES, play_round
 from tests.combinations.sources import SOURCES
-from tests.plugins.shared.tables.targets import TARGETS
+from tests.plugins.shared.tables.stores import STORES
 
 pytestmark = [pytest.mark.costly, pytest.mark.core]
 
@@ -46,7 +46,7 @@ def play_cases(cases: list[Case], request: pytest.FixtureRequest) -> None:
     for name in sorted({SOURCES[case.source].server for case in cases} - {""}):
         request.getfixturevalue(name)  # the threads of the cases must find the servers running
     for sink in sorted({case.sink for case in cases}):
-        TARGETS[sink](request.getfixturevalue)
+        STORES[sink](request.getfixturevalue)
     faults: dict[Case, str] = {}
     for start in range(0, len(cases), MAX_CASES):
         root = request.getfixturevalue("tmp_path_factory").mktemp(cases[start].sink)

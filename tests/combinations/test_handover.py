@@ -18,7 +18,7 @@ from tests.combinations.sources import SOURCES
 from tests.combinations.test_combinations import ROUNDS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.copy.conftest import COMMAND
-from tests.plugins.shared.tables.targets import TARGETS
+from tests.plugins.shared.tables.stores import STORES
 from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.core
@@ -71,7 +71,7 @@ def test_the_sink_equals_the_model_after_a_handover(
 ) -> None:
     cases = [*map(Case.parse, _CASES if ROUNDS else _CASES[:1])]
     for case in cases:  # their threads must find the servers running
-        TARGETS[case.sink](request.getfixturevalue)
+        STORES[case.sink](request.getfixturevalue)
         if server := SOURCES[case.source].server:
             request.getfixturevalue(server)
     if faults := play_round(cases, request.getfixturevalue, tmp_path_factory.mktemp("handover"), HandoverDriver):

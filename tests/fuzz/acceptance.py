@@ -146,10 +146,10 @@ class LedgerTrial:
 
     def _read_all_tasks(self) -> None:
         """Run every query that a steward makes about a task."""
-        for batch in self.ledger.batches.values():
-            for index in batch.done & batch.present:
-                batch.find_outcome(index)
-            for task in batch.tasks.values():
+        for submission in self.ledger.submissions.values():
+            for index in submission.done & submission.present:
+                submission.find_outcome(index)
+            for task in submission.tasks.values():
                 merge.merge_commands(task.commands)
                 merge.list_dead_letters(task)
                 merge.list_covered_ranges(task, 0)

@@ -10,7 +10,7 @@ from state import facts as model
 from state.envelope import Writer
 from tests.fuzz.damage import TEXTS, draw_value, mutate_bytes, mutate_msgpack
 
-BATCHES = ("p", "q")
+SUBMISSIONS = ("p", "q")
 ODD_PARTS = ("", "x", "-1", "9" * 30, "9" * 5000, "²", "1_0", " 1", "é", "\x00")
 
 
@@ -63,17 +63,17 @@ def draw_valid_fact(rng: random.Random, kind: str) -> model.Fact:
 
 
 def draw_key(rng: random.Random, kind: str, author: Writer) -> str:
-    batch, index, run = rng.choice(BATCHES), str(rng.randrange(3)), rng.choice(("0-submit", "1-r"))
+    submission, index, run = rng.choice(SUBMISSIONS), str(rng.randrange(3)), rng.choice(("0-submit", "1-r"))
     parts: dict[str, list[str]] = {
-        "b": [batch, index, author],
-        "o": [batch, author, index],
-        "w": [batch, index, author],
-        "r": [batch, index, run, author],
-        "p": [batch, index, run, author],
-        "q": [batch, index, run, author],
-        "d": [batch, index, run, author, index],
-        "l": [batch, index, run, author, index],
-        "x": [batch, index, run, author, index],
+        "b": [submission, index, author],
+        "o": [submission, author, index],
+        "w": [submission, index, author],
+        "r": [submission, index, run, author],
+        "p": [submission, index, run, author],
+        "q": [submission, index, run, author],
+        "d": [submission, index, run, author, index],
+        "l": [submission, index, run, author, index],
+        "x": [submission, index, run, author, index],
         "e": [author],
     }
     key_parts = parts[kind]

@@ -11,7 +11,7 @@ import pytest
 from collect_node import AsyncClient, Unconfirmed
 from tests.plugins.databases import query_sqlite
 from tests.plugins.sample_data import read_published_jsonl
-from tests.plugins.shared.tables.targets import TARGETS
+from tests.plugins.shared.tables.stores import STORES
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
@@ -127,15 +127,15 @@ async def test_a_task_that_has_left_its_identity_takes_over_too(shop: Shop) -> N
 
 
 async def test_a_collection_is_taken_over(shop: Shop, request: pytest.FixtureRequest) -> None:
-    target = TARGETS["mongodb"](request.getfixturevalue)
-    sink = {"plugin": "mongodb", **target.locate_table("t")}
+    store = STORES["mongodb"](request.getfixturevalue)
+    sink = {"plugin": "mongodb", **store.locate_table("t")}
     assert await shop.submit("old", sink) == ""
     await shop.client.delete_task("old", yes=True)
     shop.set_row(2)
 
     assert "task old, which was deleted" in await shop.submit("new", sink)
     assert await shop.run("new", full_refresh=True, yes=True) == ""
-    assert [row["id"] for row in target.read_table("t")] == [2]
+    assert [row["id"] for row in store.read_table("t")] == [2]
 
 
 async def test_the_refusal_of_a_sink_has_the_name_that_the_mesh_knows(shop: Shop) -> None:

@@ -55,7 +55,7 @@ class HarnessDriver(CoreDriver):
             send=partial(wire.send, harness.name),
         )  # fmt: skip
         wire.nodes[harness.name] = self.rpc
-        harness.core._read_archived = storage.batches.take_intact_facts
+        harness.core._read_archived = storage.submissions.take_intact_facts
         self._harness, self._wait = harness, wait
         self._loop = asyncio.get_running_loop()
         self.load_state(data)
@@ -91,11 +91,13 @@ class FakeMembership:
         commons.merge_records(records, time.time())
 
 
-def archive_batch(compactor: Compactor, slot: int, batch: str) -> None:
-    """Move a batch into the archive, in whatever state its tasks are."""
-    tenant = compactor.core.replicator.ensure_ledger(slot).batches[batch].tenant
-    facts = compactor.core.replicator.compact_slot(slot, [batch], [])[batch]
-    compactor.batches.put(slot, ArchiveRow(batch, 1, False, tenant, None, {"succeeded": 1}, compress_facts(facts)))
+def archive_submission(compactor: Compactor, slot: int, submission: str) -> None:
+    """Move a submission into the archive, in whatever state its tasks are."""
+    tenant = compactor.core.replicator.ensure_ledger(slot).submissions[submission].tenant
+    facts = compactor.core.replicator.compact_slot(slot, [submission], [])[submission]
+    compactor.submissions.put(
+        slot, ArchiveRow(submission, 1, False, tenant, None, {"succeeded": 1}, compress_facts(facts))
+    )
 
 
 @asynccontextmanager
@@ -128,7 +130,7 @@ async def open_host(
                 data=data.path,
                 core=harness.core,
                 driver=driver,
-                counts=TaskCounts(harness.core, driver.storage.batches.archive.counts),
+                counts=TaskCounts(harness.core, driver.storage.submissions.archive.counts),
                 membership=cast(Membership, FakeMembership(retire)),
                 roster=roster,
                 ring=KeyRing(generate_cluster_key()),

@@ -25,7 +25,7 @@ def make_spec_line(number: int) -> str:
 
 
 def list_archived(node: Node) -> set[tuple[int, str]]:
-    """(slot, batch) of all rows of the node's archive."""
+    """(slot, submission) of all rows of the node's archive."""
     with contextlib.closing(sqlite3.connect(f"file:{node.data / 'archive.sqlite'}?mode=ro", uri=True)) as db, db:
         return set(db.execute("select slot, batch from archived"))
 
@@ -39,11 +39,11 @@ async def wait_for_counts(node: Node, **states: int) -> None:
     await wait_until(has_counts, f"node {node.name} counts {states}", every=0.3)
 
 
-async def wait_until_archived(nodes: list[Node], batches: int) -> None:
+async def wait_until_archived(nodes: list[Node], submissions: int) -> None:
     async def is_archived() -> bool:
-        return all(len(list_archived(node)) >= batches for node in nodes)
+        return all(len(list_archived(node)) >= submissions for node in nodes)
 
-    await wait_until(is_archived, f"{batches} batches in every archive", every=0.5)
+    await wait_until(is_archived, f"{submissions} batches in every archive", every=0.5)
 
 
 async def test_ended_tasks_are_archived_everywhere_and_stay_what_they_were(tmp_path: Path) -> None:

@@ -7,17 +7,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossip.identity import NodeId
-from sharding.ids import BATCH_LENGTH, TaskId, derive_batch_name, parse_task_id
+from sharding.ids import SUBMISSION_ID_LENGTH, TaskId, derive_submission_id, parse_task_id
 from sharding.placement import MAX_LOAD_FACTOR, choose_node, rank_nodes
-from sharding.slots import SLOTS, digest_to_slot, hash_name, hash_submit_group, make_slot
+from sharding.slots import SLOTS, digest_to_slot, hash_name, hash_submission, make_slot
 
 DIGESTS = st.binary(min_size=16, max_size=16)
 
 
 @pytest.mark.costly
 @given(st.from_regex(r"[a-z0-9]{1,9}", fullmatch=True), st.integers(0, 4095), DIGESTS, st.integers(0, 4095))
-def test_an_id_names_slot_batch_and_index(region: str, slot: int, digest: bytes, place: int) -> None:
-    task = TaskId(make_slot(region, slot), derive_batch_name(digest), place)
+def test_an_id_names_slot_submission_and_index(region: str, slot: int, digest: bytes, place: int) -> None:
+    task = TaskId(make_slot(region, slot), derive_submission_id(digest), place)
     assert parse_task_id(str(task)) == task
 
 
@@ -38,22 +38,22 @@ def test_text_that_resembles_an_id_is_no_id(text: str) -> None:
 
 
 @given(DIGESTS)
-def test_batch_names_are_of_one_length(digest: bytes) -> None:
-    assert len(derive_batch_name(digest)) == BATCH_LENGTH
+def test_submission_names_are_of_one_length(digest: bytes) -> None:
+    assert len(derive_submission_id(digest)) == SUBMISSION_ID_LENGTH
     assert 0 <= digest_to_slot(digest) < SLOTS
 
 
 def test_digests_differ_where_their_parts_do() -> None:
     digests = {
         hash_name("a", "b"), hash_name("ab", ""), hash_name("b", "a"),
-        hash_submit_group("a", "b", 0), hash_submit_group("a", "b", 1), hash_submit_group("a", "b1", 1),
+        hash_submission("a", "b", 0), hash_submission("a", "b", 1), hash_submission("a", "b1", 1),
     }  # fmt: skip
     assert len(digests) == 6
     assert hash_name("a", "b") == hash_name("a", "b")
 
 
 def test_slots_are_even() -> None:
-    count = Counter(digest_to_slot(hash_submit_group("t", "key", n), 16) for n in range(16_000))
+    count = Counter(digest_to_slot(hash_submission("t", "key", n), 16) for n in range(16_000))
     assert min(count.values()) > 850
     assert max(count.values()) < 1150
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from gossip.member import MemberState
 from state import merge
 from state import snapshot as bases
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.envelope import decode_envelope
 from state.facts import FIRST_RUN
 from state.ledger import Ledger
@@ -100,7 +100,7 @@ def voters_agree(world: "World") -> None:
 
 def _has_tasks(node: SimNode, slot: int) -> bool:
     ledger = node.core.replicator.ledgers.get(slot)
-    alive = [b for b in ledger.batches.values() if b.parts] if ledger is not None else []
+    alive = [b for b in ledger.submissions.values() if b.parts] if ledger is not None else []
     return bool(alive) and node.core.is_slot_holder(slot)
 
 
@@ -111,13 +111,13 @@ def nothing_emitted(world: "World", tasks: list["SubmittedTask"], since: float) 
         assert at <= since, f"I9: {task.id} was paused or cancelled and still emitted at {at:.2f} > {since:.2f}"
 
 
-def _find_entry(world: "World", task: "SubmittedTask") -> TaskGroup | None:
+def _find_entry(world: "World", task: "SubmittedTask") -> SubmissionFacts | None:
     owner = next(node for node in world.members if node.core.is_slot_holder(task.slot))
-    entry = owner.find_entry(task.slot, task.batch)
+    entry = owner.find_entry(task.slot, task.submission)
     return entry if entry is not None and task.index in entry.present else None
 
 
-def get_run_state(entry: TaskGroup, index: int, run: str = FIRST_RUN) -> str:
+def get_run_state(entry: SubmissionFacts, index: int, run: str = FIRST_RUN) -> str:
     """The state of a run of the task."""
     outcome = entry.find_outcome(index) if run == FIRST_RUN else None
     if outcome is not None:
@@ -210,11 +210,11 @@ def specs_are_as_submitted(world: "World") -> None:
     """I7, I16: a task is what was submitted under its key, however often and through whomever."""
     for task in world.tasks:
         for node in world.members:
-            ledger = node.find_ledger(task.slot, task.batch)
-            if ledger is not None and task.batch in ledger.batches:
-                entry = ledger.batches[task.batch]
+            ledger = node.find_ledger(task.slot, task.submission)
+            if ledger is not None and task.submission in ledger.submissions:
+                entry = ledger.submissions[task.submission]
                 if task.index in entry.present:
-                    raw = ledger.get_spec(task.batch, task.index)
+                    raw = ledger.get_spec(task.submission, task.index)
                     assert raw == task.raw, f"I7: {task.id} is {raw!r} at {node.name}"
 
 
@@ -223,7 +223,7 @@ def meanings_agree(world: "World") -> None:
     for task in world.tasks:
         read = set()
         for node in world.members:
-            entry = node.find_entry(task.slot, task.batch) if node.core.is_slot_holder(task.slot) else None
+            entry = node.find_entry(task.slot, task.submission) if node.core.is_slot_holder(task.slot) else None
             if entry is not None:
                 facts = entry.tasks.get(task.index)
                 wanted = merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED

@@ -9,7 +9,7 @@ from gossip.identity import NodeId
 from node.core.machine import Core
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer
-from node.runtime.storage import ArchivedBatches, Storage
+from node.runtime.storage import ArchivedSubmissions, Storage
 from state.envelope import Writer
 from state.ledger import Ledger
 from state.storage.archive import Archive, ArchiveRow
@@ -38,9 +38,9 @@ class SimArchive:
         return bool(self._bases or self._staged)
 
     def stage_row(self, slot: int, row: ArchiveRow) -> None:
-        self._rows[slot, row.batch] = row
+        self._rows[slot, row.submission] = row
         self.counts.setdefault(slot, Counter())
-        self._staged.add((slot, row.batch))
+        self._staged.add((slot, row.submission))
 
     def stage_snapshot(self, slot: int, data: bytes) -> None:
         self._bases[slot] = data
@@ -69,14 +69,14 @@ class SimArchive:
     def iter_snapshots(self) -> Iterator[bytes]:
         yield from (data for _, data in sorted(self._content.bases.items()))
 
-    def get(self, slot: int, batch: str) -> ArchiveRow | None:
-        return self._rows.get((slot, batch))
+    def get(self, slot: int, submission: str) -> ArchiveRow | None:
+        return self._rows.get((slot, submission))
 
     def list_row_headers(self, slot: int, _rotten: object = None) -> list[ArchiveRow]:
         return [row for (at, _), row in sorted(self._rows.items()) if at == slot]
 
-    def list_batch_names(self, slot: int) -> list[str]:
-        return sorted(batch for at, batch in self._rows if at == slot)
+    def list_submission_ids(self, slot: int) -> list[str]:
+        return sorted(submission for at, submission in self._rows if at == slot)
 
 
 class SimStorage:
@@ -85,7 +85,7 @@ class SimStorage:
     def __init__(self, node: "SimNode") -> None:
         self._node = node
         self.archive = SimArchive(node)
-        self.batches = ArchivedBatches(cast("Archive", self.archive))
+        self.submissions = ArchivedSubmissions(cast("Archive", self.archive))
         self.log_index = self.log = self
 
     def run_on_log_thread(self, work: Callable[[], None], done: Callable[[], None]) -> None:
@@ -116,14 +116,14 @@ class SimCompactor(Compactor):
         self._node.send(to, message)
         return True
 
-    def read_archived(self, slot: int, batch: str) -> Ledger | None:
+    def read_archived(self, slot: int, submission: str) -> Ledger | None:
         """As it ships, but each row is opened once: checkers read often."""
-        row = self.find_archived_row(slot, batch)
+        row = self.find_archived_row(slot, submission)
         if row is None:
             return None
-        opened = self._opened.get((slot, batch))
+        opened = self._opened.get((slot, submission))
         if opened is None or opened[0] is not row:
-            opened = self._opened[slot, batch] = (row, super().read_archived(slot, batch))
+            opened = self._opened[slot, submission] = (row, super().read_archived(slot, submission))
         return opened[1]
 
     def offer(self, to: NodeId, slot: int) -> None:

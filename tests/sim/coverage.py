@@ -42,13 +42,13 @@ REQUIRED_PATHS = (
     "two plans of one run", "fact before its task", "run ended elsewhere", "run taken over",
     "suspicion refuted", "commit refused by the sink", "record repeated by a sink without compare-and-set",
     "submitted again", "repeat recognised", "incremental run succeeded", "deleted task stayed deleted",
-    "run succeeded", "run cancelled", "ledger folded", "batch archived", "base taken",
-    "base taken by one that was ahead elsewhere", "batch brought back", "late update of a folded segment",
+    "run succeeded", "run cancelled", "ledger folded", "submission archived", "base taken",
+    "base taken by one that was ahead elsewhere", "submission brought back", "late update of a folded segment",
     "commit under an overtaken token", "command in a session", "commands of a session in order",
     "error answered without its secret", "list of one tenant", "task that pauses",
     "job waited for its slot's lease", "job stopped before its lease ended",
     "burst of small tasks", "leased in bulk", "bulk lease taken back on death", "task left its bulk",
-    "outcomes of a batch", "succeeded in a bundle", "left its bundle", "runs pruned",
+    "outcomes of a submission", "succeeded in a bundle", "left its bundle", "runs pruned",
     "succeeded in a bundle on another node", "success of a bundle repeated",
     *(f"member of a bundle: {why}" for why in ("slow", "failed", "stopped", "worker died", "node died")),
 )  # fmt: skip
@@ -263,7 +263,7 @@ def _patch_bulk(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe is a nes
         hits["task left its bulk"] += index in self.leased or index in self.pending
 
     def take_outcomes(self: BulkGroup, at_ms: int) -> None:
-        hits["outcomes of a batch"] += bool(self.outcomes)
+        hits["outcomes of a submission"] += bool(self.outcomes)
 
     def succeeded(self: ResultRecorder, sender: Any, success: Any) -> None:
         hits["succeeded in a bundle"] += len(success.keys)
@@ -299,24 +299,24 @@ def _patch_others(hits: Hits) -> list[Patch]:
     def refute(self: LocalMember, accused: int, now: float) -> None:
         hits["suspicion refuted"] += 1
 
-    def index_fact(self: FactIndex, batch: Any, parts: list[str], fact: Any) -> None:
-        hits["fact before its task"] += not batch.parts
+    def index_fact(self: FactIndex, submission: Any, parts: list[str], fact: Any) -> None:
+        hits["fact before its task"] += not submission.parts
         if parts[0] == "p":
-            run = batch.ensure_task(int(parts[2])).ensure_run(parts[3])
+            run = submission.ensure_task(int(parts[2])).ensure_run(parts[3])
             hits["two plans of one run"] += bool(run.plans) and parts[4] not in run.plans
 
     def compact(self: Ledger, finished: Any = (), expired: Any = ()) -> None:
         hits["ledger folded"] += 1
-        hits["batch archived"] += len(finished)
+        hits["submission archived"] += len(finished)
 
     def adopt(self: Ledger, base: Snapshot, rows: Any = None) -> None:
         ahead = any(head > base.heads.get(str(a), 0) for a, head in self.heads.items())
         hits["base taken"] += bool(self.heads)
         hits["base taken by one that was ahead elsewhere"] += ahead
-        hits["batch archived there and alive here"] += bool(rows)
+        hits["submission archived there and alive here"] += bool(rows)
 
     def unarchive(self: Ledger, facts: Any) -> None:
-        hits["batch brought back"] += bool(self.heads)
+        hits["submission brought back"] += bool(self.heads)
 
     def merge(self: Ledger, item: Envelope) -> None:
         late = item.segment.number <= self._compacted.get(item.segment.opener, 0)
@@ -327,10 +327,10 @@ def _patch_others(hits: Hits) -> list[Patch]:
 
     return [
         _spy_on(LocalMember, "_refute_claim", refute),
-        _spy_on(FactIndex, "_add_batch_fact", index_fact),
+        _spy_on(FactIndex, "_add_submission_fact", index_fact),
         _spy_on(Ledger, "compact", compact),
         _spy_on(Ledger, "merge_snapshot", adopt),
-        _spy_on(Ledger, "restore_batch", unarchive),
+        _spy_on(Ledger, "restore_submission", unarchive),
         _spy_on(Ledger, "_merge_update", merge),
         _spy_on(Ledger, "_apply_overwrites", overtaken),
     ]

@@ -62,7 +62,7 @@ class Request:
         self._workload = world.workload
         raw = make_spec(1, sharded=False, secret=False, name=key)
         (self._group,) = split_submit([raw], tenant=FIRST_TENANT, key=key, region=DEFAULT_REGION, slots=world.slots)
-        self._task = SubmittedTask(self._group.ids[0], self._group.slot, self._group.batch, 0, raw, FIRST_TENANT)
+        self._task = SubmittedTask(self._group.ids[0], self._group.slot, self._group.id, 0, raw, FIRST_TENANT)
         world.workload.owners[self._task.id] = FIRST_TENANT
         self._context = f"seed {world.seed} at {self._began:.0f} s: {', '.join(map(_describe_node, world.members))}"
         self._nodes = world.rng.sample(world.members, len(world.members))

@@ -130,9 +130,9 @@ class Edits:
                 assert is_changed or (edit.part, edit.value) in shown, f"I25: {edit} of {task.id} has vanished"
 
     def list_readers(self, task: SubmittedTask) -> list[tuple[SimNode, TaskReader]]:
-        task_id = TaskId(task.slot, task.batch, task.index)
+        task_id = TaskId(task.slot, task.submission, task.index)
         return [
-            (node, TaskReader(node.core, task_id, node.wall, node.find_ledger(task.slot, task.batch)))
+            (node, TaskReader(node.core, task_id, node.wall, node.find_ledger(task.slot, task.submission)))
             for node in self._world.members
             if node.up and node.core.is_slot_holder(task.slot) and self._world.workload.find_entry(node, task)
         ]

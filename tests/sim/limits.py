@@ -98,9 +98,9 @@ class Bench:
             for effect in effects:
                 if isinstance(effect, Append):
                     self.log += [item[3] for item in effect.items]
-                    self.core.on_log_appended(effect.batch, *self.time)
+                    self.core.on_log_appended(effect.serial, *self.time)
                 elif isinstance(effect, SavePromises):
-                    self.core.on_promises_saved(effect.batch, *self.time)
+                    self.core.on_promises_saved(effect.serial, *self.time)
                 elif isinstance(effect, Send):
                     self._echo_message(effect.to, messages.encode_message(effect.message))
 
@@ -184,7 +184,7 @@ def measure_task_count(count: int, *, named: bool) -> Column:
             again.run(TICK)
     column["pauses while it takes the tasks up, s"] = again.now
     ledgers = again.core.replicator.ledgers
-    assert sum(batch.count for ledger in ledgers.values() for batch in ledger.batches.values()) == count
+    assert sum(submission.count for ledger in ledgers.values() for submission in ledger.submissions.values()) == count
     assert again.core.scheduler.owned_slots.keys() >= ledgers.keys()
     with _record_cpu_time(column, "one more scheduled task, ms", 100):
         for number in range(count, count + 100):

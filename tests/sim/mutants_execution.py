@@ -26,7 +26,7 @@ from node.execution.jobs import job as failures
 from node.services.tasks.listing import SlotSearch
 from sharding import ownership
 from sharding.ownership import Ownership, Token
-from sharding.slots import hash_submit_group
+from sharding.slots import hash_submission
 from state import facts
 from tests.sim.model import ModelSink, ShardKey
 from tests.sim.patching import Patch, wrap_attribute
@@ -282,7 +282,7 @@ def attempts_are_not_counted() -> list[Patch]:
 
 @planted
 def outcomes_of_a_last_portion_are_dropped() -> list[Patch]:
-    """The last outcomes of a batch are not written once all its tasks are done."""
+    """The last outcomes of a submission are not written once all its tasks are done."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def take(self: BulkGroup, at_ms: int) -> Any:
@@ -299,7 +299,7 @@ def finished_tasks_are_adopted() -> list[Patch]:
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def adopt(self: Steward, slot: int, name: str) -> None:
-            entry = self.scheduler.replicator.ensure_ledger(slot).batches[name]
+            entry = self.scheduler.replicator.ensure_ledger(slot).submissions[name]
             done, entry.done = entry.done, type(entry.done)()
             try:
                 real(self, slot, name)
@@ -308,7 +308,7 @@ def finished_tasks_are_adopted() -> list[Patch]:
 
         return adopt
 
-    return [wrap_attribute(Steward, "_adopt_batch", wrap)]
+    return [wrap_attribute(Steward, "_adopt_submission", wrap)]
 
 
 @planted
@@ -430,7 +430,7 @@ def jobs_of_nobody() -> list[Patch]:
 @planted
 def keys_of_all_tenants() -> list[Patch]:
     """An idempotency key identifies the same request, whichever tenant uses it."""
-    return [(user_facts, "hash_submit_group", lambda tenant, key, number: hash_submit_group("", key, number))]
+    return [(user_facts, "hash_submit_group", lambda tenant, key, number: hash_submission("", key, number))]
 
 
 @planted

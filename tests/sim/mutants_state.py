@@ -13,7 +13,7 @@ from node.core.scheduling import pruning
 from node.spec import edits
 from state import document, merge
 from state import facts as model
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.envelope import Writer, get_writer_boot, get_writer_node
 from state.index import FactIndex
 from state.ledger import Ledger
@@ -203,8 +203,8 @@ def wishes_are_not_numbered() -> list[Patch]:
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def wish(*arguments: Any, **named: Any) -> Any:
-            batch, key, fact = real(*arguments, **named)
-            return batch, key, structs.replace(fact, revision=1)
+            submission, key, fact = real(*arguments, **named)
+            return submission, key, structs.replace(fact, revision=1)
 
         return wish
 
@@ -286,9 +286,9 @@ def early_facts_are_dropped() -> list[Patch]:
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def index(self: FactIndex, segment: Any, key: str, name: str, part: Any) -> None:
-            known = self.batches.get(name)
+            known = self.submissions.get(name)
             if known is not None and not known.parts:
-                self.batches[name] = TaskGroup(segment)
+                self.submissions[name] = SubmissionFacts(segment)
             real(self, segment, key, name, part)
 
         return index

@@ -25,7 +25,7 @@ from node.core.protocol.jobs import BundleReport, JobKey, JobReport
 from node.core.protocol.messages import NodeFacts
 from node.core.user_facts import FactWrite
 from node.security.keys import compute_boot_floor
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.ledger import Ledger
 from state.replication.messages import Append, Resend, Send, SendSnapshot, WriteSettled
 from tests.sim import secrecy
@@ -151,7 +151,7 @@ class SimNode:
             rng=self.rng,
             client_id=lambda: self.rng.getrandbits(52),
             sharded=lambda plugin: plugin != "solo",
-            load_archived=storage.batches.take_intact_facts,
+            load_archived=storage.submissions.take_intact_facts,
         )
         self.core.scheduler.keep_runs = KEEP_RUNS
         self.runner = ModelRunner(
@@ -283,13 +283,13 @@ class SimNode:
         self.flush()
         self._call_later(1.0, self._tick_compactor)
 
-    def find_ledger(self, slot: int, batch: str) -> Ledger | None:
-        """Where the facts of the batch are, in memory or in the archive."""
-        return self.compactor.read_archived(slot, batch) or self.core.replicator.ledgers.get(slot)
+    def find_ledger(self, slot: int, submission: str) -> Ledger | None:
+        """Where the facts of the submission are, in memory or in the archive."""
+        return self.compactor.read_archived(slot, submission) or self.core.replicator.ledgers.get(slot)
 
-    def find_entry(self, slot: int, batch: str) -> TaskGroup | None:
-        ledger = self.find_ledger(slot, batch)
-        return ledger.batches.get(batch) if ledger is not None else None
+    def find_entry(self, slot: int, submission: str) -> SubmissionFacts | None:
+        ledger = self.find_ledger(slot, submission)
+        return ledger.submissions.get(submission) if ledger is not None else None
 
     def _gossip_tick(self, life: int) -> None:
         self._handle_gossip_event(Tick())
@@ -370,11 +370,11 @@ class SimNode:
         match effect:
             case Send(to, message):
                 self.send(to, message)
-            case Append(batch, items):
+            case Append(serial, items):
                 self.disk.write(items)
                 count = len(items)
                 self.run_on_log_thread(
-                    lambda: self.disk.sync(count), lambda: self.core.on_log_appended(batch, self.now, self.wall)
+                    lambda: self.disk.sync(count), lambda: self.core.on_log_appended(serial, self.now, self.wall)
                 )
             case Resend(to, ranges):
                 self._resend_ranges(to, ranges)
@@ -384,16 +384,16 @@ class SimNode:
                 self.runner.run_all(jobs)
             case StopJob(key, drain):
                 self.runner.stop(key, drain=drain)
-            case SavePromises(batch, items):
+            case SavePromises(serial, items):
                 self.disk.content.promises += items
-                self._call_later(0.01, lambda: self._on_promises_saved(batch))
+                self._call_later(0.01, lambda: self._on_promises_saved(serial))
             case WriteSettled(write_id, level):
                 self._watcher.on_write_settled(self, write_id, level)
             case _:
                 pass
 
-    def _on_promises_saved(self, batch: int) -> None:
-        self.core.on_promises_saved(batch, self.now, self.wall)
+    def _on_promises_saved(self, serial: int) -> None:
+        self.core.on_promises_saved(serial, self.now, self.wall)
         self.flush()
 
     def run_on_log_thread(self, work: Callable[[], None], done: Callable[[], None]) -> None:
@@ -413,14 +413,14 @@ class SimNode:
             count = len(self._appends)
             self._call_later(self.rng.uniform(*self.disk.delay), lambda: self._finish_disk_write(count))
 
-    def _finish_disk_write(self, batches: int) -> None:
+    def _finish_disk_write(self, count: int) -> None:
         if self.disk.full:
             self.stalled = self.core.replicator.stalled = True
             self.hits["write refused by a full disk"] += 1
-            self._call_later(0.5, lambda: self._finish_disk_write(batches))
+            self._call_later(0.5, lambda: self._finish_disk_write(count))
             return
         self.stalled = self.core.replicator.stalled = False
-        for _ in range(batches):
+        for _ in range(count):
             self._appends.popleft()()
         self._writing = False
         self.flush()

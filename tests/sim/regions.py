@@ -124,7 +124,7 @@ class MultiRegionWorld:
             assert not names & alive
 
     def get_run_state(self, node: SimNode, task: SubmittedTask, run: str = FIRST_RUN) -> str:
-        entry = node.find_entry(task.slot, task.batch)
+        entry = node.find_entry(task.slot, task.submission)
         return checkers.get_run_state(entry, task.index, run) if entry is not None else "unknown"
 
     def assert_ended(self, tasks: list[SubmittedTask], *, seen_by: list[SimNode]) -> None:

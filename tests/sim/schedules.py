@@ -81,9 +81,9 @@ class Schedules:
     def _list_readers(self) -> list[tuple[SimNode, TaskReader]]:
         if (task := self._task) is None:
             return []
-        at = TaskId(task.slot, task.batch, task.index)
+        at = TaskId(task.slot, task.submission, task.index)
         return [
-            (node, TaskReader(node.core, at, node.wall, node.find_ledger(at.slot, at.batch)))
+            (node, TaskReader(node.core, at, node.wall, node.find_ledger(at.slot, at.submission)))
             for node in self._world.members
             if node.up and node.core.is_slot_holder(at.slot) and self._world.workload.find_entry(node, task)
         ]

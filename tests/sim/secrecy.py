@@ -57,10 +57,10 @@ def check_answers(world: "World") -> None:
         at = parse_task_id(task.id)
         assert at is not None
         node = next(member for member in world.members if member.core.is_slot_holder(task.slot))
-        entry = node.find_entry(task.slot, task.batch)
+        entry = node.find_entry(task.slot, task.submission)
         if entry is None or task.index not in entry.present:
             continue
-        reader = TaskReader(node.core, at, node.wall, node.find_ledger(task.slot, task.batch))
+        reader = TaskReader(node.core, at, node.wall, node.find_ledger(task.slot, task.submission))
         errors = reader.list_errors()
         response = msgspec.json.encode((reader.describe_task(), reader.list_runs(), errors))
         assert _NEEDLE not in response, f"I21: an answer about {task.id} holds a secret: {response!r}"

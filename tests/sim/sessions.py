@@ -108,7 +108,7 @@ class Sessions:
 
 def read_desired(node: SimNode, task: SubmittedTask) -> DesiredState | None:
     """What is wished of the task, as this node would answer; None: it does not know it."""
-    entry = node.find_entry(task.slot, task.batch)
+    entry = node.find_entry(task.slot, task.submission)
     if entry is None or task.index not in entry.present:
         return None
     facts = entry.tasks.get(task.index)
@@ -117,7 +117,7 @@ def read_desired(node: SimNode, task: SubmittedTask) -> DesiredState | None:
 
 def _list_applied_commands(node: SimNode, task: SubmittedTask, given: list[str]) -> list[str]:
     """Of these commands those that the node knows, as they count."""
-    entry = node.find_entry(task.slot, task.batch)
+    entry = node.find_entry(task.slot, task.submission)
     facts = entry.tasks.get(task.index) if entry is not None else None
     wishes = sorted(facts.commands, key=merge._command_sort_key) if facts is not None else []
     return list(dict.fromkeys(wish.by for wish in wishes if wish.by in given))

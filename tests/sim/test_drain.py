@@ -43,7 +43,7 @@ class DrainWorld(World):
         """I19: what the node takes for safe is on so many other disks, whatever happens around it."""
         core = self._first.core
         custody, owners = core.copies, core.ownership.placement.get_replicas
-        unsafe, copies = set(custody.list_unsafe_slots()), max(1, custody.get_target_copies(0))
+        unsafe, copies = set(custody.list_unsafe_slots()), max(1, custody.get_wanted_copies(0))
         others = [node.disk.synced for node in self._all if node is not self._first]
         for slot, ledger in core.replicator.ledgers.items():
             if not ledger.heads or slot in unsafe or self._first.name in owners(slot):

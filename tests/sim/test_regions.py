@@ -24,7 +24,7 @@ def test_a_task_is_kept_and_run_at_home_and_copied_elsewhere(seed: int) -> None:
     tasks = [task for region in planet.regions for task in planet.submit_tasks(region)]
     planet.settle()
     for task in tasks:
-        holders = [node.config.region for node in planet.world.members if node.find_entry(task.slot, task.batch)]
+        holders = [node.config.region for node in planet.world.members if node.find_entry(task.slot, task.submission)]
         home = get_region(task.slot)
         assert holders.count(home) == 2
         assert len(holders) == 3
@@ -191,7 +191,7 @@ def test_tasks_of_a_vanished_region_are_kept_and_run_by_all(seed: int) -> None:
     planet.wait_until(60.0, lambda: planet.assert_ended(tasks, seen_by=planet.world.members))
     for task in tasks:
         assert sum(node.core.is_slot_holder(task.slot) for node in planet.world.members) == 3
-        assert sum(node.find_entry(task.slot, task.batch) is not None for node in planet.world.members) >= 3
+        assert sum(node.find_entry(task.slot, task.submission) is not None for node in planet.world.members) >= 3
 
 
 @pytest.mark.parametrize("seed", list_seeds(suite=1, campaign=6))

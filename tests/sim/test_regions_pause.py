@@ -101,7 +101,7 @@ def get_wait_reason(node: SimNode, task: SubmittedTask) -> str | None:
     """Return the reason that the steward gives for the task's state."""
     if task.slot not in node.core.scheduler.owned_slots:
         return None
-    return TaskReader(node.core, TaskId(task.slot, task.batch, task.index), node.wall).get_state()[1]
+    return TaskReader(node.core, TaskId(task.slot, task.submission, task.index), node.wall).get_state()[1]
 
 
 def make_takeover_check(planet: MultiRegionWorld, region: str, *, by: list[SimNode]) -> Callable[[], None]:

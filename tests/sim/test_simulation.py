@@ -16,7 +16,7 @@ pytestmark = pytest.mark.core
 
 SEEDS = list_seeds(suite=6, campaign=30)
 FAILED_ONCE = (89, 242)
-"""89: another steward's outcomes arrive while a part of their batch is not durable yet.
+"""89: another steward's outcomes arrive while a part of their submission is not durable yet.
 242: an archived row brings back an old value of a run that was pruned."""
 ROOT = Path(__file__).parents[2]
 

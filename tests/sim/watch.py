@@ -95,21 +95,21 @@ class Watch:
             task, owner = parse_task_id(job.key.task), self.world.workload.owners[job.key.task]
             assert task is not None
             assert job.tenant == owner, f"I22: {job.key} of {owner} is leased for {job.tenant}"
-            entry = steward.core.replicator.ledgers[task.slot].batches[task.batch]
-            facts = entry.tasks.get(task.group_index)
+            entry = steward.core.replicator.ledgers[task.slot].submissions[task.submission]
+            facts = entry.tasks.get(task.task_index)
             run = facts.runs.get(job.key.run) if facts is not None else None
             self._check_latest_claim(steward, job, task.slot)
             self._check_task_saved(steward, job, task)
             self.world.edits.check_definition(job, run)
             if job.key.kind == "solo" and job.key.run == FIRST_RUN:
-                self._check_not_finished(job, entry.done, task.group_index)
+                self._check_not_finished(job, entry.done, task.task_index)
             if run is not None and job.key.kind == "shard":
                 self._check_plan_durable(steward, job, task, run)
                 self._check_resume_position(job, run)
 
     def _check_task_saved(self, steward: SimNode, job: Job, task: TaskId) -> None:
         """I23: nothing of a task runs before the disk of its steward has the task."""
-        needle = f"b|{task.batch}|".encode()
+        needle = f"b|{task.submission}|".encode()
         waiting = any(item[0] == task.slot and needle in item[3] for item in steward.disk.pending)
         assert not waiting or any(needle in data for data in steward.disk.synced.values()), (
             f"I23: {job.key} was leased before the disk of {steward.name} had the task"
@@ -123,7 +123,7 @@ class Watch:
         """I3: a shard is leased of the plan that counts, once that plan is durable, here or elsewhere."""
         plan = merge.pick_plan(run)
         assert plan is not None, f"I3: {job.key} has no plan"
-        needle = f"p|{task.batch}|{task.group_index}|{job.key.run}|{steward.core.writer}".encode()
+        needle = f"p|{task.submission}|{task.task_index}|{job.key.run}|{steward.core.writer}".encode()
         unsynced = any(
             item[0] == task.slot and needle in item[3] and not self.world.count_copies((task.slot, item[1], item[2]))
             for item in steward.disk.pending

@@ -41,7 +41,7 @@ class SubmittedTask:
 
     id: str
     slot: int
-    batch: str
+    submission: str
     index: int
     raw: bytes
     tenant: str
@@ -149,7 +149,7 @@ class Workload:
     ) -> list[SubmittedTask]:
         (submission,) = split_submit(raws, tenant=tenant, key=key, region=region, name=name, slots=self.world.slots)
         tasks = [
-            SubmittedTask(task, submission.slot, submission.batch, i, raw, tenant)
+            SubmittedTask(task, submission.slot, submission.id, i, raw, tenant)
             for i, (task, raw) in enumerate(zip(submission.ids, submission.specs, strict=True))
         ]
         self.owners.update(dict.fromkeys(submission.ids, tenant))
@@ -197,7 +197,7 @@ class Workload:
         )
         if node is None:
             return False
-        known = node.find_entry(submission.slot, submission.batch)
+        known = node.find_entry(submission.slot, submission.id)
         tenant = tasks[0].tenant
         if known is not None and known.parts:
             assert known.tenant == tenant, f"I22: {key} of {tenant} is taken for that of {known.tenant}"
@@ -257,8 +257,8 @@ class Workload:
 
     @staticmethod
     def find_entry(node: SimNode, task: SubmittedTask) -> object | None:
-        batch_entry = node.find_entry(task.slot, task.batch)
-        return batch_entry if batch_entry is not None and task.index in batch_entry.present else None
+        entry = node.find_entry(task.slot, task.submission)
+        return entry if entry is not None and task.index in entry.present else None
 
     def send_command(
         self, node: SimNode, task: SubmittedTask, kind: str, run: str = "", *, by: str = "", priority: int = 5
@@ -269,9 +269,9 @@ class Workload:
     def write_command(self, node: SimNode, task: SubmittedTask, command: Command, *, by: str = "") -> list[RecordId]:
         kind = command.kind
         self._keys["wish"] += 1
-        node.compactor.restore_batch(task.slot, task.batch)
+        node.compactor.restore_submission(task.slot, task.submission)
         fact = build_command_fact(
-            node.core.replicator.ledgers[task.slot], task.batch, [task.index], command,
+            node.core.replicator.ledgers[task.slot], task.submission, [task.index], command,
             writer=node.core.writer,
             key=f"wish-{self._keys['wish']}", now_ms=node.wall, by=by,
         )  # fmt: skip
@@ -300,7 +300,7 @@ class Workload:
         return True
 
     def has_run_ended(self, node: SimNode, task: SubmittedTask, run: str) -> bool:
-        entry = node.find_entry(task.slot, task.batch)
+        entry = node.find_entry(task.slot, task.submission)
         facts = entry.tasks.get(task.index) if entry is not None else None
         known = pick_run_fact(facts.runs[run].facts) if facts is not None and run in facts.runs else None
         return known.state in TERMINAL if known else facts is not None and is_run_pruned(facts.summaries, run)

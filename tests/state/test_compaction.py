@@ -9,7 +9,7 @@ from state import snapshot
 from state.envelope import Writer
 from state.facts import CommandFact, RunFact, SubmitPart
 from state.ledger import Ledger
-from tests.state.test_ledger import AUTHORS, BATCHES, RandomWriters, describe_ledger
+from tests.state.test_ledger import AUTHORS, SUBMISSIONS, RandomWriters, describe_ledger
 
 
 class CompactingWriters(RandomWriters):
@@ -78,20 +78,20 @@ def test_a_replica_continues_from_the_snapshot_of_another(seed: int, before: int
 @pytest.mark.costly
 @settings(max_examples=100, deadline=None)
 @given(st.integers(0, 2**32), st.integers(1, 30), st.integers(0, 15))
-def test_an_unarchived_batch_is_unchanged(seed: int, before: int, after: int) -> None:
+def test_an_unarchived_submission_is_unchanged(seed: int, before: int, after: int) -> None:
     world = CompactingWriters(seed)
     for _ in range(before):
         world.write_random_facts()
     world.catch_up()
     replica = world.ledgers[AUTHORS[0]]
-    name = world.rng.choice([*replica.batches] or ["none"])
+    name = world.rng.choice([*replica.submissions] or ["none"])
     rows = replica.compact(finished=[name])
-    assert name not in replica.batches
+    assert name not in replica.submissions
     for _ in range(after):
         world.write_random_facts()  # others say more of it, and so may this one
     for author in AUTHORS:
         world.send_missing(replica, author)
-    replica.restore_batch(rows[name])
+    replica.restore_submission(rows[name])
     world.catch_up()
     assert describe_ledger(replica) == describe_ledger(world.ledgers[AUTHORS[1]])
 
@@ -102,65 +102,67 @@ def extract_facts(of: Ledger) -> object:
     return facts
 
 
-def write_batch(world: RandomWriters, replica: Ledger, author: Writer, batch: str) -> None:
+def write_submission(world: RandomWriters, replica: Ledger, author: Writer, submission: str) -> None:
     part = SubmitPart("t", "key", 1, 0, 1, [b"{}"], author)
-    facts: list[tuple[str | None, str, model.Fact]] = [(batch, model.make_fact_key("b", batch, 0, author), part)]
+    facts: list[tuple[str | None, str, model.Fact]] = [
+        (submission, model.make_fact_key("b", submission, 0, author), part)
+    ]
     world.envelopes[author] += replica.write(author, facts)[0]
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_a_returning_replica_cannot_restore_a_dropped_batch(compacted: bool) -> None:
+def test_a_returning_replica_cannot_restore_a_dropped_submission(compacted: bool) -> None:
     """What the others dropped is dropped; what only it had accepted stays."""
     world = RandomWriters(1)
     here, away = world.ledgers[AUTHORS[0]], world.ledgers[AUTHORS[3]]
-    for batch in BATCHES:
-        write_batch(world, here, AUTHORS[0], batch)
+    for submission in SUBMISSIONS:
+        write_submission(world, here, AUTHORS[0], submission)
     world.send_missing(away, AUTHORS[0])
     if compacted:
         away.compact()
-    write_batch(world, away, AUTHORS[3], "mine")
+    write_submission(world, away, AUTHORS[3], "mine")
     here.compact(expired=["p"])
     changes, dropped = away.merge_snapshot(here.build_snapshot())
     assert (changes, dropped) == ([], ["p"])
-    assert sorted(away.batches) == ["mine", "q"]
+    assert sorted(away.submissions) == ["mine", "q"]
     world.send_missing(here, AUTHORS[3])
     assert describe_ledger(here) == describe_ledger(away)
 
 
-def test_a_batch_that_is_archived_on_one_replica_and_live_on_another_is_merged() -> None:
+def test_a_submission_that_is_archived_on_one_replica_and_live_on_another_is_merged() -> None:
     world = RandomWriters(1)
     here, other = world.ledgers[AUTHORS[0]], world.ledgers[AUTHORS[1]]
-    write_batch(world, here, AUTHORS[0], "p")
+    write_submission(world, here, AUTHORS[0], "p")
     world.send_missing(other, AUTHORS[0])
     wish: tuple[str | None, str, model.Fact] = ("p", "w|p|n|b.1", CommandFact(1, "cancel", 1, [0]))
     other.write(AUTHORS[1], [wish])
     rows = other.compact(finished=["p"])
     _, dropped = here.merge_snapshot(other.build_snapshot(["p"]), rows)
     assert dropped == []
-    assert [w.kind for w in here.batches["p"].tasks[0].commands] == ["cancel"]
+    assert [w.kind for w in here.submissions["p"].tasks[0].commands] == ["cancel"]
 
 
-def test_facts_of_a_batch_that_was_archived_wait_for_it() -> None:
+def test_facts_of_a_submission_that_was_archived_wait_for_it() -> None:
     world = RandomWriters(1)
     here, other = world.ledgers[AUTHORS[0]], world.ledgers[AUTHORS[1]]
-    write_batch(world, here, AUTHORS[0], "p")
+    write_submission(world, here, AUTHORS[0], "p")
     world.send_missing(other, AUTHORS[0])
     rows = here.compact(finished=["p"])
     wish: tuple[str | None, str, model.Fact] = ("p", "w|p|n|b.1", CommandFact(1, "retry", 1, [0]))
     for envelope in other.write(AUTHORS[1], [wish])[0]:
         here.apply_envelope(envelope)
-    assert not here.batches["p"].parts
-    here.restore_batch(rows["p"])
+    assert not here.submissions["p"].parts
+    here.restore_submission(rows["p"])
     assert describe_ledger(here) == describe_ledger(other)
 
 
 @pytest.mark.parametrize("heard", [1, 2, 3, 4])
 @pytest.mark.parametrize("compacted", [False, True])
-def test_late_updates_do_not_undo_an_archived_batch(heard: int, compacted: bool) -> None:
+def test_late_updates_do_not_undo_an_archived_submission(heard: int, compacted: bool) -> None:
     """The archive has the newest value of a run, and its author's updates come one after another."""
     world = RandomWriters(1)
     here, author = world.new_ledger(), AUTHORS[0]
-    write_batch(world, world.ledgers[author], author, "p")
+    write_submission(world, world.ledgers[author], author, "p")
     key = model.make_fact_key("r", "p", 0, "submit", author)
     for state in ("running", "running", "failed", "succeeded"):
         fact: tuple[str | None, str, model.Fact] = ("p", key, RunFact((1, "a", 1), state, 1, 1))
@@ -171,7 +173,7 @@ def test_late_updates_do_not_undo_an_archived_batch(heard: int, compacted: bool)
         here.apply_envelope(envelope)
     if compacted:
         here.compact()
-    here.restore_batch(row)
+    here.restore_submission(row)
     assert extract_facts(here) == whole
     for envelope in world.envelopes[author][1 + heard :]:
         here.apply_envelope(envelope)

@@ -63,7 +63,7 @@ def test_unusable_facts_are_ignored(key: str, fact: Fact) -> None:
     ledger, seen = apply_facts((key, fact))
     assert seen == []
     assert ledger.get_claim() == NO_TOKEN
-    assert not any(batch.parts or batch.tasks for batch in ledger.batches.values())
+    assert not any(submission.parts or submission.tasks for submission in ledger.submissions.values())
 
 
 @pytest.mark.parametrize("boot", ["x", "", "-1", "99999999999999999999"])

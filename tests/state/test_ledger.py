@@ -35,7 +35,7 @@ from state.ledger import Ledger, SequenceGap
 pytestmark = pytest.mark.core
 
 AUTHORS = [Writer("a.1"), Writer("b.1"), Writer("b.2"), Writer("c.7")]
-BATCHES = ["p", "q"]
+SUBMISSIONS = ["p", "q"]
 FactOf = tuple[str | None, str, Fact]
 
 
@@ -67,49 +67,49 @@ class RandomWriters:
 
     def draw_fact(self, author: Writer) -> FactOf:
         rng = self.rng
-        batch, index, run = rng.choice(BATCHES), rng.randrange(3), rng.choice(["submit", "again"])
+        submission, index, run = rng.choice(SUBMISSIONS), rng.randrange(3), rng.choice(["submit", "again"])
         token = (rng.randint(1, 3), author.partition(".")[0], int(author.partition(".")[2]))
         n, at = next(self.serial), rng.randint(1, 5)
         state = rng.choice(["running", "failed", "succeeded"])
-        name = (batch, index, run, author)
+        name = (submission, index, run, author)
         match rng.choice("bowrpqdlxe"):
             case "b":
                 start = rng.choice([0, 2])
                 specs = [f'{{"n":{i}}}'.encode() for i in range(start, start + 2)]
                 at = 1 + (sum(author.encode()) * 3 + start) % 5  # a part is immutable: the same whenever it is written
                 part = SubmitPart("t", "key", at, start, 4, specs, author, "c", "name")
-                return batch, model.make_fact_key("b", batch, start, author), part
+                return submission, model.make_fact_key("b", submission, start, author), part
             case "o":
                 group = OutcomeGroup(state, BitMap([index]).serialize(), read=n)
-                return batch, model.make_fact_key("o", batch, author, n), Outcomes(n, [group])
+                return submission, model.make_fact_key("o", submission, author, n), Outcomes(n, [group])
             case "w":
                 kind = rng.choice(["pause", "resume", "cancel", "run"])
                 return (
-                    batch,
-                    model.make_fact_key("w", batch, n, author),
+                    submission,
+                    model.make_fact_key("w", submission, n, author),
                     CommandFact(at, kind, at, [index], author, {"n": n}, f"r{n}"),
                 )
             case "r":
-                return batch, model.make_fact_key("r", *name), RunFact(token, state, 1, 1, finished_ms=n)
+                return submission, model.make_fact_key("r", *name), RunFact(token, state, 1, 1, finished_ms=n)
             case "p":
-                return batch, model.make_fact_key("p", *name), RunPlan(token, [PlannedShard(str(n))])
+                return submission, model.make_fact_key("p", *name), RunPlan(token, [PlannedShard(str(n))])
             case "q":
                 return (
-                    batch,
+                    submission,
                     model.make_fact_key("q", *name),
                     RunProgress({"0": ShardProgress(token, "running", at_ms=n)}),
                 )
             case "d":
                 return (
-                    batch,
+                    submission,
                     model.make_fact_key("d", *name, n),
                     FinishedShards([EndedShard("0", token, state, at_ms=n)]),
                 )
             case "l":
                 letter = LetterFact(str(at), "0", "s", 1, "sink", "code", f"reason {n}", at, None)
-                return batch, model.make_fact_key("l", *name, n), LetterList([letter])
+                return submission, model.make_fact_key("l", *name, n), LetterList([letter])
             case "x":
-                return batch, model.make_fact_key("x", *name, n), ClearedLetters([str(at)])
+                return submission, model.make_fact_key("x", *name, n), ClearedLetters([str(at)])
             case _:
                 return None, model.make_fact_key("e", author), StewardClaim(n)
 
@@ -117,16 +117,24 @@ class RandomWriters:
 def describe_ledger(of: Ledger) -> list[object]:
     """Return the merged answers to every query on the ledger."""
     result: list[object] = [of.get_claim(), of.hash, of.hash_content()]
-    for name, batch in sorted(of.batches.items()):
-        result += [name, sorted(batch.present), sorted(batch.done), batch.count, sorted(batch.parts)]
-        if batch.parts:
-            result += [(batch.tenant, batch.name, batch.created_ms, batch.origin, batch.content)]
-        result += [of.get_spec(name, index) for index in batch.present]
-        for index in batch.done:
-            outcome = batch.find_outcome(index)
+    for name, submission in sorted(of.submissions.items()):
+        result += [
+            name,
+            sorted(submission.present),
+            sorted(submission.done),
+            submission.count,
+            sorted(submission.parts),
+        ]
+        if submission.parts:
+            result += [
+                (submission.tenant, submission.name, submission.created_ms, submission.origin, submission.content)
+            ]
+        result += [of.get_spec(name, index) for index in submission.present]
+        for index in submission.done:
+            outcome = submission.find_outcome(index)
             assert outcome is not None
             result.append((index, outcome.group.state, outcome.at_ms))
-        for index, task in sorted(batch.tasks.items()):
+        for index, task in sorted(submission.tasks.items()):
             result += [index, merge.merge_commands(task.commands), merge.list_dead_letters(task)]
             for run_name, run in sorted(task.runs.items()):
                 result += [run_name, merge.pick_run_fact(run.facts), merge.pick_plan(run), merge.merge_live_shards(run)]
@@ -290,9 +298,9 @@ def test_of_two_submits_under_one_key_the_earlier_one_wins(order: tuple[int, int
     replica = RandomWriters(1).new_ledger()
     for index in order:
         replica.write(AUTHORS[index], [(late, soon)[index]])
-    batch = replica.batches["p"]
-    assert (replica.get_spec("p", 0), batch.content, batch.roots) == (b"soon", "of soon", {"r": "b"})
-    assert batch.losing_submits == [(2, "a")]
+    submission = replica.submissions["p"]
+    assert (replica.get_spec("p", 0), submission.content, submission.roots) == (b"soon", "of soon", {"r": "b"})
+    assert submission.losing_submits == [(2, "a")]
 
 
 @pytest.mark.costly

@@ -8,7 +8,7 @@ from cyclopts import Parameter
 from collect_node import AsyncClient
 from collect_node.client import tokens
 from collect_node.schema.access import JoinToken, Revocation
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, find_target
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, resolve_endpoint
 from node.terminal.failures import CommandError
 from node.terminal.output import print_item, print_items, print_result
 
@@ -22,7 +22,7 @@ def print_api_token(*, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
 
         collect token api > api.token
     """
-    connection = find_target(endpoint)
+    connection = resolve_endpoint(endpoint)
     api_token = connection.token or next(filter(None, map(tokens.find_token, connection.urls)), None)
     if api_token is None:
         raise CommandError(

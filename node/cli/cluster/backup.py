@@ -295,13 +295,13 @@ def _select_tasks_to_restore(
     from sharding.ids import parse_task_id
     from state.storage.archive import compress_facts
 
-    # A batch is restored as a whole, and goes by the id of its first task.
-    patterns = [str(task._replace(group_index=0)) if (task := parse_task_id(text)) else text for text in patterns]
+    # A submission is restored as a whole, and goes by the id of its first task.
+    patterns = [str(task._replace(task_index=0)) if (task := parse_task_id(text)) else text for text in patterns]
     for original in replay.iter_histories():
-        name = original.group.name or ""
+        name = original.submission.name or ""
         names = (str(original.id), name, name.partition(".")[0])  # a task with `sinks` is stored as NAME.SINK
         matches = not patterns or any(fnmatchcase(text, pattern) for text in names for pattern in patterns)
-        if not matches or tenant not in (None, original.group.tenant) or (prefix and not name):
+        if not matches or tenant not in (None, original.submission.tenant) or (prefix and not name):
             continue
 
         try:
@@ -312,7 +312,7 @@ def _select_tasks_to_restore(
         if behind:
             advance_generations(history, behind)
 
-        label = history.group.name or str(history.id)
+        label = history.submission.name or str(history.id)
         unfinished = history.list_unfinished_tasks()
         data = compress_facts(list(history.ledger.iter_facts()))
         if len(data) > MAX_HISTORY:

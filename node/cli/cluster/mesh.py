@@ -16,7 +16,7 @@ from collect_node.platform.processes import replace_process
 from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, find_target
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, resolve_endpoint
 from node.terminal.failures import FAILED, OK, UNREACHABLE, sanitize_text
 from node.terminal.output import format_pairs, format_table, print_result, print_warnings, should_use_colour
 
@@ -71,7 +71,7 @@ def watch_meshes(
     addressed = bool(endpoint.url or (os.environ.get("COLLECT_URL") and endpoint.context is None))
     connections: dict[str, ConnectionTarget] = {}
     if addressed or endpoint.context or not all_:
-        connection = find_target(endpoint)
+        connection = resolve_endpoint(endpoint)
         name = endpoint.context or (None if addressed else get_current_context()) or urlsplit(connection.urls[0]).netloc
         connections[name] = connection
     for name in [*(list_contexts() if all_ else []), *also]:

@@ -48,11 +48,11 @@ def _fetch_node_ids(endpoint: Endpoint) -> set[str]:
     return {node.id for node in call_mesh(endpoint, AsyncClient.get_cluster).nodes}
 
 
-def _transfer_task(task: Task, source: Endpoint, target: Endpoint) -> str:
+def _transfer_task(task: Task, source: Endpoint, destination: Endpoint) -> str:
     """Move the task in such an order that it never runs in both meshes, and always exists in one."""
     try:
         paused = call_mesh(source, lambda client: _pause_task_and_wait(client, task))
-        _copy_history(task, source, target, plan=False)
+        _copy_history(task, source, destination, plan=False)
         current = call_mesh(source, lambda client: client.get_task(task.id))
         keep_slot = current.changes is not None
         has_copy_of_all = current.spec.get("sites") is None  # dead letters have moved; the backlog of a site has not
@@ -61,9 +61,9 @@ def _transfer_task(task: Task, source: Endpoint, target: Endpoint) -> str:
         raise CommandError(f"{failure}\n  the task may be paused now; repeat the command", failure.code) from None
 
     moved = call_mesh(
-        target, lambda client: client.control_task(task.id, "resume") if paused else client.get_task(task.id)
+        destination, lambda client: client.control_task(task.id, "resume") if paused else client.get_task(task.id)
     )
-    return f"moved to {target.context}, {moved.state}"
+    return f"moved to {destination.context}, {moved.state}"
 
 
 async def _pause_task_and_wait(client: AsyncClient, task: Task) -> bool:
@@ -79,14 +79,16 @@ async def _pause_task_and_wait(client: AsyncClient, task: Task) -> bool:
     raise CommandError(f"the shards of the task did not stop within {STOP_TIMEOUT:g} s")
 
 
-def _copy_history(task: Task, source: Endpoint, target: Endpoint, *, plan: bool) -> None:
+def _copy_history(task: Task, source: Endpoint, destination: Endpoint, *, plan: bool) -> None:
     history = call_mesh(source, lambda client: client.get_task_history(task.id))
-    (answer,) = call_mesh(target, lambda client: client.import_tasks(ImportRequest([history], plan=plan, check=True)))
+    (answer,) = call_mesh(
+        destination, lambda client: client.import_tasks(ImportRequest([history], plan=plan, check=True))
+    )
     if answer.result in ("differs", "refused"):
         reason = (
             answer.reason or "it has or had another task of this name; `collect cluster compare` shows what differs"
         )
-        raise CommandError(sanitize_text(f"{target.context} cannot take {task.name or task.id}: {reason}"))
+        raise CommandError(sanitize_text(f"{destination.context} cannot take {task.name or task.id}: {reason}"))
 
 
 def compare_meshes(

@@ -26,8 +26,8 @@ class Deletion:
 
     def list_questions(self) -> list[Loss]:
         """List what the user must confirm."""
-        slot = ", and with its position in the source's log" if self.task.changes else ""
-        effect = f"{self.task.name} would be deleted with its runs{slot}; its published rows stay"
+        position = ", and with its position in the source's log" if self.task.changes else ""
+        effect = f"{self.task.name} would be deleted with its runs{position}; its published rows stay"
         questions = [Loss(effect=effect, rows=0), *self.losses]
         if self.rename:
             questions.append(self.rename.describe_takeover())

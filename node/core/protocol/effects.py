@@ -30,9 +30,9 @@ class SetRate(msgspec.Struct, frozen=True):
 
 
 class SavePromises(msgspec.Struct, frozen=True):
-    """Write these promises of a voter to disk, after all earlier ones. Then call `on_promises_saved(batch)`."""
+    """Write these promises of a voter to disk, after all earlier ones. Then call `on_promises_saved(serial)`."""
 
-    batch: int
+    serial: int
     items: list[bytes]
 
 

@@ -257,7 +257,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
-    """Solo jobs of one batch that differ only in key and spec. None of them has limits or secrets.
+    """Solo jobs of one submission that differ only in key and spec. None of them has limits or secrets.
 
     A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one.
     """

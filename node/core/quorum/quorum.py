@@ -108,7 +108,7 @@ class QuorumLeases:
         self._votes_from = self._settled_at = 0.0
         self._next_exchange = self._next_forget = 0.0
         self._dirty = False
-        self._batch = self._saved_batch = 0
+        self._save_serial = self._durable_serial = 0
 
         self._outbox: list[Send] = []
         self._vote_requests: dict[tuple[NodeId, bytes], list[VoteRequest]] = {}
@@ -130,8 +130,8 @@ class QuorumLeases:
         """Encode everything that must be on disk, in as few items as possible."""
         return [msgspec.msgpack.encode(item) for item in (self.electorates.dump_state(), *self.voter.promises.values())]
 
-    def on_promises_saved(self, batch: int) -> None:
-        self._saved_batch = max(self._saved_batch, batch)
+    def on_promises_saved(self, serial: int) -> None:
+        self._durable_serial = max(self._durable_serial, serial)
 
     # ---- events
 
@@ -471,13 +471,13 @@ class QuorumLeases:
                 items.append(self.electorates.dump_state())
             self._dirty = False
             self.voter.changed = {}
-            self._batch += 1
-            out.append(SavePromises(self._batch, [msgspec.msgpack.encode(item) for item in items]))
+            self._save_serial += 1
+            out.append(SavePromises(self._save_serial, [msgspec.msgpack.encode(item) for item in items]))
 
-        self._deferred_replies.extend((self._batch, answer) for answer in self._replies)
+        self._deferred_replies.extend((self._save_serial, answer) for answer in self._replies)
         self._replies = []
-        out += [send for batch, send in self._deferred_replies if batch <= self._saved_batch]
-        self._deferred_replies = [deferred for deferred in self._deferred_replies if deferred[0] > self._saved_batch]
+        out += [send for serial, send in self._deferred_replies if serial <= self._durable_serial]
+        self._deferred_replies = [deferred for deferred in self._deferred_replies if deferred[0] > self._durable_serial]
 
         out += self._outbox
         self._outbox = []

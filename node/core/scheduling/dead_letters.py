@@ -73,7 +73,7 @@ def hide_record(letter: LetterFact) -> Any:
 
 
 def hide_position(letter: LetterFact) -> Any:
-    """Return the position as it is shown. That of a batch may be the key of a row, which the task may hide."""
+    """Return the position as it is shown. That of a submission may be the key of a row, which the task may hide."""
     if letter.hidden is None or not isinstance(letter.position, list | tuple):
         return letter.position
     return [None, *letter.position[1:]]

@@ -52,7 +52,7 @@ def explain_restart(task: LiveTask, run: LiveRun, captures_changes: Callable[[st
         return "both sides of a network partition began it, with different definitions of the task"
     # Conflicting submits both have the empty fingerprint, so only a fact of another steward shows that the run may have
     # begun under the other one.
-    if facts is not None and task.group.conflicting_submits and not (run.fingerprint or count_restarts(run.name)):
+    if facts is not None and task.submission.conflicting_submits and not (run.fingerprint or count_restarts(run.name)):
         is_shared = any(fact.token != run.token for fact in facts.facts.values())
         return "two different tasks were submitted under its name or key" if is_shared else ""
 

@@ -12,7 +12,7 @@ import msgspec
 
 from node.spec.schedule import format_instant_after, format_run_instant
 from state import merge
-from state.entries import TaskFacts, TaskGroup
+from state.entries import SubmissionFacts, TaskFacts
 from state.facts import FIRST_RUN, RunFact
 from state.merge import DesiredState, RunRequest
 
@@ -59,25 +59,25 @@ def find_creation_revision(facts: TaskFacts) -> int:
     return max((fact.revision for fact in facts.commands if fact.kind == "undelete" and not fact.arguments), default=0)
 
 
-def list_current_runs(group: TaskGroup, facts: TaskFacts) -> list[tuple[str, RunFact | None]]:
+def list_current_runs(submission: SubmissionFacts, facts: TaskFacts) -> list[tuple[str, RunFact | None]]:
     """List the runs of a named task since it was last created, the newest first. A bulk outcome has no fact."""
     created = find_creation_revision(facts)
     known = ((name, merge.pick_run_fact(facts.runs[name].facts)) for name in sorted(facts.runs, reverse=True))
     runs: list[tuple[str, RunFact | None]] = [(name, fact) for name, fact in known if fact and fact.revision >= created]
-    return [*runs, (FIRST_RUN, None)] if group.done and not created else runs
+    return [*runs, (FIRST_RUN, None)] if submission.done and not created else runs
 
 
 def list_awaited_tasks(
-    group: TaskGroup, facts: TaskFacts, desired: DesiredState, upstream: UpstreamState
+    submission: SubmissionFacts, facts: TaskFacts, desired: DesiredState, upstream: UpstreamState
 ) -> list[UpstreamTask]:
     """List the upstream tasks that have not succeeded since the last run began."""
     # Retries, replays and runs of some targets do not count as the last run.
     repeats = {request.run for request in desired.requests if request.kind != "run" or request.targets}
-    if not (runs := list_current_runs(group, facts)):
+    if not (runs := list_current_runs(submission, facts)):
         return [task for task in upstream.tasks if not task.run]
 
     last = next((fact for name, fact in runs if name not in repeats), runs[-1][1])
-    followed, began_ms = (last.upstream, last.started_ms) if last else ({}, group.created_ms)
+    followed, began_ms = (last.upstream, last.started_ms) if last else ({}, submission.created_ms)
     awaited = []
     for task in upstream.tasks:
         # If the last run has not noted which run of this task it followed, the times decide.
@@ -101,14 +101,14 @@ def explain_stopped_tasks(awaited: list[UpstreamTask], tenant: str) -> str:
 
 
 def find_triggered_run(
-    group: TaskGroup, facts: TaskFacts, desired: DesiredState, upstream: UpstreamState
+    submission: SubmissionFacts, facts: TaskFacts, desired: DesiredState, upstream: UpstreamState
 ) -> RunRequest | None:
     """Return the run that is due because all upstream tasks have succeeded, or None."""
-    if upstream.problem or list_awaited_tasks(group, facts, desired, upstream):
+    if upstream.problem or list_awaited_tasks(submission, facts, desired, upstream):
         return None
     ms = max(task.finished_ms for task in upstream.tasks)
     instant = format_run_instant(ms)
     last = max(facts.runs, default="")
     if f"{instant}{_TRIGGERED}{ms}" <= last:  # run ids must sort by age
         instant = format_instant_after(last) or instant
-    return RunRequest(f"{instant}{_TRIGGERED}{ms}", 0, max(ms, group.created_ms, desired.updated_ms), "schedule")
+    return RunRequest(f"{instant}{_TRIGGERED}{ms}", 0, max(ms, submission.created_ms, desired.updated_ms), "schedule")

@@ -109,7 +109,7 @@ class Flows:
 
     def _is_stewarded(self, item: BacklogItem) -> bool:
         if isinstance(item, BulkGroup):
-            return item in self._scheduler.bulk.get((item.slot, item.batch), ())
+            return item in self._scheduler.bulk.get((item.slot, item.submission), ())
         return isinstance(item, LiveTask) and self._scheduler.tasks.get(item.id) is item
 
     def _derive_flow(self, item: BacklogItem) -> Hashable:
@@ -121,9 +121,9 @@ class Flows:
         # The needs of a bulk group are derived on first use, from its first waiting task.
         if isinstance(item, BulkGroup) and item.needs is None and item.pending:
             ledger = self._scheduler.replicator.ensure_ledger(item.slot)
-            batch = ledger.batches[item.batch]
-            first_spec = decode_spec(ledger.get_spec(item.batch, item.pending[0]))
-            item.needs = derive_requirements(first_spec, batch.roots, batch.origin)
+            submission = ledger.submissions[item.submission]
+            first_spec = decode_spec(ledger.get_spec(item.submission, item.pending[0]))
+            item.needs = derive_requirements(first_spec, submission.roots, submission.origin)
             self._scheduler.trim_spec_cache(item.slot)
 
         needs = item.needs

@@ -103,8 +103,8 @@ class Handovers:
         return any(shard.position is None and scheduler.now < shard.leased_at + MAX_REQUEST_SECONDS for shard in shards)
 
     def _list_bulk_groups(self, slot: int) -> list[BulkGroup]:
-        batches = self._scheduler.replicator.ensure_ledger(slot).batches
-        return [group for batch in batches for group in self._scheduler.bulk.get((slot, batch), ())]
+        submissions = self._scheduler.replicator.ensure_ledger(slot).submissions
+        return [group for submission in submissions for group in self._scheduler.bulk.get((slot, submission), ())]
 
     def _stop_jobs(self, slot: int, grace: float) -> None:
         """Close the slot if it has a run or queued tasks. A slot whose time is over does not close again."""

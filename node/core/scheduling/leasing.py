@@ -33,7 +33,7 @@ from node.spec.masks import may_hide_values
 from sharding.ids import TaskId, format_task_ids, parse_task_id
 from sharding.ownership import Token
 from sharding.placement import choose_node
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.facts import FIRST_RUN
 from state.merge import RunRequest
 from state.replication.messages import Send
@@ -529,16 +529,16 @@ class Leasing:
             return 0
 
         ledger = self.scheduler.replicator.ensure_ledger(group.slot)
-        task_group = ledger.batches[group.batch]
+        submission = ledger.submissions[group.submission]
         # If different submits have used the same name, another spec may count than when the needs were derived.
-        if group.needs is None or task_group.conflicting_submits:
-            spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
-            group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
+        if group.needs is None or submission.conflicting_submits:
+            spec = effective.decode_spec(ledger.get_spec(group.submission, group.pending[0]))
+            group.needs = derive_requirements(spec, submission.roots, submission.origin)
         eligible = self._list_matching_nodes(group.needs)
         is_split = not eligible
         if is_split:  # no node can run a whole job, and each task may need other nodes for its sides
-            spec = effective.decode_spec(ledger.get_spec(group.batch, group.pending[0]))
-            group.needs = derive_requirements(spec, task_group.roots, task_group.origin)
+            spec = effective.decode_spec(ledger.get_spec(group.submission, group.pending[0]))
+            group.needs = derive_requirements(spec, submission.roots, submission.origin)
             eligible = self.list_eligible_nodes(group.needs)
         if self.avoidance.has_failing_endpoints and group.needs.spec is not None:
             eligible = self.avoidance.select_bulk_nodes(group.tenant, group.needs.spec, eligible)
@@ -563,8 +563,8 @@ class Leasing:
 
     def _build_bulk_jobs(self, group: BulkGroup, indices: list[int]) -> Jobs:
         ledger = self.scheduler.replicator.ensure_ledger(group.slot)
-        specs = ledger.get_specs(group.batch, indices)
-        keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in format_task_ids(group.slot, group.batch, indices)]
+        specs = ledger.get_specs(group.submission, indices)
+        keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in format_task_ids(group.slot, group.submission, indices)]
         joined = b"".join(specs)
         first = Job(
             key=keys[0],
@@ -575,8 +575,10 @@ class Leasing:
             replaces=True,  # only tasks with mode "full" are queued in bulk
             is_command=self.scheduler.mesh_id == PRIVATE_MESH_ID,
             has_outdated_nodes=bool(self.scheduler.outdated_nodes),
-            past=build_initial_past(ledger.batches[group.batch], self.scheduler.mesh_id),
-            checkpoint_key=self._choose_checkpoint_key(ledger.batches[group.batch]) if may_hide_values(joined) else "",
+            past=build_initial_past(ledger.submissions[group.submission], self.scheduler.mesh_id),
+            checkpoint_key=self._choose_checkpoint_key(ledger.submissions[group.submission])
+            if may_hide_values(joined)
+            else "",
         )
         bundle = JobBundle(first, dict(zip(keys, specs, strict=True)))
         if b'"limits"' in joined:
@@ -624,7 +626,7 @@ class Leasing:
         job = build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)
         job = msgspec.structs.replace(
             job,
-            checkpoint_key=self._choose_checkpoint_key(task.group, task.desired.checkpoint_key),
+            checkpoint_key=self._choose_checkpoint_key(task.submission, task.desired.checkpoint_key),
             host=self.scheduler.get_node_name(node),
             has_outdated_nodes=bool(self.scheduler.outdated_nodes),
         )
@@ -632,9 +634,9 @@ class Leasing:
         shard.sink_nodes = job.sink_nodes
         self._send_jobs(node, [job])
 
-    def _choose_checkpoint_key(self, group: TaskGroup, edit_key: str = "") -> str:
+    def _choose_checkpoint_key(self, submission: SubmissionFacts, edit_key: str = "") -> str:
         """A task of version 3.0.0 has only its Idempotency-Key, which clients choose at random."""
-        return group.checkpoint_key or edit_key or group.key
+        return submission.checkpoint_key or edit_key or submission.key
 
     def _route_job(self, job: Job, needs: TaskRequirements, node: NodeId, select: SelectNodes = list) -> Job:
         sink_nodes = self.choose_sink_nodes(needs, node, f"{job.key.task}:{job.key.shard}:{job.attempt}", select)
@@ -670,7 +672,7 @@ class Leasing:
             return
         by_node: dict[NodeId, list[JobKey]] = {}
         for index, (node, _) in group.leased.items():
-            task = str(TaskId(group.slot, group.batch, index))
+            task = str(TaskId(group.slot, group.submission, index))
             by_node.setdefault(node, []).append(JobKey(task, FIRST_RUN, "solo", "0"))
         for node, keys in by_node.items():
             self.scheduler.effects.append(Send(node, messages.RevokeJobs(keys, token, drain=True)))
@@ -709,17 +711,17 @@ class Leasing:
         """
         before = self.scheduler.now - LOST_AFTER
         held_keys = set(keys)
-        by_batch: dict[tuple[int, str], set[int]] = {}
+        by_submission: dict[tuple[int, str], set[int]] = {}
         for key in keys:
             if (task_id := parse_task_id(key.task)) is not None:
                 self._reclaim_job(node, key, task_id)
-                by_batch.setdefault((task_id.slot, task_id.batch), set()).add(task_id.group_index)
+                by_submission.setdefault((task_id.slot, task_id.submission), set()).add(task_id.task_index)
 
-        for batch_key, groups in self.scheduler.bulk.items():
+        for submission_key, groups in self.scheduler.bulk.items():
             for group in groups:
                 if not group.leased:
                     continue
-                if overdue := group.find_lost_leases(node, before, by_batch.get(batch_key, set())):
+                if overdue := group.find_lost_leases(node, before, by_submission.get(submission_key, set())):
                     group.requeue_tasks(overdue)
                     self.scheduler.backlog.push(group)
 
@@ -765,9 +767,9 @@ class Leasing:
     def _is_bulk_job_needed(self, node: NodeId, task_id: TaskId) -> bool:
         """Check whether the node's job for a bulk task is leased to that node, or is unleased and not done."""
         if (group := self.scheduler.find_bulk_group(task_id)) is not None:
-            return group.leased[task_id.group_index][0] == node
-        task_group = self.scheduler.replicator.ensure_ledger(task_id.slot).batches.get(task_id.batch)
-        return task_group is not None and task_id.group_index not in task_group.done
+            return group.leased[task_id.task_index][0] == node
+        submission = self.scheduler.replicator.ensure_ledger(task_id.slot).submissions.get(task_id.submission)
+        return submission is not None and task_id.task_index not in submission.done
 
 
 def _label_sides(count: int) -> list[str]:

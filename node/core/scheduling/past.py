@@ -8,14 +8,14 @@ from node.core.protocol.jobs import TaskPast
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.task import LiveTask
 from state import merge
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.facts import FIRST_RUN
 
 
-def build_initial_past(task_group: TaskGroup, mesh_id: str, adopted_ms: int = 0) -> TaskPast:
+def build_initial_past(submission: SubmissionFacts, mesh_id: str, adopted_ms: int = 0) -> TaskPast:
     """Return the past of a task that has not run yet: its identity only. `adopted_ms`: see `ReplaceSpec`."""
-    created_ms = (adopted_ms or task_group.created_ms, *task_group.duplicate_created_ms)
-    return TaskPast(created_ms, hash_request(mesh_id, task_group.key))
+    created_ms = (adopted_ms or submission.created_ms, *submission.duplicate_created_ms)
+    return TaskPast(created_ms, hash_request(mesh_id, submission.key))
 
 
 def hash_request(mesh_id: str, key: str) -> str:
@@ -49,7 +49,7 @@ def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPa
     last_run = max(published, default="")
     with_records = max((name for name, has_records in published.items() if has_records), default="")
     return replace(
-        build_initial_past(task.group, mesh_id, task.desired.adopted_ms),
+        build_initial_past(task.submission, mesh_id, task.desired.adopted_ms),
         last_run=last_run,
         last_run_with_records=with_records,
         later_runs=tuple(sorted(name for name in attempted if name > last_run)),

@@ -100,9 +100,10 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         samples=select_run_samples(old, live_task.desired),
     )
 
-    key = make_fact_key("s", live_task.id.batch, live_task.id.group_index, summary.name, writer)
+    key = make_fact_key("s", live_task.id.submission, live_task.id.task_index, summary.name, writer)
     return [
-        (live_task.id.batch, *fragment) for fragment in split_into_fragments(key, _attach_letters(live_task, summary))
+        (live_task.id.submission, *fragment)
+        for fragment in split_into_fragments(key, _attach_letters(live_task, summary))
     ]
 
 

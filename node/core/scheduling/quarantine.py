@@ -46,11 +46,11 @@ def count_crash(scheduler: SchedulerState, task: LiveTask, run: LiveRun, shard: 
         return False
 
     run.crashes = shard.stalled_attempts = 0  # after a resume, the task gets all its attempts again
-    slot, batch, index = task.id
+    slot, submission, index = task.id
     reason = f"it hung or crashed its worker {MAX_CRASHES} times without progress; last error: {shard.error}"
     revision = task.desired.revision + 1
     pause = encode_command(Pause(reason), revision=revision, at_ms=scheduler.wall_ms, indices=[index], by="quarantine")
-    key = make_fact_key("w", batch, f"quarantine-{scheduler.next_serial()}", scheduler.writer)
-    scheduler.queue_fact(slot, batch, key, pause)
+    key = make_fact_key("w", submission, f"quarantine-{scheduler.next_serial()}", scheduler.writer)
+    scheduler.queue_fact(slot, submission, key, pause)
     scheduler.emit_notice(task, "paused", run=run.name, error=reason, fault=shard.fault)
     return True

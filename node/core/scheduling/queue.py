@@ -6,9 +6,9 @@ Shares are fair by virtual time (start-time fair queueing; Goyal, Vin and Cheng,
 advances by the jobs it is given, divided by its weight. The tenant whose clock is furthest behind is next. No clock is
 behind the start of the last lease, so idle time earns nothing.
 
-A bulk group is queued as one item. It holds unsharded one-off tasks of one batch and priority that have no facts other
-than their spec. Such a task costs four bytes until it is leased, and one bit in a bitmap when it is done. With the
-first unusual event (a user's request, a failure, a dead letter) the task leaves the group and becomes a
+A bulk group is queued as one item. It holds unsharded one-off tasks of one submission and priority that have no facts
+other than their spec. Such a task costs four bytes until it is leased, and one bit in a bitmap when it is done. With
+the first unusual event (a user's request, a failure, a dead letter) the task leaves the group and becomes a
 `task.LiveTask`.
 """
 
@@ -254,11 +254,11 @@ class BulkGroup:
     is_urgent = False
     start_by = math.inf
 
-    __slots__ = ("batch", "leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "tenant")
+    __slots__ = ("leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "submission", "tenant")
 
-    def __init__(self, slot: int, batch: str, tenant: str, priority: int, indices: Iterable[int]) -> None:
+    def __init__(self, slot: int, submission: str, tenant: str, priority: int, indices: Iterable[int]) -> None:
         self.slot = slot
-        self.batch = batch
+        self.submission = submission
         self.tenant = tenant
         self.priority = priority
         self.pending = array("I", indices)

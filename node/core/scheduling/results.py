@@ -145,7 +145,7 @@ class ResultRecorder:
             return
         if (live_task := self.scheduler.tasks.get(task_id)) is None:
             if (group := self.scheduler.find_bulk_group(task_id)) is not None:
-                self._handle_bulk_report(group, task_id.group_index, report, sender)
+                self._handle_bulk_report(group, task_id.task_index, report, sender)
             return
 
         run = live_task.run
@@ -203,7 +203,7 @@ class ResultRecorder:
         task_id = parse_task_id(keys[0].task)
         indices = parse_task_indices([key.task for key in keys])
         assert task_id is not None
-        groups = self.scheduler.bulk.get((task_id.slot, task_id.batch), ())
+        groups = self.scheduler.bulk.get((task_id.slot, task_id.submission), ())
         others = dict(zip(indices, keys, strict=True))
         for group in groups:
             if leased := [index for index in others if index in group.leased]:
@@ -216,7 +216,7 @@ class ResultRecorder:
 
     def _record_bulk_success(self, group: BulkGroup, indices: list[int], counts: JobCounts) -> None:
         group.mark_tasks_succeeded(indices, counts)
-        self._bulk_dirty.setdefault((group.slot, group.batch), self.scheduler.now)
+        self._bulk_dirty.setdefault((group.slot, group.submission), self.scheduler.now)
 
     def _handle_bulk_report(self, group: BulkGroup, index: int, report: JobReport, sender: NodeId) -> None:
         """Record the report of a task in a bulk group.
@@ -233,7 +233,7 @@ class ResultRecorder:
         if report.state == "done" and not (has_rejects or has_findings or report.initial_records):
             self._record_bulk_success(group, [index], counts)
         else:
-            self.single_reports.append((group.slot, group.batch, index, report, sender))
+            self.single_reports.append((group.slot, group.submission, index, report, sender))
 
     def _apply_report(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         """Update the shard and its run from a report that `handle_report` has accepted."""
@@ -323,7 +323,7 @@ class ResultRecorder:
 
         shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
-        if not is_companion_name(task.group.name):
+        if not is_companion_name(task.submission.name):
             self.counters.add_progress(task.tenant, before, shard.totals)
 
     def _store_dead_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
@@ -593,7 +593,7 @@ class ResultRecorder:
 
         task.run = None
         task.mark_run_ended(run.name)
-        if not is_companion_name(task.group.name):
+        if not is_companion_name(task.submission.name):
             self.counters.runs[task.tenant, state] += 1
         self.ended.append(task)
         changes = {"schema_changes": list(fact.totals.schema_changes)} if fact.totals.schema_changes else {}
@@ -695,22 +695,22 @@ class ResultRecorder:
 
     def _flush_bulk_outcomes(self) -> None:
         """Write the outcomes of a group when none of its tasks is leased any more, or 50 ms after the first outcome."""
-        for batch_key, since in list(self._bulk_dirty.items()):
-            slot, batch = batch_key
-            groups = self.scheduler.bulk.get(batch_key, [])
+        for submission_key, since in list(self._bulk_dirty.items()):
+            slot, submission = submission_key
+            groups = self.scheduler.bulk.get(submission_key, [])
             if any(group.leased for group in groups) and self.scheduler.now - since < 0.05:
                 continue
-            del self._bulk_dirty[batch_key]
+            del self._bulk_dirty[submission_key]
             for group in groups:
                 self.scheduler.emit_bulk_notice(group)
                 self.counters.add_bulk(group)
                 if (outcomes := group.take_outcomes(self.scheduler.wall_ms)) is not None:
-                    key = model.make_fact_key("o", batch, self.scheduler.writer, self.scheduler.next_serial())
-                    self.scheduler.queue_fact(slot, batch, key, outcomes)
+                    key = model.make_fact_key("o", submission, self.scheduler.writer, self.scheduler.next_serial())
+                    self.scheduler.queue_fact(slot, submission, key, outcomes)
             if remaining := [group for group in groups if len(group)]:
-                self.scheduler.bulk[batch_key] = remaining
+                self.scheduler.bulk[submission_key] = remaining
             else:
-                self.scheduler.bulk.pop(batch_key, None)
+                self.scheduler.bulk.pop(submission_key, None)
 
 
 def _shows_speed(report: JobReport) -> bool:

@@ -166,7 +166,7 @@ def _is_first_run(task: LiveTask, run: LiveRun) -> bool:
 
 
 def _has_published_records(task: LiveTask) -> bool:
-    bulk_outcome = task.group.find_outcome(task.id.group_index)  # the outcome of a small first run
+    bulk_outcome = task.submission.find_outcome(task.id.task_index)  # the outcome of a small first run
     run_facts = (merge.pick_run_fact(run.facts) for run in task.facts.runs.values())
     published = any(fact is not None and fact.published and fact.totals.written for fact in run_facts)
     published |= any(summary.totals.written for summary in task.facts.summaries)
@@ -439,7 +439,7 @@ def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, me
         job,
         spec=json.encode(structs.replace(run.effective.spec, limits=effective.limits, retry=effective.retry)),
         hints={**job.hints, "nodes": nodes},
-        past=structs.replace(build_initial_past(task.group, mesh_id), accept_sink=is_sink_accepted(task, run)),
+        past=structs.replace(build_initial_past(task.submission, mesh_id), accept_sink=is_sink_accepted(task, run)),
         min_records=run.min_records,
         reload=_find_last_reload(task, run),
         stream_resets=collect_stream_resets(task),
@@ -491,7 +491,7 @@ def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job
             dead=totals.dead,
             skipped=totals.skipped,
             had_records=_may_have_records(stream_runs.states.get(name)),
-            past=structs.replace(build_initial_past(task.group, mesh_id), accept_sink=is_sink_accepted(task, run)),
+            past=structs.replace(build_initial_past(task.submission, mesh_id), accept_sink=is_sink_accepted(task, run)),
         )
     else:
         letters = list_replay_records(run.request, task.facts, name) if job.letters else ()

@@ -22,8 +22,8 @@ from state.replication.replicator import Replicator
 
 KEEP_RUNS = 200
 """Runs that are kept per task. Each takes about 4 KB of memory, and adds a little to the cost of every later run."""
-MAX_DECODED_BATCHES = 64
-"""Waiting batches whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
+MAX_DECODED_SUBMISSIONS = 64
+"""Waiting submissions whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
 MAX_SINGLE_NOTICES = 16
 """If more small tasks than this end together, one notice gives their number, instead of one notice for each."""
 
@@ -83,7 +83,9 @@ class SchedulerState:
         """For a retry policy without `attempts`."""
 
         self.unsaved: dict[tuple[int, str], int] = {}
-        """(slot, batch) -> the log write that makes the newest request of a user about this batch durable here."""
+        """(slot, submission) -> the log write that makes the newest request of a user about this submission durable
+        here.
+        """
         self._released_slots: set[int] = set()
         self.bundled_at: dict[frozenset[str], float] = {}
         """The plugins of a task -> when such tasks last succeeded in a bundle, and so without waiting."""
@@ -118,15 +120,15 @@ class SchedulerState:
         return facts.name if facts else node
 
     def trim_spec_cache(self, slot: int) -> None:
-        """Drop the decoded specs of the slot if many batches wait."""
-        if len(self.bulk) > MAX_DECODED_BATCHES:
+        """Drop the decoded specs of the slot if many submissions wait."""
+        if len(self.bulk) > MAX_DECODED_SUBMISSIONS:
             self.replicator.ensure_ledger(slot).clear_spec_cache()
 
     def has_work(self, slot: int) -> bool:
         """Check whether any task of the slot is live."""
         return any(
-            (slot, name) in self.bulk or any((slot, name, index) in self.tasks for index in task_group.tasks)
-            for name, task_group in self.replicator.ensure_ledger(slot).batches.items()
+            (slot, name) in self.bulk or any((slot, name, index) in self.tasks for index in submission.tasks)
+            for name, submission in self.replicator.ensure_ledger(slot).submissions.items()
         )
 
     def is_slot_closing(self, slot: int) -> bool:
@@ -146,7 +148,7 @@ class SchedulerState:
         coverage and the dead letters that it has left. A paused task starts a run only to end it, if the run was
         cancelled.
         """
-        if (task.id.slot, task.id.batch) in self.unsaved or task.run is not None or task.has_unrecorded_end:
+        if (task.id.slot, task.id.submission) in self.unsaved or task.run is not None or task.has_unrecorded_end:
             return None
         request = task.find_next_request() if self.can_run_in_region(task) else None
         if request is None or task.is_awaiting_command(request):
@@ -194,19 +196,19 @@ class SchedulerState:
         self.closing_slots.pop(slot, None)
         self._released_slots.add(slot)
 
-    def queue_fact(self, slot: int, batch: str | None, key: str, fact: Fact) -> None:
+    def queue_fact(self, slot: int, submission: str | None, key: str, fact: Fact) -> None:
         """Write the fact with the next flush."""
-        self._facts.setdefault(slot, []).append((batch, key, fact))
+        self._facts.setdefault(slot, []).append((submission, key, fact))
 
     def queue_run_fact(self, task: LiveTask, kind: str, run: str, fact: Fact, *, numbered: bool = False) -> None:
-        slot, batch, index = task.id
+        slot, submission, index = task.id
         serial = [self.next_serial()] if numbered else []
-        self.queue_fact(slot, batch, model.make_fact_key(kind, batch, index, run, self.writer, *serial), fact)
+        self.queue_fact(slot, submission, model.make_fact_key(kind, submission, index, run, self.writer, *serial), fact)
 
     def queue_plan(self, task: LiveTask, run: str, plan: model.RunPlan) -> None:
-        slot, batch, index = task.id
-        for key, fact in model.build_plan_facts(plan, batch, index, run, self.writer):
-            self.queue_fact(slot, batch, key, fact)
+        slot, submission, index = task.id
+        for key, fact in model.build_plan_facts(plan, submission, index, run, self.writer):
+            self.queue_fact(slot, submission, key, fact)
 
     @property
     def busy(self) -> bool:
@@ -242,7 +244,7 @@ class SchedulerState:
 
     def emit_notice(self, task: LiveTask, state: str, *, fault: Fault | None = None, **data: object) -> None:
         """Report a task's new state as an event. `fault`: of the error in `data`; the event names its host."""
-        fields = {"task": str(task.id), "tenant": task.tenant, "name": task.group.name, "state": state, **data}
+        fields = {"task": str(task.id), "tenant": task.tenant, "name": task.submission.name, "state": state, **data}
         if fault and fault.host:
             fields["host"] = fault.host
         self.effects.append(Notice("task", fields))
@@ -250,24 +252,24 @@ class SchedulerState:
     def emit_bulk_notice(self, group: BulkGroup) -> None:
         """Report the bulk tasks that have succeeded: a few one by one, many as a number."""
         ended = group.collect_unrecorded_indices()
-        task_group = self.replicator.ensure_ledger(group.slot).batches.get(group.batch)
+        submission = self.replicator.ensure_ledger(group.slot).submissions.get(group.submission)
         fields: dict[str, object] = {
             "tenant": group.tenant,
-            "name": task_group.name if task_group else None,
+            "name": submission.name if submission else None,
             "state": "succeeded",
             "run": FIRST_RUN,
         }
         if len(ended) <= MAX_SINGLE_NOTICES:
             for index in ended:
-                task = str(TaskId(group.slot, group.batch, index))
+                task = str(TaskId(group.slot, group.submission, index))
                 self.effects.append(Notice("task", {"task": task, **fields}))
         else:
-            first = str(TaskId(group.slot, group.batch, ended[0]))
+            first = str(TaskId(group.slot, group.submission, ended[0]))
             self.effects.append(Notice("batch", {"first": first, "tasks": len(ended), **fields}))
 
     def find_bulk_group(self, task: TaskId) -> BulkGroup | None:
         """Return the bulk group in which the task is leased, if any."""
-        for group in self.bulk.get((task.slot, task.batch), ()):
-            if task.group_index in group.leased:
+        for group in self.bulk.get((task.slot, task.submission), ()):
+            if task.task_index in group.leased:
                 return group
         return None

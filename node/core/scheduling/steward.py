@@ -30,10 +30,10 @@ from node.spec.companions import is_companion
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import BulkKind, EffectiveSpec, find_bulk_kind
 from node.spec.stream_sources import has_endpoints
-from sharding.ids import TaskId, is_single_batch
+from sharding.ids import TaskId, is_single_submission
 from state import facts as model
 from state import merge
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.envelope import Writer
 from state.facts import CommandFact, SubmitPart
 from state.ledger import FactChange
@@ -52,7 +52,7 @@ MAX_ADOPTED_PER_TICK = 5000
 answer nothing for seconds, and lose its slots as a result.
 """
 LIVE_TASK_COST = 20
-"""A batch or a live task costs about as much as this many bulk tasks."""
+"""A submission or a live task costs about as much as this many bulk tasks."""
 
 
 class Steward:
@@ -84,12 +84,12 @@ class Steward:
         self._adopted_ms: dict[int, int] = {}
         """Slot -> when this node last became its steward."""
         self._dirty_slots: set[int] = set()
-        self._dirty_batches: set[tuple[int, str]] = set()
+        self._dirty_submissions: set[tuple[int, str]] = set()
         self._dirty_tasks: set[TaskKey] = set()
         self._adopted: dict[tuple[int, str], set[int]] = {}
-        """(slot, batch) -> starts of the parts whose tasks were taken up already."""
+        """(slot, submission) -> starts of the parts whose tasks were taken up already."""
         self._unadopted: dict[int, list[str]] = {}
-        """New slot -> its batches that a later tick takes up, the next one last."""
+        """New slot -> its submissions that a later tick takes up, the next one last."""
         self._adopt_budget = MAX_ADOPTED_PER_TICK
 
         self._recheck_all = False
@@ -101,39 +101,44 @@ class Steward:
     # ---- what became known
 
     def on_facts_changed(self, slot: int, changes: list[FactChange], author: Writer) -> None:
-        """Mark the slots, batches and tasks that new facts of any author affect. The next `flush` processes them."""
+        """Mark the slots, submissions and tasks that new facts of any author affect.
+
+        The next `flush` processes them.
+        """
         for key, fact in changes:
             kind, _, rest = key.partition("|")
-            batch = rest.partition("|")[0]
+            submission = rest.partition("|")[0]
             if isinstance(fact, SubmitPart | CommandFact):
-                # No run of the batch starts until this request of a user is durable here; see `on_log_appended`.
-                self.scheduler.unsaved[slot, batch] = self.scheduler.replicator.add_barrier()
+                # No run of the submission starts until this request of a user is durable here; see `on_log_appended`.
+                self.scheduler.unsaved[slot, submission] = self.scheduler.replicator.add_barrier()
             if isinstance(fact, SubmitPart):
-                self._dirty_batches.add((slot, batch))
+                self._dirty_submissions.add((slot, submission))
                 if slot not in self.scheduler.owned_slots:
                     self._dirty_slots.add(slot)
             elif isinstance(fact, CommandFact):
-                self._dirty_tasks.update((slot, batch, index) for index in fact.indices)
+                self._dirty_tasks.update((slot, submission, index) for index in fact.indices)
             elif author != self.scheduler.writer or kind == "l":  # shards also write dead letters, outside the steward
                 if kind == "e":  # a claim to the slot
                     self._dirty_slots.add(slot)
                 elif kind == "o":  # outcomes of bulk tasks
-                    self._dirty_batches.add((slot, batch))
+                    self._dirty_submissions.add((slot, submission))
                     self._dirty_tasks.update(
-                        live for live in self.scheduler.tasks.list_slot_keys(slot) if live[1] == batch
+                        live for live in self.scheduler.tasks.list_slot_keys(slot) if live[1] == submission
                     )
-                else:  # a fact of one task, whose index follows the batch in the key
-                    self._dirty_tasks.add((slot, batch, int(rest.split("|")[1])))
+                else:  # a fact of one task, whose index follows the submission in the key
+                    self._dirty_tasks.add((slot, submission, int(rest.split("|")[1])))
 
     def on_log_appended(self, write: int) -> None:
         """Start the work that waited for this log write to be durable."""
         saved: dict[int, set[str]] = {}
-        for slot, batch in [batch_key for batch_key, number in self.scheduler.unsaved.items() if number <= write]:
-            del self.scheduler.unsaved[slot, batch]
-            self._dirty_batches.add((slot, batch))
-            saved.setdefault(slot, set()).add(batch)
-        for slot, batches in saved.items():
-            self._dirty_tasks.update(key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] in batches)
+        for slot, submission in [
+            submission_key for submission_key, number in self.scheduler.unsaved.items() if number <= write
+        ]:
+            del self.scheduler.unsaved[slot, submission]
+            self._dirty_submissions.add((slot, submission))
+            saved.setdefault(slot, set()).add(submission)
+        for slot, submissions in saved.items():
+            self._dirty_tasks.update(key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] in submissions)
 
     def on_members_changed(self, lost_nodes: Iterable[NodeId]) -> None:
         """Recheck all slots. `lost_nodes`: nodes that have died, left or been restarted."""
@@ -160,7 +165,7 @@ class Steward:
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
         """Record the successes of a bundle on another node. Parked work may wait for the capacity that it has now."""
-        if is_single_batch([key.task for key in success.keys]):
+        if is_single_submission([key.task for key in success.keys]):
             self.results.handle_bundle_success(sender, success)
             self.scheduler.effects.append(Send(sender, messages.Acknowledged(success.keys)))
             self._expedite_unparking()
@@ -247,7 +252,7 @@ class Steward:
     def _has_changes(self) -> bool:
         if self._unadopted and self._adopt_budget > 0:
             return True
-        return bool(self._dirty_slots or self._dirty_batches or self._dirty_tasks or self.results.single_reports)
+        return bool(self._dirty_slots or self._dirty_submissions or self._dirty_tasks or self.results.single_reports)
 
     def _apply_changes(self) -> None:
         if self._recheck_all:
@@ -259,11 +264,11 @@ class Steward:
             self._recheck_slot(slot)
         self._adopt_next_groups()
 
-        dirty_batches = self._dirty_batches
-        self._dirty_batches = set()
-        for slot, batch in sorted(dirty_batches):
+        dirty_submissions = self._dirty_submissions
+        self._dirty_submissions = set()
+        for slot, submission in sorted(dirty_submissions):
             if slot in self.scheduler.owned_slots:
-                self._adopt_batch(slot, batch)
+                self._adopt_submission(slot, submission)
 
         dirty_tasks = self._dirty_tasks
         self._dirty_tasks = set()
@@ -275,8 +280,8 @@ class Steward:
 
         single_reports = self.results.single_reports
         self.results.single_reports = []
-        for slot, batch, index, report, sender in single_reports:
-            self._refresh_task((slot, batch, index))
+        for slot, submission, index, report, sender in single_reports:
+            self._refresh_task((slot, submission, index))
             self.results.handle_report(sender, report)
 
     # ---- slots
@@ -285,7 +290,7 @@ class Steward:
         """Adopt, release or claim the slot again, according to who should be its steward now."""
         scheduler = self.scheduler
         ledger = scheduler.replicator.ledgers.get(slot)
-        if ledger is None or not (ledger.batches or slot in scheduler.owned_slots):
+        if ledger is None or not (ledger.submissions or slot in scheduler.owned_slots):
             return
 
         is_steward = scheduler.ownership.find_steward(slot, ledger.get_claim(), scheduler.now) == scheduler.me
@@ -305,23 +310,23 @@ class Steward:
 
     def _adopt_slot(self, slot: int) -> None:
         self._adopted_ms[slot] = self.scheduler.wall_ms
-        self._unadopted[slot] = sorted(self.scheduler.replicator.ensure_ledger(slot).batches, reverse=True)
+        self._unadopted[slot] = sorted(self.scheduler.replicator.ensure_ledger(slot).submissions, reverse=True)
         self._adopt_next_groups()
 
     def _adopt_next_groups(self) -> None:
-        """Take up batches of new slots, as far as the allowance of this tick goes."""
+        """Take up submissions of new slots, as far as the allowance of this tick goes."""
         while self._unadopted and self._adopt_budget > 0:
             slot, names = next(iter(self._unadopted.items()))
             if not names:
                 del self._unadopted[slot]
                 continue
             name = names.pop()
-            batches = self.scheduler.replicator.ensure_ledger(slot).batches
-            if name in batches:
+            submissions = self.scheduler.replicator.ensure_ledger(slot).submissions
+            if name in submissions:
                 live = len(self.scheduler.tasks)
-                self._adopt_batch(slot, name)
+                self._adopt_submission(slot, name)
                 created = len(self.scheduler.tasks) - live
-                self._adopt_budget -= len(batches[name].present) + LIVE_TASK_COST * (1 + created)
+                self._adopt_budget -= len(submissions[name].present) + LIVE_TASK_COST * (1 + created)
 
     def _release_slot(self, slot: int) -> None:
         """Revoke the leases of a slot and forget its tasks, because another node stewards it now."""
@@ -330,18 +335,18 @@ class Steward:
             self.leasing.revoke_leases(task, drain=True)
             task.run = None
             self.scheduler.backlog.remove(task)
-        for batch in self.scheduler.replicator.ensure_ledger(slot).batches:
-            for group in self.scheduler.bulk.pop((slot, batch), ()):
+        for submission in self.scheduler.replicator.ensure_ledger(slot).submissions:
+            for group in self.scheduler.bulk.pop((slot, submission), ()):
                 self.leasing.revoke_bulk_leases(group, self.scheduler.owned_slots[slot])
                 self.scheduler.backlog.remove(group)
-            self._adopted.pop((slot, batch), None)
+            self._adopted.pop((slot, submission), None)
         self._unadopted.pop(slot, None)
         self._slot_leases.on_slot_released(slot, self.scheduler.now)
         self.scheduler.release_slot(slot)
 
-    def forget_batches(self, slot: int, batches: Iterable[str]) -> None:
-        """Forget batches that have left memory because they were archived or dropped."""
-        names = set(batches)
+    def forget_submissions(self, slot: int, submissions: Iterable[str]) -> None:
+        """Forget submissions that have left memory because they were archived or dropped."""
+        names = set(submissions)
         for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] in names]:
             task = self.scheduler.tasks.pop(key)
             self.leasing.revoke_leases(task, drain=False)
@@ -351,7 +356,7 @@ class Steward:
             for group in self.scheduler.bulk.pop((slot, name), ()):
                 self.scheduler.backlog.remove(group)
             self._adopted.pop((slot, name), None)
-            self._dirty_batches.discard((slot, name))
+            self._dirty_submissions.discard((slot, name))
             self.scheduler.unsaved.pop((slot, name), None)
         self._dirty_tasks = {key for key in self._dirty_tasks if key[0] != slot or key[1] not in names}
 
@@ -362,26 +367,26 @@ class Steward:
 
     # ---- tasks
 
-    def _adopt_batch(self, slot: int, name: str) -> None:
-        """Take up the unfinished tasks of a batch, once the batch is durable here."""
+    def _adopt_submission(self, slot: int, name: str) -> None:
+        """Take up the unfinished tasks of a submission, once the submission is durable here."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
-        task_group = ledger.batches[name]
+        submission = ledger.submissions[name]
         for group in self.scheduler.bulk.get((slot, name), ()):
-            group.drop_done_tasks(task_group.done)  # even while another part of the batch is not durable
+            group.drop_done_tasks(submission.done)  # even while another part of the submission is not durable
         if (slot, name) in self.scheduler.unsaved:
             return
 
         kinds: dict[BulkKind, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
-        for start in sorted(task_group.parts.keys() - adopted):
+        for start in sorted(submission.parts.keys() - adopted):
             adopted.add(start)
             self._adopt_submit_part(slot, name, start, kinds)
-        if task_group.conflicting_submits:  # another spec may count now
+        if submission.conflicting_submits:  # another spec may count now
             for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] == name]:
                 self._refresh_task(key)
 
         for kind, indices in sorted(kinds.items()):
-            group = BulkGroup(slot, name, task_group.tenant, kind.priority, indices)
+            group = BulkGroup(slot, name, submission.tenant, kind.priority, indices)
             self.scheduler.bulk.setdefault((slot, name), []).append(group)
             self.scheduler.backlog.push(group)
         self.scheduler.trim_spec_cache(slot)
@@ -389,17 +394,17 @@ class Steward:
     def _adopt_submit_part(self, slot: int, name: str, start: int, kinds: dict[BulkKind, list[int]]) -> None:
         """Add the simple tasks of the part to `kinds`. The others become live tasks."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
-        task_group = ledger.batches[name]
+        submission = ledger.submissions[name]
         specs = ledger.get_part_specs(name, start)
-        is_untouched = not task_group.tasks and not task_group.done
+        is_untouched = not submission.tasks and not submission.done
         kind = self._find_bulk_kind(specs) if is_untouched else None
         if kind:
             kinds.setdefault(kind, []).extend(range(start, start + len(specs)))
             return
 
         for index, raw in enumerate(specs, start):
-            has_facts = index in task_group.tasks
-            if index in task_group.done and not has_facts:
+            has_facts = index in submission.tasks
+            if index in submission.done and not has_facts:
                 continue
             kind = None if has_facts else self._find_bulk_kind([raw])
             if kind:
@@ -414,15 +419,15 @@ class Steward:
     def _refresh_task(self, key: TaskKey) -> None:
         """Update the live task after its commands or other facts have changed."""
         slot, name, index = key
-        task_group = self.scheduler.replicator.ensure_ledger(slot).batches[name]
-        if index not in task_group.present:
+        submission = self.scheduler.replicator.ensure_ledger(slot).submissions[name]
+        if index not in submission.present:
             return
 
-        facts = task_group.tasks.get(index)
+        facts = submission.tasks.get(index)
         desired = merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED
         if (task := self.scheduler.tasks.get(key)) is None:
-            task = self._create_live_task(key, task_group, desired)
-        elif task.desired != desired or task_group.conflicting_submits:
+            task = self._create_live_task(key, submission, desired)
+        elif task.desired != desired or submission.conflicting_submits:
             before = task.priority
             task.desired = desired
             self.scheduler.rates_changed[key] = task
@@ -436,17 +441,17 @@ class Steward:
             task.run.letter_count = max(task.run.letter_count, len(get_stored_letters(task.facts, task.run.name)))
         self._advance_task(task)
 
-    def _create_live_task(self, key: TaskKey, task_group: TaskGroup, desired: merge.DesiredState) -> LiveTask:
+    def _create_live_task(self, key: TaskKey, submission: SubmissionFacts, desired: merge.DesiredState) -> LiveTask:
         slot, name, index = key
         raw = self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index)
-        task = LiveTask(TaskId(slot, name, index), task_group, apply_spec_changes(raw, desired), desired)
+        task = LiveTask(TaskId(slot, name, index), submission, apply_spec_changes(raw, desired), desired)
         self.scheduler.tasks[key] = task
 
         # The task leaves its bulk group. If it is leased already, that lease becomes the lease of its first run.
         for group in self.scheduler.bulk.get((slot, name), ()):
             if lease := group.remove(index):
                 submitted = apply_spec_changes(raw, merge.DEFAULT_DESIRED)
-                run = self._start_run(task, merge.build_first_request(task_group), submitted)
+                run = self._start_run(task, merge.build_first_request(submission), submitted)
                 run.has_begun = True
                 shard = run.shards["0"]
                 shard.state = "leased"
@@ -524,7 +529,7 @@ class Steward:
 
     def _restart_run_if_needed(self, task: LiveTask, run: LiveRun, reason: str = "") -> None:
         """Have a successor take the place of the run, if there is a `reason` or it cannot keep its definition."""
-        if not (task.desired.revision or task.group.conflicting_submits):
+        if not (task.desired.revision or task.submission.conflicting_submits):
             return  # the task has only ever had one definition
         reason = reason or explain_restart(task, run, self._captures_changes)
         if reason and not task.is_cancelled(run.request):

@@ -37,7 +37,7 @@ from plugins.capabilities import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
 from state.commands import Home
-from state.entries import TaskFacts, TaskGroup
+from state.entries import SubmissionFacts, TaskFacts
 from state.facts import FIRST_RUN, HostFailure, RunFact, TargetTotals
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned, parse_run_revision
@@ -70,7 +70,7 @@ class LiveTask:
     """A task in the memory of its steward; a `BacklogItem`."""
 
     id: TaskId
-    group: TaskGroup
+    submission: SubmissionFacts
     effective: EffectiveSpec
     desired: DesiredState
     run: LiveRun | None = None
@@ -86,16 +86,16 @@ class LiveTask:
     upstream: UpstreamState | None = None
     """What the steward has last read about the tasks in `after`; None during a run or a pause."""
     _needs: tuple[EffectiveSpec, EffectiveSpec, TaskRequirements, Home | None] | None = None
-    _past: PastRuns | None = None
+    _past_runs: PastRuns | None = None
     _speeds: NodeSpeeds | None = None
 
     @property
     def tenant(self) -> str:
-        return self.group.tenant
+        return self.submission.tenant
 
     @property
     def home(self) -> Home:
-        return self.desired.get_home(self.group)
+        return self.desired.get_home(self.submission)
 
     @property
     def is_short(self) -> bool:
@@ -131,11 +131,11 @@ class LiveTask:
         return self._needs[2]
 
     @property
-    def past(self) -> PastRuns:
-        if self._past is None or self._past.effective is not self.effective:
-            self._past = PastRuns(self.effective)
-        self._past.learn_new_runs(self.facts, self.desired)
-        return self._past
+    def past_runs(self) -> PastRuns:
+        if self._past_runs is None or self._past_runs.effective is not self.effective:
+            self._past_runs = PastRuns(self.effective)
+        self._past_runs.learn_new_runs(self.facts, self.desired)
+        return self._past_runs
 
     @property
     def host_failures(self) -> tuple[HostFailure, ...]:
@@ -166,14 +166,16 @@ class LiveTask:
         spec = self.effective.spec
         if not spec.spread:
             return 0
-        return 1000 * compute_start_delay(spec, self.id, self.past.predict_duration() if spec.expect.deadline else None)
+        return 1000 * compute_start_delay(
+            spec, self.id, self.past_runs.predict_duration() if spec.expect.deadline else None
+        )
 
     @property
     def start_by(self) -> float:
         deadline = self.effective.spec.expect.deadline
         if deadline is None or self.run is None:
             return math.inf
-        seconds = self.past.predict_duration()
+        seconds = self.past_runs.predict_duration()
         return self.run.request.at_ms / 1000 + deadline - (seconds.high if seconds else 0)
 
     def measure_lag(self, wall_ms: int) -> float | None:
@@ -183,8 +185,8 @@ class LiveTask:
         """
         if not self.scheduled:
             return None
-        last = self.past.last_good
-        since = last.started_ms if last else self.find_next_start_time(self.group.created_ms)
+        last = self.past_runs.last_good
+        since = last.started_ms if last else self.find_next_start_time(self.submission.created_ms)
         if self.effective.spec.targets and (targets := self.find_target_totals()):
             since = targets.oldest_success_ms or since
         return (wall_ms - since) / 1000 if wall_ms >= since else None
@@ -203,7 +205,7 @@ class LiveTask:
         allowed = expect.deadline
         if allowed is not None or not (expect.anomalies and self.scheduled):
             return allowed
-        if seconds := self.past.predict_duration():
+        if seconds := self.past_runs.predict_duration():
             return 1.5 * seconds.high + LATE_GRACE_SECONDS + self.delay_ms / 1000
         return None
 
@@ -218,7 +220,7 @@ class LiveTask:
 
     @property
     def facts(self) -> TaskFacts:
-        return self.group.tasks.get(self.id.group_index, _NO_FACTS)
+        return self.submission.tasks.get(self.id.task_index, _NO_FACTS)
 
     @property
     def scheduled(self) -> bool:
@@ -254,7 +256,7 @@ class LiveTask:
         """Yield the recent runs over the source that have ended, newest first."""
         if self.facts.runs:
             replays = self.replay_runs
-            yield from (run.fact for name, run in reversed(self.past.recent.items()) if name not in replays)
+            yield from (run.fact for name, run in reversed(self.past_runs.recent.items()) if name not in replays)
 
     @property
     def is_streaming(self) -> bool:
@@ -283,12 +285,12 @@ class LiveTask:
         """Check whether the run has a bulk outcome. If so it has ended, even if another steward's fact says
         "running".
         """
-        return run == FIRST_RUN and self.id.group_index in self.group.done
+        return run == FIRST_RUN and self.id.task_index in self.submission.done
 
     def _is_end_recorded(self, run: str) -> bool:
         if self.has_bulk_outcome(run):
             return True
-        if self.id.group_index not in self.group.tasks:
+        if self.id.task_index not in self.submission.tasks:
             return False
         return self._get_run_state(run) in merge.TERMINAL or is_run_pruned(self.facts.summaries, run)
 
@@ -312,9 +314,9 @@ class LiveTask:
 
         # If `schedule` or `after` was removed, the run of the submit would be older than the runs since.
         is_outdated = self.desired.spec is not None and self.facts.runs and FIRST_RUN not in self.facts.runs
-        first = [] if self.effective.starts_itself or is_outdated else [merge.build_first_request(self.group)]
+        first = [] if self.effective.starts_itself or is_outdated else [merge.build_first_request(self.submission)]
         requested = [*first, *self.desired.requests]
-        if not self.due_times and self.id.group_index not in self.group.tasks:
+        if not self.due_times and self.id.task_index not in self.submission.tasks:
             return requested  # the task has no facts and nothing is due
 
         if restarts := list(list_restart_requests(self.facts, requested)):
@@ -387,14 +389,14 @@ class LiveTask:
         # No run is requested or due, but the tasks in `after` may start one.
         if self.upstream is None or self.upstream.after != self.effective.spec.after or not self.recurring:
             return None
-        return find_triggered_run(self.group, self.facts, self.desired, self.upstream)
+        return find_triggered_run(self.submission, self.facts, self.desired, self.upstream)
 
     def explain_blocking_upstream(self) -> str:
         """Say why `after` starts no run until a user acts; "" if it can. Only the steward knows, between runs."""
         upstream = self.upstream
         if self.run is not None or upstream is None or upstream.after != self.effective.spec.after:
             return ""
-        awaited = list_awaited_tasks(self.group, self.facts, self.desired, upstream)
+        awaited = list_awaited_tasks(self.submission, self.facts, self.desired, upstream)
         return upstream.problem or explain_stopped_tasks(awaited, self.tenant)
 
     def is_cancelled(self, request: RunRequest) -> bool:
@@ -457,7 +459,7 @@ class LiveTask:
         recorded by a clock that was ahead, do not count yet.
         """
         resubmits = (request.at_ms for request in self.desired.requests if request.kind == "run")
-        since = (self.group.created_ms, self.desired.rescheduled_ms, *resubmits)
+        since = (self.submission.created_ms, self.desired.rescheduled_ms, *resubmits)
         delay = self.delay_ms
         requested_ms = {request.at_ms for request in self.desired.requests}
 

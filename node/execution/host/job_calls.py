@@ -49,14 +49,14 @@ class EraseJob(JobCall[EraseResult]):
     erasure: Erasure
 
 
-class SlotJob(JobCall[SlotSize | None]):
+class ReplicationSlotJob(JobCall[SlotSize | None]):
     """The kinds "release" and "measure": see `FollowsLog.release` and `FollowsLog.measure_slot`."""
 
     owner: str
     slot: str
 
 
-class TargetSlot(msgspec.Struct, kw_only=True):
+class TargetReplicationSlot(msgspec.Struct, kw_only=True):
     """The replication slot of a target. `size`: None if it has none. `problem`: its source was not reached."""
 
     target: str
@@ -65,8 +65,8 @@ class TargetSlot(msgspec.Struct, kw_only=True):
     problem: str = ""
 
 
-class TargetSlotsJob(JobCall[list[TargetSlot]]):
-    """The kind "target-slots": drop the slots of all targets, or measure those that are not being read."""
+class ReplicationSlotsJob(JobCall[list[TargetReplicationSlot]]):
+    """The kind "target-slots": drop the replication slots of all targets, or measure those that are not being read."""
 
     created_ms: int
     drops: bool

@@ -75,7 +75,7 @@ class WriteCache(Call[None], name="cache.put"):
     ttl: float
 
 
-class ReadTargetLimits(Call[tuple[bool, bool]], name="permit.limits"):
+class ReadKeyLimits(Call[tuple[bool, bool]], name="permit.limits"):
     """Ask whether a rate key has a concurrency limit, and whether it has a rate."""
 
     key: str
@@ -84,7 +84,7 @@ class ReadTargetLimits(Call[tuple[bool, bool]], name="permit.limits"):
 class RequestPermit(Call[bool], name="permit.ask"):
     """Acquire, renew or release the permit with the id `request`. Answer: False if the caller must acquire it again.
 
-    `outcome`: for a release, the request's duration in seconds and whether the target was overloaded.
+    `outcome`: for a release, the request's duration in seconds and whether the server was overloaded.
     """
 
     key: str

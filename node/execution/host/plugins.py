@@ -249,7 +249,7 @@ class JobPlugins:
         ask = self._host.ask
         if limits.rate_key and ask is not None:
             shared = SharedRate(ask, qualify_rate_key(self.facts.job.tenant, limits.rate_key), self.budget, limits.rate)
-            # The key protects the target. A wait for a connection would count as the latency of the target.
+            # The key protects the server. A wait for a connection would count as the latency of the server.
             get_session: Callable[..., Any] | None = context.http
             http = functools.partial(get_session, per_host=0) if get_session else None
             context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)

@@ -13,7 +13,7 @@ from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import Budget, Permit
 from node.calls import Ask
 from node.clock import read_boottime
-from node.execution.host.plugin_calls import ListResources, ReadTargetLimits, RequestPermit, RequestTurn
+from node.execution.host.plugin_calls import ListResources, ReadKeyLimits, RequestPermit, RequestTurn
 from node.execution.host.plugin_context import Unlimited
 from node.problems import Refused
 
@@ -59,7 +59,7 @@ class SharedRate:
     async def acquire_permit(self) -> AsyncIterator[Permit]:
         """Acquire a permit and a token. The token comes last, because waiting after it would bunch up requests."""
         await self._shard_budget.take(1)
-        limited, rated = await self._ask(ReadTargetLimits(self._key))
+        limited, rated = await self._ask(ReadKeyLimits(self._key))
         if not (limited or rated or self._rate):
             raise Retryable(explain_missing_limit(self._key), code="rate")
         async with self._hold_permit() if limited else contextlib.nullcontext(Permit()) as permit:

@@ -49,7 +49,7 @@ from node.core.protocol.jobs import (
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.fallbacks import locate_error
-from node.execution.host.job_calls import EraseJob, EraseResult, SlotJob
+from node.execution.host.job_calls import EraseJob, EraseResult, ReplicationSlotJob
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
@@ -95,7 +95,7 @@ WARMUP_TIMEOUT = 60.0
 """Seconds."""
 _LOGIN_CODES = ("credentials", "access", "http-401")
 """The errors with which a database, a store or an API refuses a password."""
-_SLOT_LOST = "the temporary slot is lost, so the copy must load all tables again"
+_REPLICATION_SLOT_LOST = "the temporary slot is lost, so the copy must load all tables again"
 _ERRNO_CODES = {errno.ENOSPC: "disk-full", errno.EDQUOT: "disk-full", errno.EMFILE: "files", errno.ENFILE: "files"}
 
 
@@ -233,7 +233,7 @@ class JobRun:
             case "erase":
                 return _describe_result(await self._erase_records(EraseJob.from_job(self.job)))
             case "release" | "measure" | "log-retention":
-                return _describe_result(await self._handle_slot())
+                return _describe_result(await self._handle_replication_slot())
             case kind if f"job:{kind}" in list_extensions():
                 job = load_extension(f"job:{kind}")(self.plugins, self.control)
                 self._step = job.step
@@ -305,12 +305,12 @@ class JobRun:
             async with self.plugins.open_source() as source, asyncio.timeout(WARMUP_TIMEOUT):
                 await source.warm_up()
 
-    async def _handle_slot(self) -> SlotSize | float | None:
+    async def _handle_replication_slot(self) -> SlotSize | float | None:
         async with self.plugins.open_source() as source:
             log = require_capability(source, FollowsLog)
             if self.job.key.kind == "log-retention":
                 return await log.measure_retention()
-            call = SlotJob.from_job(self.job)
+            call = ReplicationSlotJob.from_job(self.job)
             if self.job.key.kind == "measure":
                 return await log.measure_slot(call.owner, call.slot)
             await log.release(call.owner, call.slot)
@@ -495,7 +495,7 @@ class JobRun:
             fields["retryable"] |= progress.has_read_records or self.job.attempt > 1
         has_position = progress.position is not None
         if has_position and fields["retryable"] and self.plugins.facts.spec.source.get("temporary_slot"):
-            fields["error"] += f"; {_SLOT_LOST}; to avoid that, {KEEP_SLOT}"
+            fields["error"] += f"; {_REPLICATION_SLOT_LOST}; to avoid that, {KEEP_SLOT}"
         return fields
 
     async def _close_plugins(self) -> None:

@@ -177,7 +177,10 @@ def _list_notes(result: Sample, source: Source, plugins: JobPlugins) -> list[str
 
 
 async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wanted: str, max_records: int) -> None:
-    """Sample a source that `captures_changes`. Its `collect` would create objects on the server, such as a slot."""
+    """Sample a source that `captures_changes`.
+
+    Its `collect` would create objects on the server, such as a replication slot.
+    """
     changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
     preview = await require_capability(source, FollowsLog).preview_changes(changes)
     modes = ["upsert" if changes.mirrors else "append"]

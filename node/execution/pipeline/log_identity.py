@@ -25,7 +25,7 @@ class LogIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     Attributes:
         route: A digest of the source's address. With a replication slot also of the sink's server, because the clone
-            of a database must not consume the slot of its original.
+            of a database must not consume the replication slot of its original.
         options: A digest of the options that decide what a table holds. It ignores which tables are followed.
         is_temporary: Its replication slot ends with the call.
         key: `Job.checkpoint_key`, encrypted with the `mask_key`; None without one.
@@ -48,7 +48,7 @@ def build_log_identity(plugins: JobPlugins) -> LogIdentity:
     rules = {name: digest for name in spec.streams if (digest := hash_stream_rules(spec, name, registry))}
     cipher = create_mask_cipher(plugins)
     return LogIdentity(
-        route=hash_parts(source, sink if get_traits(spec.source).has_slot else None),
+        route=hash_parts(source, sink if get_traits(spec.source).has_replication_slot else None),
         options=hash_parts(source_options, sink_options, steps, rules, spec.combine_streams),
         is_temporary=bool(spec.source.get("temporary_slot")),
         key=cipher.encrypt(facts.job.checkpoint_key) if cipher.encrypts else None,

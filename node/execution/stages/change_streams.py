@@ -73,7 +73,7 @@ class TableStopsStage(Stage):
         stops = self._stops
         source = self.plugins.facts.spec.source
         if stops is None or (source.get("temporary_slot") and source.get("initial_snapshot") is False):
-            return False  # a new temporary slot begins after the changes that were rolled back
+            return False  # a new temporary replication slot begins after the changes that were rolled back
 
         if not isinstance(error, TableError):
             # The error names no table. If the commit made several loads visible, swapping them singly may find it.
@@ -89,5 +89,5 @@ class TableStopsStage(Stage):
         return True
 
     def _create_stops(self, *, mirrors: bool) -> TableStops:
-        """Each failed load would repeat rows in a history, and all loads with a temporary slot."""
+        """Each failed load would repeat rows in a history, and all loads with a temporary replication slot."""
         return TableStops(retries=mirrors and not self.plugins.facts.spec.source.get("temporary_slot"))

@@ -73,9 +73,9 @@ def set_mesh_aside(data_dir: Path) -> Iterator[None]:
     log.info("this node was never used, so it has left its former mesh", former_files=str(folder))
 
 
-def _move_files(names: Iterable[str], source: Path, target: Path) -> None:
+def _move_files(names: Iterable[str], source: Path, destination: Path) -> None:
     for name in names:
         if path_exists(source / name):
-            replace_path(source / name, target / name)
+            replace_path(source / name, destination / name)
             sync_folder(source)
-    sync_folder(target)
+    sync_folder(destination)

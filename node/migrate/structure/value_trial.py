@@ -101,7 +101,7 @@ class ColumnTrial:
 
     # ---- the rows in doubt
 
-    def list_doubts(self) -> Iterator[str]:
+    def list_suspect_conditions(self) -> Iterator[str]:
         """Yield conditions, one of which holds for each value that may be changed or rejected."""
         source = self._source
         given = self.column.field
@@ -113,7 +113,7 @@ class ColumnTrial:
         if given.native == self.target.native or given.type == types.NULL:
             return
 
-        yield from self._list_type_doubts()
+        yield from self._list_type_conditions()
         if given.inferred and given.type.kind in ("text", "json"):
             # SQLite (`inferred`) may hold bytes, NUL or invalid UTF-8 in a text column, so all but plain ASCII is in
             # doubt.
@@ -128,7 +128,7 @@ class ColumnTrial:
             day = f"dayofmonth({name})"
             yield f"year({name}) * month({name}) * {day} = 0 OR {day} > 28 AND {day} > dayofmonth(last_day({name}))"
 
-    def _list_type_doubts(self) -> Iterator[str]:
+    def _list_type_conditions(self) -> Iterator[str]:
         name = self.column.quoted
         own = self.column.value_type
         target = self.target.type
@@ -278,11 +278,13 @@ async def try_columns(
     source: Database, table: Relation, trials: Sequence[ColumnTrial], rules: RuleTrial | None = None
 ) -> list[Finding]:
     """Give each trial its values in doubt. `rules` gets all values of its columns, as the sink would."""
-    doubts = {trial: list(trial.list_doubts()) for trial in trials}
+    conditions = {trial: list(trial.list_suspect_conditions()) for trial in trials}
     ruled = rules.list_columns() if rules else set()
-    whole = [trial for trial in trials if EVERY_ROW.text in doubts[trial] or trial.target.name in ruled]
-    partial = [trial for trial in trials if doubts[trial] and trial not in whole]
-    cases = " ".join(f"WHEN {doubt} THEN 1" for trial in partial for doubt in doubts[trial])  # SQLite limits ORs
+    whole = [trial for trial in trials if EVERY_ROW.text in conditions[trial] or trial.target.name in ruled]
+    partial = [trial for trial in trials if conditions[trial] and trial not in whole]
+    cases = " ".join(
+        f"WHEN {condition} THEN 1" for trial in partial for condition in conditions[trial]
+    )  # SQLite limits ORs
 
     # One scan reads only the rows in doubt, and another all rows of the columns that need them.
     for chosen, where in ((partial, SqlCondition(f"CASE {cases} END = 1")), (whole, EVERY_ROW)):

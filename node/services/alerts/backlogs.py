@@ -8,9 +8,9 @@ from collect_node.plugin import Source
 from node.core.change_view import is_cancelled
 from node.core.scheduling.task import LiveTask
 from node.problems import Refused
+from node.replication_slots import SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.source_slots import SourceReleases
 from node.spec.companions import is_companion
 from plugins.capabilities import ReadsOffsets
 from sharding.ids import TaskId

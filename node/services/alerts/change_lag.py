@@ -18,17 +18,17 @@ from node.core.change_view import describe_changes, is_cancelled
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import format_owner
-from node.execution.host.job_calls import TargetSlot, TargetSlotsJob
+from node.execution.host.job_calls import ReplicationSlotsJob, TargetReplicationSlot
 from node.problems import Refused
+from node.replication_slots import REPLICATION_SLOT_LAG, SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
-from node.source_slots import SLOT_LAG, SourceReleases
 from node.spec.companions import is_companion
 from node.spec.units import format_duration
 from sharding.ids import TaskId
 
-MAX_SLOT_BYTES = 10 << 30
+MAX_REPLICATION_SLOT_BYTES = 10 << 30
 """Bytes of log that a replication slot may keep without an alert."""
 MEASURE_SECONDS = 10.0
 """The time between two questions to a source."""
@@ -40,7 +40,7 @@ class ChangeWatcher:
         self._core = host.core
         self._sources = SourceReleases(host)
         self._watched: set[TaskId] = set()
-        self._target_slots: dict[TaskId, list[TargetSlot]] = {}
+        self._replication_slots: dict[TaskId, list[TargetReplicationSlot]] = {}
         """Those that are not being read."""
 
     def watch_task(self, task: LiveTask) -> None:
@@ -64,38 +64,40 @@ class ChangeWatcher:
                 or not self._find_source(task).captures_changes
             ):
                 self._watched.discard(task_id)
-                self._target_slots.pop(task_id, None)
-                self._core.slot_sizes.pop(task_id, None)
+                self._replication_slots.pop(task_id, None)
+                self._core.replication_slot_sizes.pop(task_id, None)
             else:
                 yield task
 
     def open_task(self, task_id: TaskId) -> LiveTask | None:
         """Open a task that this node stewards, even in the archive. Raises Refused if that is damaged."""
-        slot, batch, index = task_id
-        ledger = self._host.driver.compactor.read_archived(slot, batch) or self._core.replicator.ledgers.get(slot)
-        entry = ledger.batches.get(batch) if ledger and self._core.find_steward(slot) == self._core.me else None
+        slot, submission, index = task_id
+        ledger = self._host.driver.compactor.read_archived(slot, submission) or self._core.replicator.ledgers.get(slot)
+        entry = (
+            ledger.submissions.get(submission) if ledger and self._core.find_steward(slot) == self._core.me else None
+        )
         if entry is None or index not in entry.present:
             return None
         return TaskReader(self._core, task_id, read_wall_ms(), ledger).live_task
 
     def list_symptoms(self) -> Iterator[Symptom]:
         now_ms = read_wall_ms()
-        limit = self._host.settings.get(SLOT_LAG)
+        limit = self._host.settings.get(REPLICATION_SLOT_LAG)
         for task in self._list_tasks():
             if task.effective.spec.targets:
-                yield from _find_target_lag(task, self._target_slots.get(task.id, []), now_ms=now_ms, limit=limit)
+                yield from _find_target_lag(task, self._replication_slots.get(task.id, []), now_ms=now_ms, limit=limit)
                 continue
-            size = self._core.slot_sizes.get(task.id)
+            size = self._core.replication_slot_sizes.get(task.id)
             changes = describe_changes(task, now_ms, size)
             if changes is None:  # it has no checkpoint yet
-                began_ms = max([task.group.created_ms, *(request.at_ms for request in task.desired.requests[:1])])
+                began_ms = max([task.submission.created_ms, *(request.at_ms for request in task.desired.requests[:1])])
                 changes = ChangeStatus(lag_s=(now_ms - began_ms) / 1000, retained_bytes=size.retained if size else None)
             yield from find_change_lag(task, changes, now_ms=now_ms, limit=limit)
             yield from _find_stopped_tables(task, changes)
 
     def list_fresh_tasks(self) -> Iterator[LiveTask]:
         """Yield the running tasks whose tables all follow the log, within the allowed lag."""
-        limit = self._host.settings.get(SLOT_LAG)
+        limit = self._host.settings.get(REPLICATION_SLOT_LAG)
         for task in self._list_tasks():
             changes = describe_changes(task, read_wall_ms())
             if task.run is None or task.desired.paused or changes is None or changes.tables:
@@ -109,7 +111,7 @@ class ChangeWatcher:
             for task in self._list_tasks():
                 table = task.effective.spec.source
                 owner = format_owner(
-                    str(task.id), task.desired.adopted_ms or task.group.created_ms, task.effective.spec.sink
+                    str(task.id), task.desired.adopted_ms or task.submission.created_ms, task.effective.spec.sink
                 )
                 if table.get("temporary_slot") or not self._host.registry.format_release(table, owner):
                     continue
@@ -118,18 +120,20 @@ class ChangeWatcher:
                     if task.effective.spec.targets:
                         await self._measure_targets(task)
                     else:
-                        self._core.slot_sizes[task.id] = await self._sources.measure_slot(task, owner, slot)
+                        self._core.replication_slot_sizes[task.id] = await self._sources.measure_slot(task, owner, slot)
 
     async def _measure_targets(self, task: LiveTask) -> None:
-        call = TargetSlotsJob(task.group.created_ms, drops=False)
-        self._target_slots[task.id] = await self._sources.handle_target_slots(
+        call = ReplicationSlotsJob(task.submission.created_ms, drops=False)
+        self._replication_slots[task.id] = await self._sources.handle_replication_slots(
             str(task.id), task.effective.current, call
         )
 
 
-def _find_target_lag(task: LiveTask, slots: list[TargetSlot], *, now_ms: int, limit: float) -> Iterator[Symptom]:
-    """Report the slots of the targets that have left the list, and the lag of the stalest one in it."""
-    name = task.group.name or str(task.id)
+def _find_target_lag(
+    task: LiveTask, slots: list[TargetReplicationSlot], *, now_ms: int, limit: float
+) -> Iterator[Symptom]:
+    """Report the replication slots of the targets that have left the list, and the lag of the stalest one in it."""
+    name = task.submission.name or str(task.id)
     if missing := sorted(slot.target for slot in slots if slot.is_missing and slot.size):
         cause = "a target has left the list, but its replication slot keeps the log, which can fill its disk"
         erase = f"collect task erase {name} --target {shlex.quote(missing[0])}"
@@ -160,7 +164,7 @@ def _find_stopped_tables(task: LiveTask, changes: ChangeStatus) -> Iterator[Symp
     stopped = [table for table in changes.tables if table.state == "stopped"]
     if stopped:
         text = "; ".join(name_host(f"{table.name}: {table.reason}", table.fault) for table in stopped)
-        example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
+        example = AlertExample(task.submission.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
         yield Symptom(task.tenant, "stopped", "tables have stopped", example, "critical", alerts=False)
 
 
@@ -174,10 +178,10 @@ def find_change_lag(task: LiveTask, changes: ChangeStatus, *, now_ms: int, limit
     since_ms = now_ms - int(lag * 1000)
     due_ms = task.find_next_start_time(since_ms) if task.scheduled else since_ms
     is_late = now_ms - due_ms > limit * 1000
-    # Before its first checkpoint, a task knows the size of its slot, but not the name.
-    has_slot = changes.slot or changes.retained_bytes is not None
+    # Before its first checkpoint, a task knows the size of its replication slot, but not the name.
+    has_replication_slot = changes.slot or changes.retained_bytes is not None
 
-    if has_slot and (is_late or size > MAX_SLOT_BYTES):
+    if has_replication_slot and (is_late or size > MAX_REPLICATION_SLOT_BYTES):
         rule = "replication_slot"
         cause = "a replication slot keeps the log of the source, which can fill its disk"
         text = (
@@ -190,5 +194,5 @@ def find_change_lag(task: LiveTask, changes: ChangeStatus, *, now_ms: int, limit
         text = f"it is {format_duration(lag)} behind; let it catch up before the source discards its log"
     else:
         return
-    example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
+    example = AlertExample(task.submission.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id))
     yield Symptom(task.tenant, rule, cause, example, "critical", lag)

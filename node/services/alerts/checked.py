@@ -18,9 +18,9 @@ class CheckedTasks:
 
     def note_task(self, task: LiveTask, now_ms: int) -> None:
         """Note what a task or its companion proves."""
-        if (subject := parse_companion_name(task.group.name)) is not None and _has_found_equal(task):
+        if (subject := parse_companion_name(task.submission.name)) is not None and _has_found_equal(task):
             self.compared[subject] = task.tenant
-        elif not is_companion_name(task.group.name) and _keeps_schedule(task, now_ms):
+        elif not is_companion_name(task.submission.name) and _keeps_schedule(task, now_ms):
             self.fresh[task.id] = task.tenant
 
     def drop_deleted(self, open_task: Callable[[TaskId], LiveTask | None]) -> None:
@@ -41,11 +41,11 @@ class CheckedTasks:
 
 def _has_found_equal(companion: LiveTask) -> bool:
     """Check whether the last comparison has read all rows of all streams, and has found nothing."""
-    if companion.desired.deleted or not companion.past.recent:
+    if companion.desired.deleted or not companion.past_runs.recent:
         return False
     if not companion.recurring and companion.find_next_request():  # the options are those of the next comparison
         return False
-    last = next(reversed(companion.past.recent.values())).fact
+    last = next(reversed(companion.past_runs.recent.values())).fact
     comparison = read_comparison(companion.effective.spec)
     is_partial = comparison.quick or comparison.streams or comparison.target
     return last.state == "succeeded" and not (last.totals.changed or is_partial)
@@ -53,7 +53,7 @@ def _has_found_equal(companion: LiveTask) -> bool:
 
 def _keeps_schedule(task: LiveTask, now_ms: int) -> bool:
     """Check whether a scheduled task has had a good run, and the next is not due, or is known to be on time."""
-    last = task.past.last_good
+    last = task.past_runs.last_good
     if not task.scheduled or task.desired.paused or last is None:
         return False
     if task.find_next_start_time(last.started_ms) > now_ms:

@@ -177,6 +177,6 @@ def _find_web_server(table: PluginTable) -> str | None:
 
 
 def _build_symptom(task: LiveTask, failure: HostFailure) -> Symptom:
-    name = task.group.name or str(task.id)
+    name = task.submission.name or str(task.id)
     example = AlertExample(name, failure.error[:MAX_TEXT_LENGTH], str(task.id), fault=failure.fault)
     return Symptom(None, "host", f"host {failure.fault.host} fails where others succeed", example)

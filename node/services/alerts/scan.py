@@ -162,7 +162,7 @@ class SymptomScanner:
             checked.compared |= self._ended[slot][2].compared
 
         for group in [group for groups in scheduler.bulk.values() for group in groups]:
-            if group in scheduler.bulk.get((group.slot, group.batch), ()):  # it may have ended or moved meanwhile
+            if group in scheduler.bulk.get((group.slot, group.submission), ()):  # it may have ended or moved meanwhile
                 yield list(self.stalls.check_group(group))
         yield from self.hosts.scan_tasks()
         self._lagging = behind
@@ -191,10 +191,12 @@ class SymptomScanner:
         The first check of a slot also finds the older tasks that have captured changes.
         """
         since = read_wall_ms() - RECENT_END_MS
-        for batch, holder in self._list_batches(ledger, since if ledger.slot in self._ended else 0):
-            entry = holder.batches[batch]
+        for submission, holder in self._list_submissions(ledger, since if ledger.slot in self._ended else 0):
+            entry = holder.submissions[submission]
             for index, task in list(entry.tasks.items()):
-                has_ended = (batch, index) not in live and index in entry.present and batch in holder.batches
+                has_ended = (
+                    (submission, index) not in live and index in entry.present and submission in holder.submissions
+                )
                 if not has_ended:
                     yield []
                     continue
@@ -203,7 +205,9 @@ class SymptomScanner:
                     yield []
                     continue
 
-                live_task = TaskReader(self._core, TaskId(ledger.slot, batch, index), read_wall_ms(), holder).live_task
+                live_task = TaskReader(
+                    self._core, TaskId(ledger.slot, submission, index), read_wall_ms(), holder
+                ).live_task
                 symptoms = list(find_dead_letters(live_task))
                 self.changes.watch_task(live_task)
                 self.backlogs.watch_task(live_task)
@@ -213,20 +217,20 @@ class SymptomScanner:
                     checked.note_task(live_task, read_wall_ms())
                 yield symptoms
 
-    def _list_batches(self, ledger: Ledger, since_ms: int) -> Iterator[tuple[str, Ledger]]:
-        """Yield the batches of a slot, each with its ledger. Of the archive, only those that may have symptoms."""
+    def _list_submissions(self, ledger: Ledger, since_ms: int) -> Iterator[tuple[str, Ledger]]:
+        """Yield the submissions of a slot, each with its ledger. Of the archive, only those that may have symptoms."""
         compactor = self._host.driver.compactor
         archived = []
-        for row in compactor.batches.list_row_headers(ledger.slot):
+        for row in compactor.submissions.list_row_headers(ledger.slot):
             is_recent = row.ended_ms > since_ms and (row.name or "failed" in row.states)
             if is_recent or "partial" in row.states:  # a task with dead letters counts as partial
-                archived.append(row.batch)
+                archived.append(row.submission)
 
-        for batch in {*ledger.batches, *archived}:
+        for submission in {*ledger.submissions, *archived}:
             with contextlib.suppress(Refused):  # a damaged row; `collect cluster verify` reports it
-                holder = compactor.read_archived(ledger.slot, batch) or ledger
-                if batch in holder.batches:
-                    yield batch, holder
+                holder = compactor.read_archived(ledger.slot, submission) or ledger
+                if submission in holder.submissions:
+                    yield submission, holder
 
 
 def _has_recent_run(task: TaskFacts, since_ms: int, *, is_named: bool) -> bool:
@@ -244,7 +248,7 @@ def _has_log_position(task: TaskFacts) -> bool:
 def _record_lag(live_task: LiveTask, heap: list[TaskLag]) -> None:
     now = read_wall_ms()
     task = str(live_task.id)
-    if (lag := live_task.measure_lag(now)) is not None and not is_companion_name(live_task.group.name):
+    if (lag := live_task.measure_lag(now)) is not None and not is_companion_name(live_task.submission.name):
         push = heapq.heappush if len(heap) < MAX_LAGGING_TASKS else heapq.heappushpop
         late = live_task.measure_lateness(now) or 0
-        push(heap, TaskLag(late_s=late, lag_s=lag, id=task, name=live_task.group.name or task))
+        push(heap, TaskLag(late_s=late, lag_s=lag, id=task, name=live_task.submission.name or task))

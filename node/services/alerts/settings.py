@@ -9,7 +9,7 @@ from yarl import URL
 from collect_node.schema.alerts import Severity, ShortText
 from collect_node.schema.spec import Name, Seconds
 from node.config.setting import Setting
-from node.source_slots import SLOT_LAG
+from node.replication_slots import REPLICATION_SLOT_LAG
 from node.spec import units
 from node.spec.credentials import list_url_credentials
 from node.spec.model import RequestBody
@@ -171,4 +171,4 @@ LINK = Setting(
     "The web page that messages link to; by default the sending node's page.",
     title="Link in messages",
 )
-SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, STALLED_AFTER, SLOT_LAG, LINK)
+SETTINGS = (RECEIVERS, RULES, WAIT, INTERVAL, REPEAT, RESOLVE_AFTER, STALLED_AFTER, REPLICATION_SLOT_LAG, LINK)

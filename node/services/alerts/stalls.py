@@ -87,7 +87,7 @@ class StallDetector:
             self._mesh_busy_at = max([self._mesh_busy_at, *busy_times])
 
     def check_task(self, task: LiveTask) -> Iterator[Symptom]:
-        name = task.group.name or str(task.id)
+        name = task.submission.name or str(task.id)
         if blocked := explain_blocked_task(self._core, task):
             yield _build_blocked_symptom(task.tenant, AlertExample(name, blocked[0], str(task.id)), blocked[1])
         elif task.desired.paused:
@@ -122,9 +122,9 @@ class StallDetector:
             return
         ledger = self._core.replicator.ensure_ledger(group.slot)
         first = group.pending[0]
-        entry = ledger.batches[group.batch]
+        entry = ledger.submissions[group.submission]
         needs = group.needs or derive_requirements(
-            decode_spec(ledger.get_spec(group.batch, first)), entry.roots, entry.origin
+            decode_spec(ledger.get_spec(group.submission, first)), entry.roots, entry.origin
         )
         if reason := self._core.steward.leasing.explain_no_node(needs):
             yield _build_blocked_symptom(
@@ -212,7 +212,7 @@ def _build_blocked_symptom(tenant: str, example: AlertExample, code: str, tasks:
 
 
 def _build_task_example(group: BulkGroup, index: int, text: str) -> AlertExample:
-    task = str(TaskId(group.slot, group.batch, index))
+    task = str(TaskId(group.slot, group.submission, index))
     return AlertExample(task, text, task)
 
 

@@ -75,7 +75,7 @@ def find_symptoms(
     `settled_ms`: a run that began before this time may be slow, because nodes have stopped or started.
     """
     # A companion is the hidden task that compares another task's copy with its source.
-    if is_companion_name(task.group.name or str(task.id)):
+    if is_companion_name(task.submission.name or str(task.id)):
         yield from _find_differences(task)
         return
 
@@ -108,13 +108,13 @@ def _build_symptom(
     severity: Severity = "warning",
     fault: Fault | None = None,
 ) -> Symptom:
-    example = AlertExample(task.group.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id), fault=fault)
+    example = AlertExample(task.submission.name or str(task.id), text[:MAX_TEXT_LENGTH], str(task.id), fault=fault)
     return Symptom(task.tenant, rule, cause[:MAX_TEXT_LENGTH], example, severity, weight)
 
 
 def _find_failures(task: LiveTask) -> Iterator[Symptom]:
     """Report the failed targets, and the error of the last run. A run that is streaming again ends that error."""
-    runs = list(task.past.recent.values())
+    runs = list(task.past_runs.recent.values())
     has_failed = bool(runs) and runs[-1].fact.state == "failed"
     last = runs[-1].fact if has_failed else task.find_last_load()
 
@@ -136,7 +136,7 @@ def _find_failures(task: LiveTask) -> Iterator[Symptom]:
 
 def _find_unusual_runs(task: LiveTask, *, now_ms: int, linger: float, settled_ms: int) -> Iterator[Symptom]:
     """Report a run that is late, and the anomalies of the recent runs. See `find_symptoms` for the arguments."""
-    runs = list(task.past.recent.values())
+    runs = list(task.past_runs.recent.values())
     fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {}
     for run in fresh:
@@ -155,7 +155,7 @@ def _find_unusual_runs(task: LiveTask, *, now_ms: int, linger: float, settled_ms
 
 def _apply_rules(task: LiveTask, rules: Mapping[str, AlertRule], now_ms: int) -> Iterator[Symptom]:
     """Report each of the user's rules whose limit a recurring task exceeds."""
-    name = task.group.name or str(task.id)
+    name = task.submission.name or str(task.id)
     for title, rule in rules.items():
         applies = task.recurring and rule.tenant in (None, task.tenant) and fnmatchcase(name, rule.tasks)
         value = _measure_metric(task, rule.metric, now_ms) if applies else None
@@ -182,7 +182,7 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
 
     Only a scheduled comparison raises alerts. A requested one is reported only if rows differ.
     """
-    runs = [run.fact for run in companion.past.recent.values() if run.fact.state != "cancelled"]
+    runs = [run.fact for run in companion.past_runs.recent.values() if run.fact.state != "cancelled"]
     if not runs or companion.desired.deleted:
         return
 
@@ -214,10 +214,10 @@ def _list_findings(totals: Totals) -> list[tuple[Notice, int]]:
 
 def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
     """Check whether one companion has compared at least as much as the other since, and has left no differences."""
-    if later.desired.deleted or later.find_next_request() or not (later.past.recent and earlier.past.recent):
+    if later.desired.deleted or later.find_next_request() or not (later.past_runs.recent and earlier.past_runs.recent):
         return False
 
-    new, old = (next(reversed(companion.past.recent.values())).fact for companion in (later, earlier))
+    new, old = (next(reversed(companion.past_runs.recent.values())).fact for companion in (later, earlier))
     scope, needed = (read_comparison(companion.effective.spec) for companion in (later, earlier))
     is_equal = new.state == "succeeded" and all(
         notice.kind == ROWS_REPAIRED for notice, _ in _list_findings(new.totals)
@@ -234,7 +234,7 @@ def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:
     The reasons are left out. They may quote records, and alerts are sent to other systems.
     """
     if not live_task.desired.deleted and (count := len(merge.collect_letter_ids(live_task.facts))):
-        name = live_task.group.name
+        name = live_task.submission.name
         task = str(live_task.id)
         ref = name if name and live_task.tenant == "default" else task
         text = describe_dead_letters(
@@ -251,9 +251,9 @@ def _measure_metric(task: LiveTask, metric: str, now_ms: int) -> float | None:
     if metric == "lag":
         return task.measure_lag(now_ms)
     if metric == "failed_share":
-        states = [run.fact.state for run in task.past.recent.values()][-FAILED_SHARE_RUNS:]
+        states = [run.fact.state for run in task.past_runs.recent.values()][-FAILED_SHARE_RUNS:]
         return states.count("failed") / len(states) if states else None
-    return task.past.metrics.get(metric)
+    return task.past_runs.metrics.get(metric)
 
 
 def silence_matches(silence: Silence, group: AlertGroup) -> bool:

@@ -119,14 +119,14 @@ class AuditJournal:
         caller = request.get(CALLER)
         route = get_route(request)
         operation = route.name if route else request.method[:20]
-        target = response.headers.get("Location") or _describe_path(request)
+        subject = response.headers.get("Location") or _describe_path(request)
         changes = diff_for_audit(*request[CHANGE]) if CHANGE in request else {}
         entry = AuditEntry(
             at=format_timestamp(read_wall_ms()),
             who=caller.name if caller else None,
             address=request.remote or "",
             operation=operation,
-            on=target[:MAX_PATH_LENGTH],
+            on=subject[:MAX_PATH_LENGTH],
             status=response.status,
             tenant=caller.tenant if caller else None,
             changes=changes,

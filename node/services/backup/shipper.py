@@ -112,11 +112,11 @@ class BackupShipper:
         self._bytes += entry.count_bytes()
 
     def _snapshot_slot(self, slot: int) -> Iterator[BackupEntry]:
-        batches = self._host.driver.storage.batches
+        submissions = self._host.driver.storage.submissions
         yield BackupEntry(read_wall_ms(), slot, list(self._core.replicator.ledgers[slot].iter_facts()))
-        for name in batches.archive.list_batch_names(slot):
+        for name in submissions.archive.list_submission_ids(slot):
             with contextlib.suppress(CorruptData):  # the node repairs the row, and `on_restore` brings it
-                if (row := batches.get(slot, name)) is not None:
+                if (row := submissions.get(slot, name)) is not None:
                     yield BackupEntry(read_wall_ms(), slot, row.data)
 
     async def ship_changes(self) -> None:
@@ -244,8 +244,8 @@ class BackupShipper:
         for content in restored.fetch_objects(sorted(names), listed):
             restored.add(content, only_slot=expected[0].slot if expected else None)
         equal = [
-            _is_same_fact(fact, restored.batches.get(batch, {}).get(key))
-            for batch, facts in original.batches.items()
+            _is_same_fact(fact, restored.submissions.get(submission, {}).get(key))
+            for submission, facts in original.submissions.items()
             for key, fact in facts.items()
         ]
         if not all(equal):

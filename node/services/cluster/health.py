@@ -246,7 +246,7 @@ def list_shortage_concerns(core: Core, reports: Iterable[MissingCopies]) -> list
         copying.update(report.copying)
     if not slots:
         return []
-    copies = core.copies.get_target_copies(make_slot(core.config.region, 0))
+    copies = core.copies.get_wanted_copies(make_slot(core.config.region, 0))
     what = f"{format_count(slots, 'slot with data has', 'slots with data have')} fewer than {copies} copies"
     details = [_describe_lost_copies(core, node, count) for node, count in sorted(dead.items())]
     for node, count in sorted(copying.items()):

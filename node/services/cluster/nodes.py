@@ -199,15 +199,15 @@ class NodeControl:
         return Reply(await self._send_order(node, DrainNode("drain")), {"Location": "/v1/cluster"}, status=202)
 
     async def _send_order(self, node: str, order: PauseNode | DrainNode) -> Node:
-        target = self.overview.find_node(node)
+        node_id = self.overview.find_node(node)
         try:
-            status = await self._host.rpc.call_node(target, order, timeout=TIMEOUT)
+            status = await self._host.rpc.call_node(node_id, order, timeout=TIMEOUT)
         except NoAnswer as error:
             detail = str(error)
-            if order.action == "drain" and self._core.ownership.members[target].state is MemberState.DEAD:
-                detail += f"; if it is gone for good: collect cluster drain {target} --forget"
+            if order.action == "drain" and self._core.ownership.members[node_id].state is MemberState.DEAD:
+                detail += f"; if it is gone for good: collect cluster drain {node_id} --forget"
             raise build_refusal(503, "no-answer", detail, retry_after=1.0) from None
-        return self.overview.describe_node(target, status)
+        return self.overview.describe_node(node_id, status)
 
     @handles
     async def _obey_order(self, order: PauseNode | DrainNode) -> NodeStatus:
@@ -236,7 +236,7 @@ class NodeControl:
         electorates = self._core.leases.electorates
         resigned = electorates.resignations.resigned - electorates.forgotten
         try:
-            target = self.overview.find_node(node, also=resigned.union(list_absent_nodes(self._core)))
+            node_id = self.overview.find_node(node, also=resigned.union(list_absent_nodes(self._core)))
         except Refused as refused:
             voter = self._find_voter(node) if refused.problem.status == 404 else None
             if voter is None:
@@ -244,20 +244,20 @@ class NodeControl:
             self._retire_node(voter)
             return _build_placeholder_node(voter)
 
-        member = self._core.ownership.members[target]
+        member = self._core.ownership.members[node_id]
         if member.state in LIVE:
             raise build_refusal(
                 409,
                 "alive",
                 f"node {member.meta.name} is {member.state}: only a node that is dead or has left can be forgotten; "
-                f"stop it first, or empty it with `collect cluster drain {format_node_ref(self._core, target)}`",
+                f"stop it first, or empty it with `collect cluster drain {format_node_ref(self._core, node_id)}`",
             )
 
-        self._retire_node(target)
+        self._retire_node(node_id)
         end = read_boottime() + FORGET_TIMEOUT
-        while self._core.ownership.members[target].state is MemberState.DEAD and read_boottime() < end:
+        while self._core.ownership.members[node_id].state is MemberState.DEAD and read_boottime() < end:
             await asyncio.sleep(0.02)
-        return self.overview.describe_node(target, None)
+        return self.overview.describe_node(node_id, None)
 
     def _find_voter(self, ref: str) -> NodeId | None:
         """Find a node that gossip has forgotten after a day, but that still counts toward majorities."""

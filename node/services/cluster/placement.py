@@ -80,8 +80,12 @@ class PlacementReport:
         names = []
         for key in tasks.list_slot_keys(slot):
             task = tasks[key]
-            if tenant in (None, task.tenant) and not task.desired.deleted and not is_companion_name(task.group.name):
-                names.append(task.group.name or str(task.id))
+            if (
+                tenant in (None, task.tenant)
+                and not task.desired.deleted
+                and not is_companion_name(task.submission.name)
+            ):
+                names.append(task.submission.name or str(task.id))
         return names
 
     def _find_heir(self, slot: int) -> NodeId | None:

@@ -36,7 +36,7 @@ from sharding.ownership import Token
 from state.envelope import Writer
 from state.facts import CommandFact, Outcomes, SubmitPart
 from state.ledger import FactChange, Ledger
-from state.snapshot import parse_batch_name
+from state.snapshot import parse_submission_id
 
 FLUSH_DELAY = 1.0
 """Seconds to collect changes before writing them."""
@@ -54,7 +54,7 @@ MAX_FINDINGS = 1000
 """Maximum findings reported per step. The rest are only counted."""
 
 TaskSelection = dict[tuple[int, str], BitMap | None]
-"""(slot, batch) -> the indexes of tasks in it; None: all."""
+"""(slot, submission) -> the indexes of tasks in it; None: all."""
 
 
 class MirrorDifference(NamedTuple):
@@ -106,7 +106,7 @@ class Mirror:
     async def _sync_step(self, store: MirrorStore) -> bool:
         """Write some changes, and sweep some slots. Returns whether there was more to do."""
         async with self._busy:
-            tasks = self._take_changed_batches()
+            tasks = self._take_changed_submissions()
             more = bool(self._changed)
             await self._write_tasks(store, tasks, changed=True)
             slots = [self._unswept.pop() for _ in range(min(SLOTS_PER_SWEEP, len(self._unswept)))]
@@ -160,11 +160,11 @@ class Mirror:
     def _on_changes(self, slot: int, changes: list[FactChange], _author: Writer) -> None:
         if slot in self._claims or slot in self._core.scheduler.owned_slots:
             for key, fact in changes:
-                if (batch := parse_batch_name(key)) is not None:
-                    self._changed.setdefault((slot, batch), BitMap()).update(_list_affected_indexes(key, fact))
+                if (submission := parse_submission_id(key)) is not None:
+                    self._changed.setdefault((slot, submission), BitMap()).update(_list_affected_indexes(key, fact))
 
-    def _take_changed_batches(self) -> TaskSelection:
-        """Take the batches that have waited longest, with about `ROWS_PER_CHUNK` tasks."""
+    def _take_changed_submissions(self) -> TaskSelection:
+        """Take the submissions that have waited longest, with about `ROWS_PER_CHUNK` tasks."""
         taken = TaskSelection()
         count = 0
         while self._changed and count < ROWS_PER_CHUNK:
@@ -183,16 +183,16 @@ class Mirror:
     def _is_task_pending(self, task: str) -> bool:
         task_id = parse_task_id(task)
         assert task_id is not None
-        slot, batch, index = task_id
-        return slot in self._unswept or index in self._changed.get((slot, batch), ())
+        slot, submission, index = task_id
+        return slot in self._unswept or index in self._changed.get((slot, submission), ())
 
     def _select_all_tasks(self, slots: Iterable[int]) -> TaskSelection:
-        archive = self._host.driver.compactor.batches.archive
+        archive = self._host.driver.compactor.submissions.archive
         replicator = self._core.replicator
         return {
-            (slot, batch): None
+            (slot, submission): None
             for slot in slots
-            for batch in (*replicator.ensure_ledger(slot).batches, *archive.list_batch_names(slot))
+            for submission in (*replicator.ensure_ledger(slot).submissions, *archive.list_submission_ids(slot))
         }
 
     # ---- writing
@@ -211,8 +211,8 @@ class Mirror:
     def _chunk_rows(self, tasks: TaskSelection, store: MirrorStore) -> Iterator[list[MirrorRow]]:
         """Yield the rows in chunks. All rows of a task are in the same chunk."""
         rows: list[MirrorRow] = []
-        for (slot, batch), indexes in tasks.items():
-            for reader in self._open_task_readers(slot, batch, indexes):
+        for (slot, submission), indexes in tasks.items():
+            for reader in self._open_task_readers(slot, submission, indexes):
                 rows += build_rows(reader, compute_row_version(self._core.replicator.ensure_ledger(slot)), store.tables)
                 if len(rows) >= ROWS_PER_CHUNK:
                     yield rows
@@ -220,25 +220,27 @@ class Mirror:
         if rows:
             yield rows
 
-    def _open_task_readers(self, slot: int, batch: str, indexes: BitMap | None) -> Iterator[TaskReader]:
+    def _open_task_readers(self, slot: int, submission: str, indexes: BitMap | None) -> Iterator[TaskReader]:
         if self._core.find_steward(slot) != self._core.me:
             self._claims.pop(slot, None)  # if the slot comes back, it is swept
             return
-        if (ledger := self._find_ledger(slot, batch)) is None:
+        if (ledger := self._find_ledger(slot, submission)) is None:
             return
-        present = ledger.batches[batch].present
+        present = ledger.submissions[submission].present
         for index in present & (indexes or present):
-            # the batch may move into the archive while a chunk is written
-            if batch not in ledger.batches and (ledger := self._find_ledger(slot, batch)) is None:
+            # the submission may move into the archive while a chunk is written
+            if submission not in ledger.submissions and (ledger := self._find_ledger(slot, submission)) is None:
                 return
-            yield TaskReader(self._core, TaskId(slot, batch, index), read_wall_ms(), ledger)
+            yield TaskReader(self._core, TaskId(slot, submission, index), read_wall_ms(), ledger)
 
-    def _find_ledger(self, slot: int, batch: str) -> Ledger | None:
+    def _find_ledger(self, slot: int, submission: str) -> Ledger | None:
         try:
-            ledger = self._host.driver.compactor.read_archived(slot, batch) or self._core.replicator.ensure_ledger(slot)
+            ledger = self._host.driver.compactor.read_archived(slot, submission) or self._core.replicator.ensure_ledger(
+                slot
+            )
         except Refused:  # the archive is damaged there, which `collect cluster verify` reports
             return None
-        return ledger if batch in ledger.batches else None
+        return ledger if submission in ledger.submissions else None
 
 
 def compute_row_version(ledger: Ledger) -> int:

@@ -1,9 +1,9 @@
-"""What tasks may use: places and memory on each node, and requests to a target. The design's ResourceManager.
+"""What tasks may use: places and memory on each node, and requests to a server. The design's ResourceManager.
 
     limits           the settings that limit shards and memory
-    rates            the turns of a target, over the whole mesh
-    permits          the requests that are open at a target, over the whole mesh
-    adaptive_limit   how many permits a target gets, by its latency and errors
+    rates            the turns of a server, over the whole mesh
+    permits          the requests that are open at a server, over the whole mesh
+    adaptive_limit   how many permits a server gets, by its latency and errors
     allocations      permits and turns for clients of the API
     service          joins the parts
     status           each limit with its use

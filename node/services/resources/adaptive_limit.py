@@ -1,12 +1,12 @@
-"""Decides how many requests a target gets at once, from its latency and its errors. Pure.
+"""Decides how many requests a server gets at once, from its latency and its errors. Pure.
 
-A target that gets more requests than it can serve queues them, so its latency grows in proportion. By Little's law it
+A server that gets more requests than it can serve queues them, so its latency grows in proportion. By Little's law it
 serves `limit * base / latency` requests at once, where `base` is the latency without a queue. The base changes with the
-target, the network and the load of this node. So it is measured again and again, as in BBR (Cardwell et al. 2016):
+server, the network and the load of this node. So it is measured again and again, as in BBR (Cardwell et al. 2016):
 
-    drain   one round of answers below what the target serves; its latency is the base
+    drain   one round of answers below what the server serves; its latency is the base
     climb   a higher limit in each round, until there is a queue
-    hold    some rounds at what the target serves
+    hold    some rounds at what the server serves
 
 Several very late answers in a row cause a restart at once: a drain in which the old base no longer counts. If they all
 come together and the next answer is on time, a node has stalled, and the round just starts over. Many errors lower the
@@ -25,7 +25,7 @@ USUAL_JITTER = 0.04
 MAX_SLACK = 0.3
 """With more jitter both factors grow, at most by this share."""
 DRAIN_SHARE = 0.85
-"""The share of the target's capacity used in a drain. Lower finds the base sooner, but leaves the target idle."""
+"""The share of the server's capacity used in a drain. Lower finds the base sooner, but leaves the server idle."""
 MIN_STEP = 0.08
 MAX_STEP = 0.5
 """The share by which the limit changes. It doubles while the limit moves in one direction."""
@@ -98,7 +98,7 @@ class AdaptiveLimit:
         self._before_late = 1
         self._late_since = 0.0
         self._stalled = False
-        """The round has started over. That happens only once, because an overloaded target may answer in bursts too."""
+        """The round has started over. That happens only once, because an overloaded server may answer in bursts too."""
         self._hold_latency = self._jitter = 0.0
         """The latency of the last round, if it held the limit; and the relative variation between such rounds."""
 

@@ -16,7 +16,7 @@ from node.api.route import delete, put
 from node.api.signature import From
 from node.calls import Call, handles
 from node.clock import read_boottime
-from node.execution.host.plugin_calls import ReadTargetLimits, RequestPermit
+from node.execution.host.plugin_calls import ReadKeyLimits, RequestPermit
 from node.execution.host.plugin_context import Unlimited
 from node.execution.host.shared_rate import SharedRate, explain_missing_limit, qualify_rate_key
 from node.problems import Refused, build_not_found, build_refusal
@@ -111,7 +111,7 @@ class Allocations:
         await asyncio.gather(*(self._notify_coordinator(*names, "renew") for names in self._until))
 
     async def _require_limits(self, key: str) -> tuple[bool, bool]:
-        if not any(limits := await self._permits.read_limits(ReadTargetLimits(key))):
+        if not any(limits := await self._permits.read_limits(ReadKeyLimits(key))):
             raise build_not_found(explain_missing_limit(key))
         return limits
 

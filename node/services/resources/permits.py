@@ -1,4 +1,4 @@
-"""Limits the concurrent requests that all tasks on all nodes have open at a target.
+"""Limits the concurrent requests that all tasks on all nodes have open at a server.
 
 The node that grants the rate tokens of a key also grants its permits, under the same lock, first come first served. A
 shard renews its permit while its request is open. So the permit of a dead shard expires, and a node that takes over
@@ -15,7 +15,7 @@ from collect_node.schema.spec import Count
 from node.calls import handles
 from node.clock import read_boottime
 from node.config.setting import Setting, drop_qualified_value
-from node.execution.host.plugin_calls import ReadTargetLimits, RequestPermit
+from node.execution.host.plugin_calls import ReadKeyLimits, RequestPermit
 from node.execution.host.shared_rate import RENEWAL_INTERVAL
 from node.problems import build_refusal
 from node.service import ServiceHost
@@ -28,7 +28,7 @@ class Concurrency(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     adaptive: bool = False
 
 
-TARGET_CONCURRENCY: Setting[Concurrency | None] = Setting(
+KEY_CONCURRENCY: Setting[Concurrency | None] = Setting(
     "concurrency.*",
     Concurrency,
     None,
@@ -87,7 +87,7 @@ class PermitQueue:
         self.open.setdefault(request, _PermitLease()).until = now + LOCK_TTL
 
     def release(self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float) -> None:
-        """End a request. `outcome`: its duration in seconds, and whether the target was overloaded."""
+        """End a request. `outcome`: its duration in seconds, and whether the server was overloaded."""
         self.waiting.pop(request, None)
         lease = self.open.pop(request, None)
         if setting.adaptive and outcome and lease:
@@ -128,10 +128,10 @@ class SharedPermits:
                 del self.permits[key]
 
     def get_setting(self, key: str) -> Concurrency | None:
-        return self._host.settings.get(TARGET_CONCURRENCY, key)
+        return self._host.settings.get(KEY_CONCURRENCY, key)
 
     @handles
-    async def read_limits(self, call: ReadTargetLimits) -> tuple[bool, bool]:
+    async def read_limits(self, call: ReadKeyLimits) -> tuple[bool, bool]:
         """Return whether the key has a concurrency limit, and whether it has a rate."""
         return self.get_setting(call.key) is not None, self._host.settings.get(RATES, call.key) is not None
 

@@ -1,4 +1,4 @@
-"""Shares the request rate of a target among all tasks on all nodes.
+"""Shares the request rate of a server among all tasks on all nodes.
 
 One node, the coordinator of a key, grants its tokens, evenly spaced. It holds a majority lock meanwhile, and grants no
 token for a time after the lock expires. So the tokens of two nodes never mix, and a node that is cut off gets none.

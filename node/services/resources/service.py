@@ -1,4 +1,4 @@
-"""Applies the limits that the settings put on nodes, tenants, tasks and targets."""
+"""Applies the limits that the settings put on nodes, tenants, tasks and servers."""
 
 import asyncio
 from collections.abc import Iterable, Sequence
@@ -10,14 +10,14 @@ from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
 from node.services.resources.allocations import Allocations
 from node.services.resources.limits import LIMITS, apply_resource_limits
-from node.services.resources.permits import TARGET_CONCURRENCY, SharedPermits
+from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
 from node.spec.effective import decode_spec
 
 
 class ResourceService(Service):
-    settings = (*LIMITS, RATES, TARGET_CONCURRENCY)
+    settings = (*LIMITS, RATES, KEY_CONCURRENCY)
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)

@@ -10,7 +10,7 @@ from node.calls import Call, handles
 from node.execution.host.plugin_calls import ListResources
 from node.service import ServiceHost
 from node.services.resources.limits import MEMORY, NODE_CONCURRENCY
-from node.services.resources.permits import TARGET_CONCURRENCY, PermitQueue, SharedPermits
+from node.services.resources.permits import KEY_CONCURRENCY, PermitQueue, SharedPermits
 from node.services.resources.rates import RATES, SharedRates, TokenSchedule
 
 
@@ -43,7 +43,7 @@ class ResourceStatus:
 
     @handles
     async def _list_node_resources(self, _call: ListNodeResources) -> list[ResourceUse]:
-        return [*self._list_node_usage(), *self._list_target_usage()]
+        return [*self._list_node_usage(), *self._list_key_usage()]
 
     def _list_tenant_usage(self) -> Iterator[ResourceUse]:
         quotas = self.host.quotas
@@ -62,16 +62,16 @@ class ResourceStatus:
         for scope, limit in memory.limits.items():
             yield ResourceUse(scope.kind, scope.name, "memory", memory.used.get(scope, 0), limit, scope.setting, node)
 
-    def _list_target_usage(self) -> Iterator[ResourceUse]:
+    def _list_key_usage(self) -> Iterator[ResourceUse]:
         for key, rate in self.host.settings.get_all_values(RATES).items():
             if self.rates.is_coordinator(key):
                 used = self.rates.schedules.get(key, TokenSchedule()).per_second
                 yield ResourceUse("target", key, "rate", used, rate, RATES.prefix + key)
-        for key, setting in self.host.settings.get_all_values(TARGET_CONCURRENCY).items():
+        for key, setting in self.host.settings.get_all_values(KEY_CONCURRENCY).items():
             if self.rates.is_coordinator(key):
                 queue = self.permits.permits.get(key, PermitQueue())
                 limit = queue.compute_limit(setting)
-                name = TARGET_CONCURRENCY.prefix + key
+                name = KEY_CONCURRENCY.prefix + key
                 use = ResourceUse("target", key, "permits", len(queue.open), limit, name)
                 use.waiting = len(queue.waiting)
                 use.holders = queue.holders

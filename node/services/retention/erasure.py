@@ -213,7 +213,7 @@ def list_definition_problems(task: TaskReader, erasure: Erasure) -> Iterator[str
     current = {_describe_sink(table) for table in task.effective.spec.sink}
     known = {_describe_sink(table) for spec in specs for table in spec.sink if not get_traits(table).is_synthetic}
     # A first run that ended without incident has no facts of its own, only a bit in `done`.
-    has_run = task.facts.runs or task.id.group_index in task.group.done
+    has_run = task.facts.runs or task.id.task_index in task.submission.done
     if has_run and (former := sorted(known - current)):
         yield f"former sinks were not searched ({', '.join(former)}); delete the rows there yourself"
 

@@ -21,7 +21,7 @@ from node.calls import Call, ExpireAuditEntries, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.change_view import is_cancelled
-from node.core.counts import find_batch_end
+from node.core.counts import find_submission_end
 from node.core.scheduling import pruning
 from node.core.task_view import TaskReader, format_timestamp
 from node.logs import get_logger
@@ -65,7 +65,7 @@ class SweepRequest(msgspec.Struct, kw_only=True):
     tenant_epoch: int = 0
 
     def selects_task(self, task: TaskId, tenant: str, name: str | None) -> bool:
-        """Check whether this task is selected. A pattern that matches a batch's first id selects all its tasks."""
+        """Check whether this task is selected. A pattern that matches a submission's first id selects all its tasks."""
         labels = (str(task), name or "", (name or "").partition(".")[0])
         return self.tenant in (None, tenant) and any(fnmatchcase(label, self.task or "*") for label in labels)
 
@@ -123,11 +123,11 @@ class Sweeper:
     async def _list_task_support(self, call: ListTaskSupport) -> list[TaskSupport]:
         request = call.order
         only = parse_task_id(request.task or "")
-        batches = list(self._list_batches(call.slots, request))
-        compared = {parse_companion_name(name) for _, _, name in batches}
+        submissions = list(self._list_submissions(call.slots, request))
+        compared = {parse_companion_name(name) for _, _, name in submissions}
         tasks: dict[str, TaskSupport] = {}
-        for first, tenant, name in batches:
-            task = first._replace(group_index=only.group_index) if only else first
+        for first, tenant, name in submissions:
+            task = first._replace(task_index=only.task_index) if only else first
             if request.selects_task(task, tenant, name) and not parse_companion_name(name):
                 await asyncio.sleep(0)
                 with contextlib.suppress(CorruptData, OSError):  # the sweep reports it
@@ -141,8 +141,8 @@ class Sweeper:
         has_erasable_sink = len(list_unerasable_sinks(spec, self._host.registry)) < len(spec.sink)
         return TaskSupport(
             task=str(reader.id),
-            tenant=reader.group.tenant,
-            name=reader.group.name,
+            tenant=reader.submission.tenant,
+            name=reader.submission.name,
             is_deleted=reader.desired.deleted,
             obstacle=explain_unerasable(spec, self._host.registry),
             has_erasable_data=has_erasable_sink or is_compared or bool(reader.facts.collect_letters()),
@@ -203,13 +203,16 @@ class Sweeper:
         return [report async for report in self.sweep_slots(call.slots, call.order)]
 
     async def sweep_slots(self, slots: list[int], request: SweepRequest) -> AsyncIterator[DeletionReport]:
-        """Yield a result for each batch with findings. If the request names tasks, every matching batch has one."""
+        """Yield a result for each submission with findings.
+
+        If the request names tasks, every matching submission has one.
+        """
         rules = self._host.settings.get_all_values(RULES)
         if not (rules or request.field):
             return
 
         only = parse_task_id(request.task or "")
-        for first, tenant, name in self._list_batches(slots, request):
+        for first, tenant, name in self._list_submissions(slots, request):
             await asyncio.sleep(0)
             # A companion is the hidden task that compares another one. Its results may quote the values to erase.
             compared = parse_companion_name(name) if request.field else None
@@ -218,12 +221,12 @@ class Sweeper:
                     yield report
                 continue
 
-            task = first._replace(group_index=only.group_index) if only else first
+            task = first._replace(task_index=only.task_index) if only else first
             # An erasure deletes only its values, so it gets a rule that expires nothing.
             rule = RetentionRule() if request.field else find_retention_rule(rules, tenant, name)
             if rule is None or not request.selects_task(task, tenant, name):
                 continue
-            if only and not self._open_task_readers(task, request):  # the batch has no task with that id
+            if only and not self._open_task_readers(task, request):  # the submission has no task with that id
                 continue
 
             result = DeletionReport(task=str(task), name=name, tenant=tenant, plan=request.plan or rule.plan)
@@ -235,9 +238,9 @@ class Sweeper:
     async def _apply_rule(
         self, first: TaskId, rule: RetentionRule, request: SweepRequest, result: DeletionReport, *, is_tenant_rule: bool
     ) -> None:
-        """Delete what a rule or an erasure selects in one batch. Counts and problems go into `result`."""
+        """Delete what a rule or an erasure selects in one submission. Counts and problems go into `result`."""
         try:
-            await self._sweep_batch(first, rule, request, result)
+            await self._sweep_submission(first, rule, request, result)
             if rule.tasks:
                 # A named task that accumulates records is deleted only by a rule of its own.
                 is_spared = result.name and is_tenant_rule and self._accumulates_records(first, request)
@@ -258,42 +261,48 @@ class Sweeper:
             log.info(event, task=result.task, tenant=result.tenant, **counts)
         return has_findings
 
-    def _list_batches(self, slots: list[int], request: SweepRequest) -> Iterator[tuple[TaskId, str, str | None]]:
-        """Yield the first task of each batch, its tenant and its name."""
+    def _list_submissions(self, slots: list[int], request: SweepRequest) -> Iterator[tuple[TaskId, str, str | None]]:
+        """Yield the first task of each submission, its tenant and its name."""
         ledgers = self._core.replicator.ledgers
         for slot in ledgers.keys() & slots:
-            owners = {row.batch: (row.tenant, row.name) for row in self._compactor.batches.list_row_headers(slot)}
-            owners |= {
-                batch: (entry.tenant, entry.name) for batch, entry in ledgers[slot].batches.items() if entry.parts
+            owners = {
+                row.submission: (row.tenant, row.name) for row in self._compactor.submissions.list_row_headers(slot)
             }
-            for batch, (tenant, name) in owners.items():
-                first = TaskId(slot, batch, 0)
+            owners |= {
+                submission: (entry.tenant, entry.name)
+                for submission, entry in ledgers[slot].submissions.items()
+                if entry.parts
+            }
+            for submission, (tenant, name) in owners.items():
+                first = TaskId(slot, submission, 0)
                 if not (tenant == request.tenant and self._is_older(first, request.tenant_epoch)):
                     yield first, tenant, name
 
     def _is_older(self, task: TaskId, epoch: int) -> bool:
         if not epoch:
             return False
-        ledger = self._compactor.read_archived(task.slot, task.batch) or self._core.replicator.ensure_ledger(task.slot)
-        entry = ledger.batches.get(task.batch)
+        ledger = self._compactor.read_archived(task.slot, task.submission) or self._core.replicator.ensure_ledger(
+            task.slot
+        )
+        entry = ledger.submissions.get(task.submission)
         return entry is not None and entry.created_ms < epoch
 
     def _open_task_readers(self, first: TaskId, request: SweepRequest, *, plain: bool = True) -> list[TaskReader]:
-        """Open the tasks of a batch that the request selects. `plain`: also tasks that ended without incident."""
-        slot, batch, _ = first
-        ledger = self._compactor.read_archived(slot, batch) or self._core.replicator.ensure_ledger(slot)
-        entry = ledger.batches.get(batch)
+        """Open the tasks of a submission that the request selects. `plain`: also tasks that ended without incident."""
+        slot, submission, _ = first
+        ledger = self._compactor.read_archived(slot, submission) or self._core.replicator.ensure_ledger(slot)
+        entry = ledger.submissions.get(submission)
         if entry is None:
             return []
         indexes = [index for index in entry.present if plain or index in entry.tasks]
         if only := parse_task_id(request.task or ""):
-            indexes = [index for index in indexes if index == only.group_index]
-        return [TaskReader(self._core, first._replace(group_index=index), read_wall_ms(), ledger) for index in indexes]
+            indexes = [index for index in indexes if index == only.task_index]
+        return [TaskReader(self._core, first._replace(task_index=index), read_wall_ms(), ledger) for index in indexes]
 
-    async def _sweep_batch(
+    async def _sweep_submission(
         self, first: TaskId, rule: RetentionRule, request: SweepRequest, result: DeletionReport
     ) -> None:
-        """Erase the dead letters and the records of a batch's tasks, and then prune their old runs."""
+        """Erase the dead letters and the records of a submission's tasks, and then prune their old runs."""
         erasure = Erasure(
             task="", field=request.field or rule.field, values=request.values, plan=result.plan,
             before=format_timestamp(_compute_cutoff(rule.records)) if rule.records else "",
@@ -326,7 +335,7 @@ class Sweeper:
             _add_problem(result, IN_MIRROR)
 
     async def _prune_runs(self, task: TaskId, since_ms: int, result: DeletionReport) -> None:
-        reader = TaskReader(self._core, task, read_wall_ms(), self._compactor.read_archived(task.slot, task.batch))
+        reader = TaskReader(self._core, task, read_wall_ms(), self._compactor.read_archived(task.slot, task.submission))
         await self._remove_runs(reader, pruning.find_expired_runs(reader.live_task, since_ms), result)
 
     async def _erase_comparisons(self, first: TaskId, compared: TaskId, request: SweepRequest) -> DeletionReport | None:
@@ -336,8 +345,8 @@ class Sweeper:
         try:
             for companion in self._open_task_readers(first, SweepRequest()):
                 tasks = self._open_task_readers(compared, SweepRequest(task=str(compared)))
-                name = tasks[0].group.name if tasks else None
-                result.tenant = companion.group.tenant
+                name = tasks[0].submission.name if tasks else None
+                result.tenant = companion.submission.tenant
                 if request.selects_task(compared, result.tenant, name) and find_remains(companion.facts, erasure):
                     result.name = f"{name or compared} (diff)"
                     if companion.get_state()[0] in ("running", "pending"):
@@ -351,7 +360,7 @@ class Sweeper:
     async def _remove_runs(self, reader: TaskReader, names: list[str], result: DeletionReport) -> None:
         if names and not result.plan:
             facts = pruning.build_summary_facts(reader.live_task, names, self._core.writer)
-            self._compactor.restore_batch(reader.id.slot, reader.id.batch)
+            self._compactor.restore_submission(reader.id.slot, reader.id.submission)
             await self._write_facts(reader.id.slot, *facts)
         result.runs += len(names)
 
@@ -362,13 +371,13 @@ class Sweeper:
     async def _erase_records(self, reader: TaskReader, erasure: Erasure, result: DeletionReport) -> None:
         if erasure.before and reader.desired.deleted:  # it may have moved to a mesh with other rules
             return
-        if self._is_older(reader.id, self._host.settings.get_tenant_epoch(reader.group.tenant)):
+        if self._is_older(reader.id, self._host.settings.get_tenant_epoch(reader.submission.tenant)):
             # The job would get the folder and the secrets of the next tenant of that name.
             _add_problem(result, f"its tenant was deleted, so its sinks were not searched; {ERASE_REMEDY}")
             return
         runs = set(reader.facts.runs)
         running = reader.get_state()[0] == "running"
-        if running or runs or reader.id.group_index in reader.group.done:
+        if running or runs or reader.id.task_index in reader.submission.done:
             erasure = msgspec.structs.replace(erasure, task=str(reader.id))
             count, problem = await self.sinks.erase_records(reader.live_task, erasure)
             if erasure.values and (running or reader.facts.runs.keys() - runs):
@@ -393,34 +402,40 @@ class Sweeper:
         erasures = user_facts.build_erase_facts(task, facts, ids, writer=self._core.writer, key=uuid.uuid4().hex)
         if not result.plan:
             for fact in erasures:
-                self._compactor.restore_batch(task.slot, task.batch)
+                self._compactor.restore_submission(task.slot, task.submission)
                 await self._write_facts(task.slot, fact)
         result.dead_letters += len(ids)
 
     async def _delete_tasks(self, first: TaskId, request: SweepRequest, since_ms: int, result: DeletionReport) -> None:
-        """Delete the tasks of a batch if all of them have ended before `since_ms`."""
-        slot, batch, _ = first
+        """Delete the tasks of a submission if all of them have ended before `since_ms`."""
+        slot, submission, _ = first
         ledger = self._core.replicator.ensure_ledger(slot)
         end = (
-            find_batch_end(self._core, slot, batch)
-            if batch in ledger.batches
-            else self._compactor.find_archived_row(slot, batch)
+            find_submission_end(self._core, slot, submission)
+            if submission in ledger.submissions
+            else self._compactor.find_archived_row(slot, submission)
         )
-        # `states` is empty if all tasks of the batch are deleted already.
+        # `states` is empty if all tasks of the submission are deleted already.
         if end is None or not end.states or end.ended_ms >= since_ms:
             return
 
         readers = [reader for reader in self._open_task_readers(first, request) if not reader.desired.deleted]
-        indexes = [reader.id.group_index for reader in readers if not self._may_have_slot(reader)]
+        indexes = [reader.id.task_index for reader in readers if not self._may_have_slot(reader)]
         if len(indexes) < len(readers):
             _add_problem(result, "it is kept because of its replication slot; `collect task delete` drops both")
             if not indexes:
                 return
 
         if not result.plan:
-            self._compactor.restore_batch(slot, batch)
+            self._compactor.restore_submission(slot, submission)
             fact = user_facts.build_command_fact(
-                ledger, batch, indexes, Delete(), writer=self._core.writer, key=uuid.uuid4().hex, now_ms=read_wall_ms()
+                ledger,
+                submission,
+                indexes,
+                Delete(),
+                writer=self._core.writer,
+                key=uuid.uuid4().hex,
+                now_ms=read_wall_ms(),
             )
             await self._write_facts(slot, fact)
         result.tasks = len(indexes)

@@ -3,7 +3,7 @@
 service.py       joins these parts
 submit.py        creates tasks
 bulk_routes.py   creates many tasks from one request
-group_commit.py  stores single submits that arrive together as one batch
+group_commit.py  stores single submits that arrive together as one submission
 home_region.py   chooses the region of a new task
 roots.py         finds the folders that a task uses
 local_paths.py   finds the hosts of these folders, and decides whether an edit moves them

@@ -5,6 +5,7 @@ import msgspec
 from collect_node.schema.tasks import ErrorEntry, Task
 from node.calls import ChangeAssignedTask, CreateAssignedTask, ListAssignedTasks, handles
 from node.problems import build_not_found, build_refusal
+from node.replication_slots import SourceReleases
 from node.service import ServiceHost
 from node.services.tasks.control import ControlTask
 from node.services.tasks.control_options import ControlOptions
@@ -12,7 +13,6 @@ from node.services.tasks.listing import TaskLists, TaskSelector
 from node.services.tasks.read import ReadErrors
 from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
 from node.services.tasks.submit import TaskSubmits
-from node.source_slots import SourceReleases
 from node.spec.check import CheckedSpec
 from node.spec.companions import is_companion_name
 from node.spec.effective import decode_spec

@@ -14,7 +14,7 @@ from state.commands import COMMAND_TYPES, AbandonRun, Command, ReplaceSpec, SetH
 
 def find_companion(store: TaskStore, task: TaskReader, kind: str, *, deleted: bool = False) -> TaskReader | None:
     """Open a companion, if it exists. `deleted`: also one that was deleted."""
-    place = locate_companion(task.id, task.group.tenant, kind)
+    place = locate_companion(task.id, task.submission.tenant, kind)
     try:
         return (store.open_possibly_deleted_task if deleted else store.open_task)(str(place))
     except Refused:
@@ -23,12 +23,12 @@ def find_companion(store: TaskStore, task: TaskReader, kind: str, *, deleted: bo
 
 def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: bytes, key: str) -> list[FactWrite]:
     """Build the facts that give a companion this spec, and start a run unless it has a schedule."""
-    place = locate_companion(task.id, task.group.tenant, kind)
-    store.driver.compactor.restore_batch(place.slot, place.batch)
+    place = locate_companion(task.id, task.submission.tenant, kind)
+    store.driver.compactor.restore_submission(place.slot, place.submission)
     if (companion := find_companion(store, task, kind, deleted=True)) is None:
         submission = Submission(
             slot=place.slot,
-            batch=place.batch,
+            id=place.submission,
             ids=[str(place)],
             specs=[spec],
             content=hashlib.blake2b(spec, digest_size=12).hexdigest(),
@@ -39,7 +39,7 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
             slots=store.core.config.slots,
         )  # fmt: skip
         return user_facts.build_submit_facts(
-            submission, origin, tenant=task.group.tenant, key=key, now_ms=read_wall_ms()
+            submission, origin, tenant=task.submission.tenant, key=key, now_ms=read_wall_ms()
         )
 
     deleted = companion.desired.deleted
@@ -72,7 +72,7 @@ async def update_companions(store: TaskStore, task_id: str, key: str) -> None:
 
     for kind in obsolete:
         if (unwanted := find_companion(store, task, kind)) is not None:
-            store.driver.compactor.restore_batch(unwanted.id.slot, unwanted.id.batch)
+            store.driver.compactor.restore_submission(unwanted.id.slot, unwanted.id.submission)
             facts += store.build_facts(unwanted.id, [COMMAND_TYPES["delete"]()], key)
     if facts:
         await store.write_facts(task.id.slot, facts)

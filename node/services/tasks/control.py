@@ -54,6 +54,7 @@ from node.core.scheduling.stream_state import collect_stream_states, has_separat
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import can_replay_letters, choose_change_modes
 from node.problems import Refused, build_parameter_error, build_refusal, require_confirmation
+from node.replication_slots import SourceReleases
 from node.security.keyring import KeyRing
 from node.services.tasks.backfill import choose_backfill_range
 from node.services.tasks.cancelling import list_cancel_commands, list_cancel_warnings
@@ -71,7 +72,6 @@ from node.services.tasks.store import TaskStore, describe_changed_task, explain_
 from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
 from node.services.tasks.target_commands import CheckTargets, check_target_action
 from node.sites.protocol.service_calls import CheckSiteRunsTask, ListSites
-from node.source_slots import SourceReleases
 from node.spec import credentials
 from node.spec.check import limit_effort
 from node.spec.companions import is_companion
@@ -594,7 +594,7 @@ class TaskChanger:
         store = self._store
         store.health.require_disk_room()
         if (task_id := parse_task_id(call.id)) is not None:
-            store.driver.compactor.restore_batch(task_id.slot, task_id.batch)
+            store.driver.compactor.restore_submission(task_id.slot, task_id.submission)
         reader = store.open_possibly_deleted_task(call.id)
         sites = await self._fetch_sites(reader, call.action)
         undelivered = await self._count_undelivered(reader, call)
@@ -674,7 +674,7 @@ class TaskChanger:
 
     async def _count_undelivered(self, reader: TaskReader, call: ControlTask) -> int | None:
         """Count the records that a deletion at a site would discard. None: the number is unknown."""
-        if call.action != "delete" or call.arguments.confirmed or reader.group.tenant != UPSTREAM:
+        if call.action != "delete" or call.arguments.confirmed or reader.submission.tenant != UPSTREAM:
             return 0
         nodes = reader.describe_task().spec.get("placement", {}).get("nodes", [])
         answers = await self._store.driver.rpc.call_all(nodes, CountUndelivered(str(reader.id)))
@@ -779,7 +779,9 @@ class TaskChanger:
 def _is_repeated_request(reader: TaskReader, call: ControlTask) -> bool:
     """Check whether a request with the same idempotency key has already written a command of this action."""
     kinds = (*_COMMAND_KINDS.get(call.action, (call.action,)), CommandSites.kind)
-    return any(user_facts.is_duplicate_command(reader.group, kind, call.key, [reader.id.group_index]) for kind in kinds)
+    return any(
+        user_facts.is_duplicate_command(reader.submission, kind, call.key, [reader.id.task_index]) for kind in kinds
+    )
 
 
 def _require_revision(reader: TaskReader, if_match: int | None) -> None:
@@ -852,7 +854,7 @@ def _extract_retry_policy(options: ControlOptions) -> dict[str, Any]:
 def _check_replay(reader: TaskReader, registry: Registry) -> None:
     """Raise Refused if a replay would take the place of the published records. A queue or a webhook keeps them."""
     if _captures_changes(reader, registry) and not can_replay_letters(reader.effective.spec, registry):
-        ref = (reader.group.tenant == "default" and reader.group.name) or str(reader.id)
+        ref = (reader.submission.tenant == "default" and reader.submission.name) or str(reader.id)
         raise build_refusal(409, "mirror", f"a replay could overwrite newer rows of the copy; {explain_reload(ref)}")
     can_replace = not all(registry.get_sink_traits(table).is_append_only for table in reader.effective.spec.sink)
     if can_replace and is_starting_over(reader.live_task, reader.effective.generation):
@@ -1207,7 +1209,7 @@ def _replace_spec(
     canonical = options.spec
     spec = decode_spec(canonical)
     before = reader.effective.spec
-    if spec.name != reader.group.name or spec.tenant != reader.group.tenant:
+    if spec.name != reader.submission.name or spec.tenant != reader.submission.tenant:
         raise build_refusal(409, "identity", FIXED_NAME_AND_TENANT)
     require_same_kind(before, spec)
     if spec == reader.effective.current and not moves:  # an edit without a change still dismisses the conflicts
@@ -1231,7 +1233,7 @@ def _replace_spec(
 
     has_checkpoint_key = spec.name or hides_values(before)  # the submit gives one only to these tasks
     if not has_checkpoint_key and hides_values(spec):
-        edit = msgspec.structs.replace(edit, checkpoint_key=ring.current.derive_checkpoint_key(reader.id.batch))
+        edit = msgspec.structs.replace(edit, checkpoint_key=ring.current.derive_checkpoint_key(reader.id.submission))
 
     commands: list[Command] = [edit]
     # An open run keeps its spec. It would never end if it captures changes, or needs an old version of a function.
@@ -1257,7 +1259,7 @@ def _restart_corrected_run(reader: TaskReader, run_key: str) -> list[Command]:
 
 def _mark_run_verdict(reader: TaskReader, verdict: str, run: str | None) -> Command:
     """Mark a run as normal, or as unusual again. By default the last eligible run."""
-    unusual = [name for name, past in reader.live_task.past.recent.items() if past.anomalies]
+    unusual = [name for name, past in reader.live_task.past_runs.recent.items() if past.anomalies]
     runs = unusual if verdict == "normal" else sorted(reader.desired.normal)
     if runs and run in (None, *runs):
         return (MarkNormal if verdict == "normal" else MarkUnusual)(run or runs[-1])

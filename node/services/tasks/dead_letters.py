@@ -73,11 +73,11 @@ class LetterWrites:
         await self._write_fact(reader, run, call.letters)
 
     async def _write_fact(self, reader: TaskReader, run: str, letters: list[LetterFact]) -> None:
-        (slot, batch, index) = reader.id
+        (slot, submission, index) = reader.id
         driver = self._host.driver
-        key = make_fact_key("l", batch, index, run, driver.core.writer, uuid.uuid4().hex)
-        driver.compactor.restore_batch(slot, batch)
-        require_disks(await driver.write_facts(slot, [(batch, key, LetterList(letters))]), None)
+        key = make_fact_key("l", submission, index, run, driver.core.writer, uuid.uuid4().hex)
+        driver.compactor.restore_submission(slot, submission)
+        require_disks(await driver.write_facts(slot, [(submission, key, LetterList(letters))]), None)
 
 
 def is_lease_lost(reader: TaskReader, job: JobKey, *, node: str, token: Token) -> bool:

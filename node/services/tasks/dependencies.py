@@ -83,7 +83,7 @@ class UpstreamReader:
     async def _read_state(self, task: LiveTask, known: TasksByName) -> UpstreamState:
         """Read the upstream tasks. Only if they have changed, search for a cycle."""
         after = task.effective.spec.after
-        name = task.group.name or ""
+        name = task.submission.name or ""
         try:
             answers = [await self._read_named_tasks(task.tenant, other, known) for other in after]
             missing = (_describe_missing_task(other) for other in after if not known[other])
@@ -125,7 +125,7 @@ class UpstreamReader:
         status = f"last run {last_run}" if state == "scheduled" and last_run not in (None, "succeeded") else state
         if state == "scheduled" and not reader.live_task.scheduled and reader.live_task.explain_blocking_upstream():
             status = BLOCKED
-        name = reader.group.name or ""
+        name = reader.submission.name or ""
         after = reader.effective.spec.after
 
         # A task of the same name in another region has taken its place, so the runs of this one do not count.
@@ -134,9 +134,9 @@ class UpstreamReader:
         if reader.effective.spec.sites is not None:
             return UpstreamTask(name, after, AT_SITES)
 
-        for run, fact in list_current_runs(reader.group, reader.facts):
+        for run, fact in list_current_runs(reader.submission, reader.facts):
             if fact is None:  # a task that has ended without incident has only an outcome
-                outcome = reader.group.find_outcome(0)
+                outcome = reader.submission.find_outcome(0)
                 if outcome and outcome.group.state == "succeeded":
                     return UpstreamTask(name, after, status, run, outcome.at_ms)
             # A run for some targets can succeed while others have failed or have never run. That is not a success here.

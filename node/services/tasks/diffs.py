@@ -185,7 +185,7 @@ class TaskDiffs:
             if comparison.repair and companion is not None:
                 require_confirmation(_list_known_losses(task, companion, comparison), confirmed=comparison.confirmed)
 
-            named = msgspec.structs.replace(comparison, name=task.group.name)
+            named = msgspec.structs.replace(comparison, name=task.submission.name)
             spec = build_companion(task.effective.current, named, REQUESTED, call.rate)
             await store.write_facts(task.id.slot, build_companion_facts(store, task, REQUESTED, spec, call.key))
             companion = find_companion(store, task, REQUESTED)
@@ -251,13 +251,13 @@ class TaskDiffs:
         task = store.open_possibly_deleted_task(call.id)
         if task.desired.deleted:  # by a retention rule, for example
             await update_companions(store, call.id, key)
-        if task.desired.deleted or task.group.tenant != call.tenant:
+        if task.desired.deleted or task.submission.tenant != call.tenant:
             raise build_not_found(f"there is no task {call.id}")
         if winner := task.desired.superseded_by:  # a repair would overwrite what the other task has written
             raise build_not_found(f"the task {winner} has taken the name of {call.id}; compare that one")
 
         if call.catch_up and task.get_state()[0] in ("scheduled", "succeeded", "partial"):
-            store.driver.compactor.restore_batch(task.id.slot, task.id.batch)
+            store.driver.compactor.restore_submission(task.id.slot, task.id.submission)
             await store.write_facts(
                 task.id.slot, store.build_facts(task.id, [StartRun(name_run("run", task, key))], key)
             )
@@ -290,7 +290,7 @@ def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comp
 
 def _find_started_run(companion: TaskReader, key: str) -> str | None:
     """Return the run that the request with this key has started."""
-    if companion.group.key == key:  # the request has created the companion
+    if companion.submission.key == key:  # the request has created the companion
         return FIRST_RUN
     return describe_changed_task(companion, f"{companion.id}|{key}").started_run
 
@@ -334,7 +334,7 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
         covered=task.compute_coverage().covered,
         changes=position,
         dead_letters=Counter(letter.stream for _, letter in merge.list_dead_letters(task.facts)),
-        created_ms=(task.desired.adopted_ms or task.group.created_ms, *task.group.duplicate_created_ms),
+        created_ms=(task.desired.adopted_ms or task.submission.created_ms, *task.submission.duplicate_created_ms),
     )
 
 
@@ -357,7 +357,7 @@ def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: b
     shards = companion.list_shards(run.id, slice(0, None))
     streams = sum_results((_read_shard_result(shard, has_ended=has_ended) for shard in shards), keys=keys and has_ended)
     result = DiffResult(
-        task=str(task.id), name=task.group.name, run=run.id, companion=str(companion.id), quick=comparison.quick,
+        task=str(task.id), name=task.submission.name, run=run.id, companion=str(companion.id), quick=comparison.quick,
         repair=comparison.repair, scheduled=companion.effective.spec.schedule is not None, started_at=run.started_at,
         finished_at=run.finished_at, progress=run.progress, rows=run.records.read, streams=streams,
         target=comparison.target or None,

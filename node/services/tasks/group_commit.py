@@ -1,4 +1,5 @@
-"""Stores single submits that arrive together as one batch, so that they share its write, its lease and its outcome.
+"""Stores single submits that arrive together as one submission, so that they share its write, its lease and its
+outcome.
 
 A group takes the submits of one turn of the event loop. So no submit waits for a timer, and groups grow with the load.
 
@@ -35,7 +36,7 @@ class SubmitTerms(NamedTuple):
 
 
 class StoredTasks(msgspec.Struct):
-    """The result of storing a batch of tasks.
+    """The result of storing a submission of tasks.
 
     `created`: False if the tasks existed already. `level`: the number of disks that have them.
     """
@@ -52,7 +53,7 @@ class _Group(NamedTuple):
 
 
 def can_join_group(checked: CheckedSpec) -> bool:
-    """Keep out tasks that run forever, because a batch stays in memory until all its tasks have ended."""
+    """Keep out tasks that run forever, because a submission stays in memory until all its tasks have ended."""
     return checked.name is None and checked.spec.schedule is None and checked.spec.mode == "full"
 
 
@@ -62,10 +63,10 @@ def parse_member_key(key: str) -> tuple[str, int] | None:
     return None if match is None else (match[1], int(match[2]))
 
 
-class SubmitBatcher:
-    """Stores concurrent submits as one batch.
+class GroupCommitter:
+    """Stores concurrent submits as one submission.
 
-    `write(terms, key, specs)`: creates the batch, and returns all its tasks.
+    `write(terms, key, specs)`: creates the submission, and returns all its tasks.
     """
 
     def __init__(self, write: Callable[[SubmitTerms, str, list[bytes]], Coroutine[Any, Any, StoredTasks]]) -> None:
@@ -73,7 +74,10 @@ class SubmitBatcher:
         self._open: dict[SubmitTerms, _Group] = {}
 
     async def join_group(self, terms: SubmitTerms, spec: bytes) -> tuple[str, StoredTasks]:
-        """Return the key of this task and its part of the response. A refusal of the batch is raised to all members."""
+        """Return the key of this task and its part of the response.
+
+        A refusal of the submission is raised to all members.
+        """
         group = self._open.get(terms)
         if group is None or len(group.specs) == MAX_GROUP_SIZE:
             key = f"group-{uuid.uuid4().hex}"

@@ -22,7 +22,7 @@ from node.calls import Call, handles
 from node.problems import Refused
 from node.runtime.calls import Rpc
 from node.services.tasks.local_paths import ANYWHERE, LocalPath, PathKey, PathLocator
-from node.services.tasks.path_index import MAX_BATCH_TASKS, FindPathUsers, PathUser
+from node.services.tasks.path_index import MAX_INDEXED_TASKS, FindPathUsers, PathUser
 from node.services.tasks.replicas import Replicas, TaskRef
 from node.services.tasks.roots import TaskRoots, may_have_paths
 from node.services.tasks.store import TaskStore
@@ -67,7 +67,7 @@ class TaskHomes:
         here = Home(self.roots.find_used_roots(specs), self.locator.core.me)
         if not here.roots:
             return HomeChoice(here)
-        sample = list(itertools.islice(filter(may_have_paths, specs), MAX_BATCH_TASKS))
+        sample = list(itertools.islice(filter(may_have_paths, specs), MAX_INDEXED_TASKS))
         is_placed = any(b'"placement"' in checked.data for checked in sample)
         if not (is_placed or self.locator.has_separate_hosts()):
             return HomeChoice(here)

@@ -32,10 +32,10 @@ from plugins.shared.network.net import NetworkRules
 HostPort = tuple[str, int]
 
 CONNECT_TIMEOUT = 1.0
-"""Seconds; a target that takes longer is not near."""
+"""Seconds; a server that takes longer is not near."""
 MEASURE_INTERVAL = 300.0
-"""Seconds after which a target still in use is measured again. Routes seldom change."""
-MAX_TARGETS = 512
+"""Seconds after which a server still in use is measured again. Routes seldom change."""
+MAX_SERVERS = 512
 NEARER_SHARE = 0.8
 """Another region is nearer when it needs less than this share of this region's time,"""
 MIN_GAIN = 0.005
@@ -69,7 +69,7 @@ class LatencyProbe:
 
 
 class NearestRegions:
-    """The region nearest to each target, as last measured. `run` measures the targets that were asked for."""
+    """The region nearest to each server, as last measured. `run` measures the servers that were asked for."""
 
     def __init__(self, core: Core, rpc: Rpc) -> None:
         self._core = core
@@ -78,27 +78,27 @@ class NearestRegions:
         """The region, and until when it is valid. The oldest entries come first."""
         self._due: asyncio.Queue[HostPort] = asyncio.Queue()
 
-    def get_region(self, target: HostPort) -> str:
-        """Return the nearest region, or this node's if the target is not measured yet. Queue a measurement if due."""
-        region, until = self._known.get(target, (self._core.config.region, float("-inf")))
+    def get_region(self, server: HostPort) -> str:
+        """Return the nearest region, or this node's if the server is not measured yet. Queue a measurement if due."""
+        region, until = self._known.get(server, (self._core.config.region, float("-inf")))
         if until <= self._core.now:
-            self._cache_region(target, region)
-            self._due.put_nowait(target)
+            self._cache_region(server, region)
+            self._due.put_nowait(server)
         return region
 
     async def run(self) -> None:
         while True:
-            target = await self._due.get()
-            if target in self._known:  # newer targets may have displaced it
-                self._cache_region(target, await self._measure_regions(target))
+            server = await self._due.get()
+            if server in self._known:  # newer servers may have displaced it
+                self._cache_region(server, await self._measure_regions(server))
 
-    def _cache_region(self, target: HostPort, region: str) -> None:
-        self._known.pop(target, None)
-        self._known[target] = region, self._core.now + MEASURE_INTERVAL
-        if len(self._known) > MAX_TARGETS:
+    def _cache_region(self, server: HostPort, region: str) -> None:
+        self._known.pop(server, None)
+        self._known[server] = region, self._core.now + MEASURE_INTERVAL
+        if len(self._known) > MAX_SERVERS:
             del self._known[next(iter(self._known))]
 
-    async def _measure_regions(self, target: HostPort) -> str:
+    async def _measure_regions(self, server: HostPort) -> str:
         """Ask one ready node of each region, all at once."""
         ownership = self._core.ownership
         own = self._core.config.region
@@ -106,7 +106,7 @@ class NearestRegions:
         for node in sorted(ownership.get_live_nodes()):
             if ownership.is_node_ready(node):
                 probes.setdefault(ownership.members[node].meta.region, node)
-        answers = await self._rpc.call_all(probes.values(), MeasureLatency(*target))
+        answers = await self._rpc.call_all(probes.values(), MeasureLatency(*server))
         return choose_nearest_region(own, {region: answers[node] for region, node in probes.items()})
 
 
@@ -134,8 +134,8 @@ class HomeRegions:
                 elif (task := await self.replicas.find_named_task(name, tenant)) is not None:
                     return task.region
 
-        target = None if tied else find_common_target(specs)
-        nearest_region = own if target is None else self.nearest.get_region(target)
+        server = None if tied else find_common_server(specs)
+        nearest_region = own if server is None else self.nearest.get_region(server)
         return nearest_region if self._has_enough_voters(nearest_region, specs) else own
 
     def _has_enough_voters(self, region: str, specs: Sequence[CheckedSpec]) -> bool:
@@ -150,13 +150,13 @@ def get_pinned_region(specs: Sequence[CheckedSpec]) -> str | None:
     return named.pop() if len(named) == 1 else None
 
 
-def find_common_target(specs: Sequence[CheckedSpec]) -> HostPort | None:
+def find_common_server(specs: Sequence[CheckedSpec]) -> HostPort | None:
     """Return the host and port that all specs collect from; None if they name none, or several."""
-    targets = {_parse_target(checked.spec.source.get("url")) for checked in specs}
-    return targets.pop() if len(targets) == 1 else None
+    servers = {_parse_server(checked.spec.source.get("url")) for checked in specs}
+    return servers.pop() if len(servers) == 1 else None
 
 
-def _parse_target(url: object) -> HostPort | None:
+def _parse_server(url: object) -> HostPort | None:
     with contextlib.suppress(ValueError):
         parsed = URL(url) if isinstance(url, str) else URL()
         if parsed.host and parsed.port:

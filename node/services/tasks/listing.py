@@ -38,7 +38,7 @@ from node.spec.endpoints import add_endpoints
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import format_slot
 from state import merge
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.ledger import Ledger
 from state.storage.archive import ArchiveRow
 
@@ -50,7 +50,7 @@ MAX_COMPARED_NAMES = 200
 MAX_EXAMINED_NAMES = 5000
 """A node ends its search for a mistyped name after this many similar tasks, or this many tasks in all."""
 ITEMS_PER_YIELD = 200
-"""Tasks or batches in one turn of the loop, 8 ms at most."""
+"""Tasks or submissions in one turn of the loop, 8 ms at most."""
 MAX_FAILURES = 1000
 """How many of the tasks that failed last are grouped by cause."""
 MAX_NAME_PATTERN = 256
@@ -289,77 +289,80 @@ class SlotSearch:
     def _iter_matching(
         self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None
     ) -> Iterable[TaskReader | None]:
-        """Yield a reader for each matching task after the id `after`, and None for each batch or other task examined.
+        """Yield a reader for each matching task after the id `after`, and None for each submission or other task
+        examined.
 
-        The Nones let the caller limit its work and yield to the event loop. A batch that is archived meanwhile is read
-        from the archive.
+        The Nones let the caller limit its work and yield to the event loop. A submission that is archived meanwhile is
+        read from the archive.
 
-        Use each reader before the next await, because its batch may be archived then.
+        Use each reader before the next await, because its submission may be archived then.
         """
         for slot in sorted(search.slots):
             if slot < after[0]:
                 continue
-            for batch, outline in self._list_batches(slot):
+            for submission, outline in self._list_submissions(slot):
                 yield None
                 ledger = self.core.replicator.ensure_ledger(slot)
                 row = outline
-                if row is None and batch not in ledger.batches:  # it has left the memory since it was listed
-                    rows = self.compactor.batches.list_row_headers(slot)
-                    row = next((header for header in rows if header.batch == batch), None)
+                if row is None and submission not in ledger.submissions:  # it has left the memory since it was listed
+                    rows = self.compactor.submissions.list_row_headers(slot)
+                    row = next((header for header in rows if header.submission == submission), None)
                     if row is None:
                         continue
 
-                if not _matches_batch(row or ledger.batches[batch], search, accepts_name):
+                if not _matches_submission(row or ledger.submissions[submission], search, accepts_name):
                     continue
-                # The batch is archived. Its facts are read only if the outline of its row allows a match.
+                # The submission is archived. Its facts are read only if the outline of its row allows a match.
                 if row is not None:
                     if not _may_have_matches(row, search):
                         continue
-                    ledger = self.compactor.read_archived(slot, batch) or ledger
-                if batch in ledger.batches:
-                    yield from self._iter_batch_tasks(ledger, batch, search, after)
+                    ledger = self.compactor.read_archived(slot, submission) or ledger
+                if submission in ledger.submissions:
+                    yield from self._iter_submission_tasks(ledger, submission, search, after)
 
-    def _list_batches(self, slot: int) -> list[tuple[str, ArchiveRow | None]]:
-        """List the slot's batches by name. An archived batch comes with the outline of its row."""
-        archived = self.compactor.batches
+    def _list_submissions(self, slot: int) -> list[tuple[str, ArchiveRow | None]]:
+        """List the slot's submissions by name. An archived submission comes with the outline of its row."""
+        archived = self.compactor.submissions
         rows = archived.list_row_headers(slot) if slot in archived.archive.counts else []  # saves 4,096 queries
-        batches: dict[str, ArchiveRow | None] = {row.batch: row for row in rows}
+        submissions: dict[str, ArchiveRow | None] = {row.submission: row for row in rows}
         ledger = self.core.replicator.ledgers.get(slot)
         if ledger is not None:
-            for batch, entry in ledger.batches.items():
-                if entry.parts or batch not in batches:
-                    batches[batch] = None
-        return sorted(batches.items())
+            for submission, entry in ledger.submissions.items():
+                if entry.parts or submission not in submissions:
+                    submissions[submission] = None
+        return sorted(submissions.items())
 
-    def _iter_batch_tasks(
-        self, ledger: Ledger, batch: str, search: TaskSearch[Any], after: tuple[int, str, int]
+    def _iter_submission_tasks(
+        self, ledger: Ledger, submission: str, search: TaskSearch[Any], after: tuple[int, str, int]
     ) -> Iterable[TaskReader | None]:
-        """Yield a reader for each matching task of a batch, and None for each other candidate."""
+        """Yield a reader for each matching task of a submission, and None for each other candidate."""
         slot = ledger.slot
-        entry = ledger.batches[batch]
+        entry = ledger.submissions[submission]
         states = frozenset(search.state)
         last_run = search.last_run
-        candidates = self._select_candidate_tasks(slot, batch, entry, states)
+        candidates = self._select_candidate_tasks(slot, submission, entry, states)
         if search.dead_letters:
             candidates &= BitMap(index for index, facts in entry.tasks.items() if merge.collect_letter_ids(facts))
         if last_run:
             candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
 
         for index in candidates:
-            if (slot, batch, index) <= after:
+            if (slot, submission, index) <= after:
                 continue
-            if batch not in ledger.batches:  # it was archived while the caller awaited
-                archived = self.compactor.read_archived(slot, batch)
-                if archived is None or batch not in archived.batches:
+            if submission not in ledger.submissions:  # it was archived while the caller awaited
+                archived = self.compactor.read_archived(slot, submission)
+                if archived is None or submission not in archived.submissions:
                     return
                 ledger = archived
 
-            reader = TaskReader(self.core, TaskId(slot, batch, index), read_wall_ms(), ledger)
+            reader = TaskReader(self.core, TaskId(slot, submission, index), read_wall_ms(), ledger)
             wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
             wanted = wanted and (not last_run or reader.get_last_run_state() == last_run)
             yield reader if wanted else None
 
-    def _select_candidate_tasks(self, slot: int, batch: str, entry: TaskGroup, states: frozenset[str]) -> BitMap:
+    def _select_candidate_tasks(
+        self, slot: int, submission: str, entry: SubmissionFacts, states: frozenset[str]
+    ) -> BitMap:
         """Select the tasks that may be in one of the states. Those with only a spec and an end are not read singly."""
         if not states:
             return BitMap(entry.present)
@@ -372,9 +375,9 @@ class SlotSearch:
         if not states.isdisjoint(("pending", "scheduled")):
             candidates |= left
         elif live or "running" in states:
-            groups = self.core.scheduler.bulk.get((slot, batch), ())
+            groups = self.core.scheduler.bulk.get((slot, submission), ())
             leased = BitMap(index for group in groups for index in group.leased)
-            candidates |= left & (leased | BitMap(index for index in left if (slot, batch, index) in live))
+            candidates |= left & (leased | BitMap(index for index in left if (slot, submission, index) in live))
 
         for outcome in entry.outcomes:
             if outcome.group.state in states:
@@ -397,38 +400,41 @@ class SlotSearch:
         matches = []
         for slot in call.slots:
             stem = f"{format_slot(slot)}-"
-            # An id consists of the slot, the batch and the index. The prefix may end within any of them.
+            # An id consists of the slot, the submission and the index. The prefix may end within any of them.
             if not (stem.startswith(prefix) or prefix.startswith(stem)):
                 continue
-            for batch, _ in self._list_batches(slot):
-                if (stem + batch).startswith(prefix) or prefix.startswith(stem + batch):
-                    ledger = self.compactor.read_archived(slot, batch) or self.core.replicator.ensure_ledger(slot)
-                    if tenant and ledger.batches[batch].tenant != tenant:
+            for submission, _ in self._list_submissions(slot):
+                if (stem + submission).startswith(prefix) or prefix.startswith(stem + submission):
+                    ledger = self.compactor.read_archived(slot, submission) or self.core.replicator.ensure_ledger(slot)
+                    if tenant and ledger.submissions[submission].tenant != tenant:
                         continue
-                    ids = (f"{stem}{batch}{index:03x}" for index in ledger.batches[batch].present)
+                    ids = (f"{stem}{submission}{index:03x}" for index in ledger.submissions[submission].present)
                     matches += [task for task in ids if task.startswith(prefix)][:3]
         return matches[:3]
 
 
-def _matches_batch(
-    batch: ArchiveRow | TaskGroup, search: TaskSearch[Any], accepts_name: Callable[[str], bool] | None
+def _matches_submission(
+    submission: ArchiveRow | SubmissionFacts, search: TaskSearch[Any], accepts_name: Callable[[str], bool] | None
 ) -> bool:
-    """Check the tenant and the name that all tasks of a batch share. Companions of other tasks are never listed."""
-    name = batch.name or ""
-    if search.tenant and batch.tenant != search.tenant:
+    """Check the tenant and the name that all tasks of a submission share.
+
+    Companions of other tasks are never listed.
+    """
+    name = submission.name or ""
+    if search.tenant and submission.tenant != search.tenant:
         return False
     if search.name and not _matches_name(name, search.name):
         return False
-    if is_companion_name(batch.name):
+    if is_companion_name(submission.name):
         return False
     return accepts_name is None or accepts_name(name)
 
 
 def _may_have_matches(row: ArchiveRow, search: TaskSearch[Any]) -> bool:
-    """Check by the states of its tasks whether an archived batch is worth reading."""
+    """Check by the states of its tasks whether an archived submission is worth reading."""
     if search.state and frozenset(search.state).isdisjoint(row.states):
         return False
-    return not search.dead_letters or "partial" in row.states  # see `BatchEnd`
+    return not search.dead_letters or "partial" in row.states  # see `SubmissionEnd`
 
 
 async def _take_tasks(

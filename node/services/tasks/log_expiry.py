@@ -134,8 +134,8 @@ class LogExpiry:
 
     @handles
     async def _answer_owner(self, call: ReadTaskOwner) -> TaskOwner:
-        group = self._store.open_possibly_deleted_task(call.id).group
-        return TaskOwner(call.id, group.tenant, group.name, group.created_ms)
+        submission = self._store.open_possibly_deleted_task(call.id).submission
+        return TaskOwner(call.id, submission.tenant, submission.name, submission.created_ms)
 
     @handles
     async def _find_expired_logs(self, call: FindExpiredLogs) -> ExpiredLogs:
@@ -154,7 +154,7 @@ class LogExpiry:
         return expired
 
     def _has_expired(self, run: LoggedRun, reader: TaskReader) -> bool:
-        is_deleted = reader.desired.deleted or self._store.is_of_deleted_tenant(reader.group)
+        is_deleted = reader.desired.deleted or self._store.is_of_deleted_tenant(reader.submission)
         if is_deleted or run.first_ms < find_deletion_time(reader):
             return True
         if reader.has_run(run.run):

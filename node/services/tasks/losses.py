@@ -182,7 +182,7 @@ class TaskLosses:
         self._registry = registry
         self._spec = reader.effective.spec
         self._source = registry.find_source(self._spec.source["plugin"]) or Source
-        self._name = reader.group.name or str(reader.id)
+        self._name = reader.submission.name or str(reader.id)
 
     def list_losses(
         self, commands: Sequence[Command], sites: Sequence[Site] = (), *, is_reload: bool = False

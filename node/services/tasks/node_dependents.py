@@ -66,8 +66,10 @@ class DependentTasks:
                     return NodeDependents(tasks=tasks, partial=True)
                 examined += 1
                 if needs := self._list_needs(reader, call.node):
-                    group = reader.group
-                    tasks.append(DependentTask(id=str(reader.id), name=group.name, tenant=group.tenant, needs=needs))
+                    submission = reader.submission
+                    tasks.append(
+                        DependentTask(id=str(reader.id), name=submission.name, tenant=submission.tenant, needs=needs)
+                    )
             if count % ITEMS_PER_YIELD == 0:
                 await asyncio.sleep(0)
         return NodeDependents(tasks=tasks)

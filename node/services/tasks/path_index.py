@@ -23,7 +23,7 @@ from sharding.ids import TaskId
 from state.envelope import Writer
 from state.ledger import Ledger
 
-MAX_BATCH_TASKS = 64
+MAX_INDEXED_TASKS = 64
 """Of unnamed tasks that are submitted together, only the paths of this many are compared with those of others."""
 RESERVATION_TIME = 10.0
 """Seconds for which a path is reserved for a task that is not stored yet."""
@@ -58,7 +58,7 @@ class FindPathUsers(Call[PathUsers], name="path-users"):
     reserve: list[tuple[PathKey, NodeId]] = []
 
 
-class _IndexedBatch(NamedTuple):
+class _IndexedSubmission(NamedTuple):
     """`version`: the numbers of its tasks and commands when it was read."""
 
     version: tuple[int, int]
@@ -72,7 +72,7 @@ class PathIndex:
         self._compactor = compactor
         self._users: dict[PathKey, dict[tuple[NodeId, bool], set[PathUser]]] = {}
         """By path, and then by host and whether they write. Thousands of tasks may write one file."""
-        self._batches: dict[int, dict[str, _IndexedBatch]] = {}
+        self._submissions: dict[int, dict[str, _IndexedSubmission]] = {}
         self._heads: dict[int, dict[Writer, int]] = {}
         self._archived: dict[int, tuple[dict[tuple[str, str], int], set[str]]] = {}
         self._layout: object = None
@@ -110,7 +110,7 @@ class PathIndex:
             ledgers = self._core.replicator.ledgers
             if layout != self._layout or not self._heads.keys() <= ledgers.keys():
                 self._layout = layout
-                self._users, self._batches, self._heads = {}, {}, {}
+                self._users, self._submissions, self._heads = {}, {}, {}
 
             changed = [ledger for slot, ledger in ledgers.items() if ledger.heads != self._heads.get(slot, {})]
             for ledger in changed:
@@ -120,59 +120,59 @@ class PathIndex:
     def _index_slot(self, ledger: Ledger) -> None:
         slot = ledger.slot
         self._heads[slot] = dict(ledger.heads)
-        indexed = self._batches.setdefault(slot, {})
+        indexed = self._submissions.setdefault(slot, {})
 
-        archived = self._list_archived_batches(slot) - ledger.batches.keys()
-        for batch in indexed.keys() - ledger.batches.keys() - archived:
-            self._remove_entries(indexed.pop(batch))
-        for batch in archived:
-            # The version of an archived batch is unknown without reading it, so it is read once more, and marked.
-            if batch not in indexed or indexed[batch].version != _ARCHIVED:
-                stored = self._compactor.read_archived(slot, batch)
-                if stored is not None and batch in stored.batches:
-                    self._index_batch(stored, batch, _ARCHIVED)
+        archived = self._list_archived_submissions(slot) - ledger.submissions.keys()
+        for submission_id in indexed.keys() - ledger.submissions.keys() - archived:
+            self._remove_entries(indexed.pop(submission_id))
+        for submission_id in archived:
+            # The version of an archived submission is unknown without reading it, so it is read once more, and marked.
+            if submission_id not in indexed or indexed[submission_id].version != _ARCHIVED:
+                stored = self._compactor.read_archived(slot, submission_id)
+                if stored is not None and submission_id in stored.submissions:
+                    self._index_submission(stored, submission_id, _ARCHIVED)
 
-        for batch, group in ledger.batches.items():
-            may_have_paths = group.roots or group.command_names
-            version = (len(group.present), len(group.command_names))
-            if may_have_paths and (batch not in indexed or indexed[batch].version != version):
-                self._index_batch(ledger, batch, version)
+        for submission_id, submission in ledger.submissions.items():
+            may_have_paths = submission.roots or submission.command_names
+            version = (len(submission.present), len(submission.command_names))
+            if may_have_paths and (submission_id not in indexed or indexed[submission_id].version != version):
+                self._index_submission(ledger, submission_id, version)
 
-    def _list_archived_batches(self, slot: int) -> set[str]:
+    def _list_archived_submissions(self, slot: int) -> set[str]:
         """List the archived tasks with a name, which may be run again. The disk is read only if their counts change."""
-        counts = dict(self._compactor.batches.archive.counts.get(slot, Counter()).items())
+        counts = dict(self._compactor.submissions.archive.counts.get(slot, Counter()).items())
         known_counts, names = self._archived.get(slot, ({}, set()))
         if counts != known_counts:
-            names = {row.batch for row in self._compactor.batches.list_row_headers(slot) if row.name}
+            names = {row.submission for row in self._compactor.submissions.list_row_headers(slot) if row.name}
             self._archived[slot] = counts, names
         return names
 
-    def _index_batch(self, ledger: Ledger, batch: str, version: tuple[int, int]) -> None:
-        indexed = self._batches[ledger.slot]
-        if batch in indexed:
-            self._remove_entries(indexed[batch])
-        indexed[batch] = _IndexedBatch(version, list(self._iter_entries(ledger, batch)))
-        for key, user in indexed[batch].entries:
+    def _index_submission(self, ledger: Ledger, submission: str, version: tuple[int, int]) -> None:
+        indexed = self._submissions[ledger.slot]
+        if submission in indexed:
+            self._remove_entries(indexed[submission])
+        indexed[submission] = _IndexedSubmission(version, list(self._iter_entries(ledger, submission)))
+        for key, user in indexed[submission].entries:
             self._users.setdefault(key, {}).setdefault((user.host, user.is_writer), set()).add(user)
 
-    def _iter_entries(self, ledger: Ledger, batch: str) -> Iterator[tuple[PathKey, PathUser]]:
-        group = ledger.batches[batch]
-        if is_companion_name(group.name):
+    def _iter_entries(self, ledger: Ledger, submission_id: str) -> Iterator[tuple[PathKey, PathUser]]:
+        submission = ledger.submissions[submission_id]
+        if is_companion_name(submission.name):
             return
-        for index in itertools.islice(group.present, MAX_BATCH_TASKS):
-            reader = TaskReader(self._core, TaskId(ledger.slot, batch, index), read_wall_ms(), ledger)
+        for index in itertools.islice(submission.present, MAX_INDEXED_TASKS):
+            reader = TaskReader(self._core, TaskId(ledger.slot, submission_id, index), read_wall_ms(), ledger)
             if reader.desired.deleted or not reader.home.roots:
                 continue
-            label = group.name or str(reader.id)
+            label = submission.name or str(reader.id)
             for path in self._locator.locate_paths(reader.effective.spec, reader.home):
                 if path.host is not None:
                     yield (
                         path.key,
-                        PathUser(label=label, tenant=group.tenant, host=path.host, is_writer=path.is_written),
+                        PathUser(label=label, tenant=submission.tenant, host=path.host, is_writer=path.is_written),
                     )
 
-    def _remove_entries(self, batch: _IndexedBatch) -> None:
-        for key, user in batch.entries:
+    def _remove_entries(self, submission: _IndexedSubmission) -> None:
+        for key, user in submission.entries:
             by_host = self._users.get(key, {})
             by_host.get((user.host, user.is_writer), set()).discard(user)
             if not any(by_host.values()):

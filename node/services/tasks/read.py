@@ -282,8 +282,8 @@ class TaskReads:
     async def _describe_sink_owner(self, call: ReadSinkOwner) -> SinkOwner:
         await self._check_tenant(CheckTenant(call.id, call.tenant))
         reader = self.store.open_possibly_deleted_task(call.id)
-        past = build_initial_past(reader.group, self.host.core.scheduler.mesh_id, reader.desired.adopted_ms)
-        return SinkOwner(reader.group.name, reader.desired.deleted, past.created_ms)
+        past = build_initial_past(reader.submission, self.host.core.scheduler.mesh_id, reader.desired.adopted_ms)
+        return SinkOwner(reader.submission.name, reader.desired.deleted, past.created_ms)
 
     @handles
     async def _answer_run_is_reading(self, call: ReadRunIsReading) -> bool:
@@ -293,8 +293,8 @@ class TaskReads:
     @handles
     async def _check_tenant(self, call: CheckTenant) -> None:
         """Refuse a task of another tenant with the same message as a missing task."""
-        group = self.store.open_possibly_deleted_task(call.id).group
-        if group.tenant != call.tenant or self.store.is_of_deleted_tenant(group):
+        submission = self.store.open_possibly_deleted_task(call.id).submission
+        if submission.tenant != call.tenant or self.store.is_of_deleted_tenant(submission):
             raise build_not_found(f"there is no task {call.id}")
 
     @handles

@@ -20,7 +20,7 @@ from node.problems import PROBLEM_TYPE_PREFIX, Refused, build_not_found, build_r
 from node.runtime.calls import NoAnswer, Rpc, SlotRouter, run_concurrently
 from node.runtime.health import NodeHealth
 from node.spec.problems import find_closest_word
-from sharding.ids import TaskId, derive_batch_name, parse_task_id
+from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import digest_to_slot, format_slot, get_region, hash_task_name, make_slot
 
 Named = TypeVar("Named", Task, UpstreamTask)
@@ -46,7 +46,7 @@ class CheckTenant(Call[None], name="belongs"):
 
 
 class ListTasks(TaskSearch[list[Task]], name="query", kw_only=True):
-    """Any node -> a replica: list the matching tasks by (slot, batch, index), from the task after `after`."""
+    """Any node -> a replica: list the matching tasks by (slot, submission, index), from the task after `after`."""
 
     after: tuple[int, str, int] | None = None
 
@@ -205,7 +205,7 @@ class Replicas:
         superseded, and at least one could not answer.
         """
         digest = hash_task_name(tenant, name)
-        tasks = [TaskId(slot, derive_batch_name(digest), 0) for slot in self._list_slots(digest)]
+        tasks = [TaskId(slot, derive_submission_id(digest), 0) for slot in self._list_slots(digest)]
         refusal: Refused | None = None
         superseded = None
         async with run_concurrently(*(self.read(task.slot, build_call(str(task))) for task in tasks)) as answers:

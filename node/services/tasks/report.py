@@ -72,7 +72,7 @@ class RunReports:
             took=measure_seconds(run.started_at, run.finished_at or task.as_of),
             usual=usual,
             stages=stages,
-            targets=list(_measure_targets(task, shards)),
+            targets=list(_measure_servers(task, shards)),
             nodes=self._sum_shards_by_node(shards),
             slowest=_list_slowest_shards(shards),
             errors=_list_errors(run, others, errors),
@@ -119,7 +119,7 @@ def _list_slowest_shards(shards: Sequence[Shard]) -> list[ShardTime]:
     ]
 
 
-def _measure_targets(task: Task, shards: Sequence[Shard]) -> Iterator[TargetLatency]:
+def _measure_servers(task: Task, shards: Sequence[Shard]) -> Iterator[TargetLatency]:
     """Yield the latency of the source and of the sinks.
 
     Shards that were retried are left out: their time is that of the last attempt, but their records are of all.

@@ -10,6 +10,7 @@ from node.clock import read_boottime
 from node.config.setting import Setting
 from node.core.scheduling.results import RunCounters
 from node.problems import build_refusal
+from node.replication_slots import SourceReleases
 from node.service import Metric, Service, ServiceHost
 from node.services.tasks.assigned import AssignedTaskCalls
 from node.services.tasks.bulk_routes import BulkSubmits
@@ -42,7 +43,6 @@ from node.services.tasks.targets import TaskTargets
 from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
 from node.services.tasks.waiting import RunWaits
-from node.source_slots import SourceReleases
 
 RETRY = Setting(
     "tasks.retry",

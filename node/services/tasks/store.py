@@ -19,7 +19,7 @@ from node.service import ServiceHost
 from node.spec.schedule import format_instant_after
 from sharding.ids import TaskId, parse_task_id
 from state.commands import Command, Delete, StartRun
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.facts import PrunedRunsSummary, make_fact_key, split_into_fragments
 
 
@@ -42,7 +42,7 @@ class TaskStore:
         task = parse_task_id(task_id)
         if task is None:
             raise build_not_found(f"{task_id!r} is not a task id")
-        archived = self.driver.compactor.read_archived(task.slot, task.batch)
+        archived = self.driver.compactor.read_archived(task.slot, task.submission)
         try:
             return TaskReader(self.core, task, read_wall_ms(), archived)
         except KeyError:
@@ -52,31 +52,41 @@ class TaskStore:
         """Return now in Unix milliseconds. Even with a slow clock, a new task is not older than its tenant's epoch."""
         return max(read_wall_ms(), self._settings.get_tenant_epoch(tenant))
 
-    def is_of_deleted_tenant(self, group: TaskGroup) -> bool:
-        return group.created_ms < self._settings.get_tenant_epoch(group.tenant)
+    def is_of_deleted_tenant(self, submission: SubmissionFacts) -> bool:
+        return submission.created_ms < self._settings.get_tenant_epoch(submission.tenant)
 
     async def delete_orphaned_tasks(self, epochs: Mapping[str, int]) -> None:
         """Delete the tasks on this node that are older than the epoch of their tenant. Raises Refused."""
         compactor = self.driver.compactor
         for slot, ledger in list(self.core.replicator.ledgers.items()):
-            batches = {row.batch for row in compactor.batches.list_row_headers(slot) if row.tenant in epochs}
-            batches |= {batch for batch, entry in ledger.batches.items() if entry.tenant in epochs}
-            for batch in batches:
-                await self._delete_orphaned_batch(slot, batch, epochs)
+            submissions = {
+                row.submission for row in compactor.submissions.list_row_headers(slot) if row.tenant in epochs
+            }
+            submissions |= {submission for submission, entry in ledger.submissions.items() if entry.tenant in epochs}
+            for submission in submissions:
+                await self._delete_orphaned_submission(slot, submission, epochs)
                 await asyncio.sleep(0)
             await asyncio.sleep(0)
 
-    async def _delete_orphaned_batch(self, slot: int, batch: str, epochs: Mapping[str, int]) -> None:
+    async def _delete_orphaned_submission(self, slot: int, submission: str, epochs: Mapping[str, int]) -> None:
         ledger = self.core.replicator.ensure_ledger(slot)
-        stored = self.driver.compactor.read_archived(slot, batch) or ledger
-        entry = stored.batches.get(batch)
+        stored = self.driver.compactor.read_archived(slot, submission) or ledger
+        entry = stored.submissions.get(submission)
         if entry is None or entry.created_ms >= epochs[entry.tenant]:
             return
-        readers = (TaskReader(self.core, TaskId(slot, batch, index), read_wall_ms(), stored) for index in entry.present)
-        if indexes := [reader.id.group_index for reader in readers if not reader.desired.deleted]:
-            self.driver.compactor.restore_batch(slot, batch)
+        readers = (
+            TaskReader(self.core, TaskId(slot, submission, index), read_wall_ms(), stored) for index in entry.present
+        )
+        if indexes := [reader.id.task_index for reader in readers if not reader.desired.deleted]:
+            self.driver.compactor.restore_submission(slot, submission)
             fact = user_facts.build_command_fact(
-                ledger, batch, indexes, Delete(), writer=self.core.writer, key=uuid.uuid4().hex, now_ms=read_wall_ms()
+                ledger,
+                submission,
+                indexes,
+                Delete(),
+                writer=self.core.writer,
+                key=uuid.uuid4().hex,
+                now_ms=read_wall_ms(),
             )
             await self.write_facts(slot, [fact])
 
@@ -98,8 +108,8 @@ class TaskStore:
         facts = [
             user_facts.build_command_fact(
                 ledger,
-                task.batch,
-                [task.group_index],
+                task.submission,
+                [task.task_index],
                 command,
                 writer=writer,
                 key=key,
@@ -111,8 +121,8 @@ class TaskStore:
 
         if restored:
             summary = replace(restored, number=1, writer=writer)
-            fact_key = make_fact_key("s", task.batch, task.group_index, summary.name, writer)
-            facts += [(task.batch, *fragment) for fragment in split_into_fragments(fact_key, summary)]
+            fact_key = make_fact_key("s", task.submission, task.task_index, summary.name, writer)
+            facts += [(task.submission, *fragment) for fragment in split_into_fragments(fact_key, summary)]
         return facts
 
     async def write_facts(self, slot: int, facts: list[FactWrite], *, durability: int | None = None) -> int:
@@ -137,7 +147,7 @@ def describe_changed_task(reader: TaskReader, run_key: str) -> Task:
     """Describe a task, and name the run that a request has started, if any. `run_key`: the key for `name_run`."""
     task = reader.describe_task()
     if requests := reader.desired.requests:
-        suffix = user_facts.hash_run_key(reader.group.tenant, run_key)
+        suffix = user_facts.hash_run_key(reader.submission.tenant, run_key)
         runs = (request.run for request in requests if request.run not in reader.desired.abandoned)
         task.started_run = next((run for run in runs if run.endswith(suffix)), None)
     return task
@@ -152,7 +162,7 @@ def name_run(kind: str, reader: TaskReader, key: str, *, published: Iterable[str
     known |= {format_instant_after(run) for run in published if run not in known}
     return user_facts.derive_run_id(
         kind,
-        reader.group.tenant,
+        reader.submission.tenant,
         key,
         now_ms=read_wall_ms(),
         revision=reader.desired.revision + 1,
@@ -170,7 +180,7 @@ def explain_acceptance(start: StartRun, reader: TaskReader, *, can_reload: bool)
     incomplete = [stream for stream, columns in start.accepted.items() if columns]
     copies_all_rows = reader.effective.spec.mode == "full" or start.refreshes is not None
     if incomplete and not copies_all_rows:
-        task = reader.group.name or str(reader.id)
+        task = reader.submission.name or str(reader.id)
         only = tuple(name for name in incomplete if name and reader.effective.spec.streams)
         remedy = Rerun("reload", task) if can_reload else Rerun(FULL_REFRESH, task, only)
         texts.append(f"the earlier rows lack the new columns until they change; to fill them, {remedy}")

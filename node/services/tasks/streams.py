@@ -40,6 +40,7 @@ from node.core.status_view import choose_stream_status
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader, format_timestamp
 from node.execution.host.change_rules import can_replay_letters, choose_change_modes
+from node.replication_slots import REPLICATION_SLOT_LAG
 from node.service import ServiceHost
 from node.services.tasks.listing import (
     MAX_NAME_PATTERN,
@@ -53,7 +54,6 @@ from node.services.tasks.read import TaskCall
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.site_summaries import add_site_summaries
 from node.services.tasks.store import TaskStore
-from node.source_slots import SLOT_LAG
 from node.spec.companions import DIFFERENT
 from node.spec.endpoints import describe_endpoint, describe_sink
 from node.spec.stream_sources import omits_endpoint
@@ -146,7 +146,9 @@ class TaskStreams:
 
     @handles
     async def _answer_streams(self, call: ReadStreams) -> list[StreamDetail]:
-        return describe_streams(self.store.open_task(call.id), self.host.registry, self.host.settings.get(SLOT_LAG))
+        return describe_streams(
+            self.store.open_task(call.id), self.host.registry, self.host.settings.get(REPLICATION_SLOT_LAG)
+        )
 
 
 @dataclass(eq=False, repr=False)
@@ -218,7 +220,7 @@ class StreamLists:
         task_count = 0
         began = time.thread_time()
         for reader in self.search.iter_named_first(call):
-            # None stands for a batch or a task that does not match. It is only a chance to yield to other work.
+            # None stands for a submission or a task that does not match. It is only a chance to yield to other work.
             if reader is not None:
                 task_count += 1
                 if task_count > MAX_SORTED_TASKS:
@@ -245,7 +247,7 @@ class StreamLists:
         if reader.effective.spec.has_only_steps:
             return []
         task = describe_with_streams(reader)
-        streams = _outline_streams(reader, task, self.host.registry, self.host.settings.get(SLOT_LAG))
+        streams = _outline_streams(reader, task, self.host.registry, self.host.settings.get(REPLICATION_SLOT_LAG))
         await add_site_summaries([task], self.host.rpc.call_local)
         streams = streams or [_describe_whole_task(task, reader.wall_ms)]
         if differing is not None:

@@ -29,12 +29,12 @@ from node.security.keyring import KeyRing
 from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
 from node.services.tasks.dependencies import UpstreamReader
-from node.services.tasks.group_commit import StoredTasks, SubmitBatcher, SubmitTerms, can_join_group, parse_member_key
+from node.services.tasks.group_commit import GroupCommitter, StoredTasks, SubmitTerms, can_join_group, parse_member_key
 from node.services.tasks.home_node import HomeChoice, TaskHomes
 from node.services.tasks.home_region import HomeRegions, get_pinned_region
 from node.services.tasks.local_paths import PathLocator
 from node.services.tasks.losses import TaskLosses, should_keep_rows
-from node.services.tasks.path_index import MAX_BATCH_TASKS
+from node.services.tasks.path_index import MAX_INDEXED_TASKS
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecCache, SpecChecker
@@ -45,10 +45,10 @@ from node.spec.functions import DIGEST_MARK, SEND_REMEDY, list_sent_offers
 from node.spec.masks import may_hide_values
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
 from plugins.registry import Registry
-from sharding.ids import TaskId, derive_batch_name, parse_task_id
+from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import hash_task_name
 from state.commands import AbandonRun, Command, CommandSites, Home, ReplaceSpec, StartRun, Undelete
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 
 Durability = Annotated[
     Literal[1, 2] | None,
@@ -134,7 +134,7 @@ class TaskSubmits:
         self.upstream = UpstreamReader(host, replicas)
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
-        self._groups = SubmitBatcher(self._write_group)
+        self._groups = GroupCommitter(self._write_group)
         self._spec_cache: SpecCache | None = None
         """Kept from an earlier submit, because clients tend to send similar tasks in a row."""
 
@@ -292,7 +292,7 @@ class TaskSubmits:
         return submitted
 
     async def _add_path_warnings(self, submitted: Submitted, specs: Sequence[CheckedSpec], choice: HomeChoice) -> None:
-        for checked, task in itertools.zip_longest(specs[:MAX_BATCH_TASKS], submitted.tasks[:MAX_BATCH_TASKS]):
+        for checked, task in itertools.zip_longest(specs[:MAX_INDEXED_TASKS], submitted.tasks[:MAX_INDEXED_TASKS]):
             has_earlier_home = task is not None and (task.revision or not submitted.created)
             if has_earlier_home:
                 warnings = await self.homes.fetch_warnings(task, checked.spec)
@@ -363,7 +363,7 @@ class TaskSubmits:
     async def _find_resent_member(self, terms: SubmitTerms, key: str, index: int, spec: bytes) -> StoredTasks | None:
         """Find a resent member of the group with this key. Return None if no replica knows it."""
         (group,) = self._place_groups(terms, key, [spec])
-        task = TaskId(group.slot, group.batch, index)
+        task = TaskId(group.slot, group.id, index)
         try:
             return await self._replicas.read(task.slot, FindGroupMember(str(task), spec, terms.durability))
         except Refused as refused:
@@ -431,16 +431,16 @@ class TaskCreator:
         new = list[Submission]()
         revived = False
         for submission in call.submissions:
-            self._store.driver.compactor.restore_batch(slot, submission.batch)
+            self._store.driver.compactor.restore_submission(slot, submission.id)
             ledger = self._core.replicator.ensure_ledger(slot)
-            entry = ledger.batches.get(submission.batch)
-            # An entry without `parts` has no specs yet: other facts about a batch may arrive before its submit.
+            entry = ledger.submissions.get(submission.id)
+            # An entry without `parts` has no specs yet: other facts about a submission may arrive before its submit.
             if entry is not None and entry.parts:
                 if self._store.is_of_deleted_tenant(entry):
                     raise _build_predecessor_error(submission)
                 commands = self._plan_resubmit(entry, submission, call)
                 revived = revived or Undelete() in commands
-                facts += self._store.build_facts(TaskId(slot, submission.batch, 0), commands, call.key)
+                facts += self._store.build_facts(TaskId(slot, submission.id, 0), commands, call.key)
             else:
                 new.append(submission)
                 self._check_name_conflict(submission, call.tenant)
@@ -453,7 +453,7 @@ class TaskCreator:
 
         # While this write waited for its disks, another replica may have accepted the same key or name.
         for submission in new:
-            entry = ledger.batches.get(submission.batch)
+            entry = ledger.submissions.get(submission.id)
             if entry is not None and entry.content != submission.content:
                 raise _refuse_conflict(submission)
 
@@ -468,7 +468,7 @@ class TaskCreator:
             node=call.origin,
             writer=self._core.writer,
             roots=call.roots,
-            checkpoint_key=self._ring.current.derive_checkpoint_key(submission.batch) if needs_key else "",
+            checkpoint_key=self._ring.current.derive_checkpoint_key(submission.id) if needs_key else "",
             slots=self._core.config.slots,
         )
         now_ms = self._store.read_creation_time(call.tenant)
@@ -495,7 +495,7 @@ class TaskCreator:
     @handles
     async def _list_undelete_losses(self, call: ListUndeleteLosses) -> list[Loss]:
         reader = self._store.open_possibly_deleted_task(call.id)
-        if not reader.desired.deleted or self._store.is_of_deleted_tenant(reader.group):
+        if not reader.desired.deleted or self._store.is_of_deleted_tenant(reader.submission):
             return []
         return self._list_losses(
             reader, decode_spec(call.spec), _build_undelete_commands(reader, call.spec, self._registry)
@@ -522,26 +522,26 @@ class TaskCreator:
         slot = submission.slot
         (name, several, _) = submission.name.partition(".")
         if several:
-            self._store.driver.compactor.restore_batch(slot, derive_batch_name(hash_task_name(tenant, name)))
+            self._store.driver.compactor.restore_submission(slot, derive_submission_id(hash_task_name(tenant, name)))
 
         prefix = f"{name}."
-        for batch, entry in self._core.replicator.ensure_ledger(slot).batches.items():
+        for submission_id, entry in self._core.replicator.ensure_ledger(slot).submissions.items():
             taken = entry.name == name if several else (entry.name or "").startswith(prefix)
-            if taken and entry.tenant == tenant and not self._open_first_task(slot, batch).desired.deleted:
+            if taken and entry.tenant == tenant and not self._open_first_task(slot, submission_id).desired.deleted:
                 raise build_name_taken_error(name, several=bool(several))
 
-    def _open_first_task(self, slot: int, batch: str) -> TaskReader:
-        return TaskReader(self._core, TaskId(slot, batch, 0), read_wall_ms())
+    def _open_first_task(self, slot: int, submission: str) -> TaskReader:
+        return TaskReader(self._core, TaskId(slot, submission, 0), read_wall_ms())
 
-    def _plan_resubmit(self, entry: TaskGroup, submission: Submission, call: CreateTasks) -> list[Command]:
-        """List the commands for a batch that exists: the request is a repeat, or a named task is submitted again."""
+    def _plan_resubmit(self, entry: SubmissionFacts, submission: Submission, call: CreateTasks) -> list[Command]:
+        """List the commands for a known submission: the request is a repeat, or a named task is submitted again."""
         key = call.key
         if submission.name is None:
             if entry.content != submission.content:
                 raise _refuse_conflict(submission)
             return []
 
-        reader = self._open_first_task(submission.slot, submission.batch)
+        reader = self._open_first_task(submission.slot, submission.id)
         # The same request has created the task, or has already run it again as a later submit.
         repeated = entry.key == key or user_facts.is_duplicate_command(entry, "run", key, [0])
         spec = reader.effective.spec if repeated else reader.effective.current

@@ -201,8 +201,8 @@ class TaskTargets:
         letters = [letter.id for _, letter in merge.list_dead_letters(reader.facts) if letter.shard == call.target]
         return TargetSink(
             task=call.id,
-            name=reader.group.name,
-            tenant=reader.group.tenant,
+            name=reader.submission.name,
+            tenant=reader.submission.tenant,
             spec=reader.effective.raw,
             node=core.me if core.me in nodes else nodes[0],
             is_running=state in ("running", "pending") or reason_code == "stopping",

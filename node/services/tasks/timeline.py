@@ -42,7 +42,7 @@ def build_timeline(reader: TaskReader, run: str | None = None) -> list[LogEntry]
     """
     revision = find_creation_revision(reader.facts)
     resubmits = (fact.at_ms for fact in reader.facts.commands if fact.revision == revision)
-    created = LogEntry(format_timestamp(min(resubmits, default=reader.group.created_ms)), "submitted")
+    created = LogEntry(format_timestamp(min(resubmits, default=reader.submission.created_ms)), "submitted")
     entries = [created, *_list_changes(reader, revision), *_list_handovers(reader), *_list_run_events(reader, run)]
 
     earlier = _list_earlier_runs(reader)

@@ -6,6 +6,7 @@ import itertools
 import uuid
 from typing import Literal
 
+import msgspec
 from aiohttp import web
 
 from collect_node.schema.backup import HISTORY_FORMAT, MAX_HISTORY, ImportRequest, ImportResult, TaskHistory
@@ -14,14 +15,14 @@ from node.api.route import get, post
 from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core import user_facts
-from node.core.history import TaskGroupHistory
+from node.core.history import SubmissionHistory
 from node.core.scheduling.run_start import find_run_definition
 from node.core.scheduling.task import LiveTask
 from node.core.user_facts import FactWrite
 from node.problems import Refused, build_not_found, build_refusal, summarize_problems
 from node.service import ServiceHost
 from node.services.tasks.companions import update_companions
-from node.services.tasks.path_index import MAX_BATCH_TASKS
+from node.services.tasks.path_index import MAX_INDEXED_TASKS
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.store import TaskStore, require_disks
 from node.services.tasks.submit import TaskSubmits
@@ -51,17 +52,17 @@ ImportOutcome = Literal["imported", "exists", "differs"]
 
 
 class ReadTaskHistory(Call[bytes], name="task-history"):
-    """Any node -> a replica in the home region. Answer: the facts of the batch, compressed."""
+    """Any node -> a replica in the home region. Answer: the facts of the submission, compressed."""
 
     slot: int
-    batch: str
+    submission: str = msgspec.field(name="batch")
 
 
 class ImportTask(Call[ImportOutcome], name="import", kw_only=True):
-    """Any node -> a replica: create a batch from its compressed facts. `plan`: change nothing."""
+    """Any node -> a replica: create a submission from its compressed facts. `plan`: change nothing."""
 
     slot: int
-    batch: str
+    submission: str = msgspec.field(name="batch")
     facts: bytes
     plan: bool
     pause: bool
@@ -83,7 +84,9 @@ class HistoryTransfer:
         """Export a task with its runs, cursor, coverage and dead letters, for another mesh."""
         task_id = await self._replicas.find_task_id(task)
         await self._replicas.read(task_id.slot, ReadTask(str(task_id)))  # refuses a deleted task
-        facts = await self._replicas.read(task_id.slot, ReadTaskHistory(task_id.slot, task_id.batch), home_only=True)
+        facts = await self._replicas.read(
+            task_id.slot, ReadTaskHistory(task_id.slot, task_id.submission), home_only=True
+        )
         return TaskHistory.from_bytes(str(task_id), facts)
 
     @post("/v1/imports", role="admin", body=ImportRequest, problems=(422,), destroys=False)
@@ -114,8 +117,8 @@ class HistoryTransfer:
             )
 
         data = base64.b64decode(given.facts)
-        history = TaskGroupHistory(task.slot, task.batch, decompress_facts(data))
-        entry = history.group
+        history = SubmissionHistory(task.slot, task.submission, decompress_facts(data))
+        entry = history.submission
         if request.spec is not None:
             checked = await self._submits.check_replacement(request.spec, None)
             _replace_definition(history, checked, writer=self._core.writer, start_over=request.start_over)
@@ -131,16 +134,16 @@ class HistoryTransfer:
             await self._check_task_runnable(history)
 
         call = ImportTask(
-            slot=task.slot, batch=task.batch, facts=data, plan=request.plan, pause=not request.resume,
+            slot=task.slot, submission=task.submission, facts=data, plan=request.plan, pause=not request.resume,
             origin=home.node, roots=home.roots,
         )  # fmt: skip
         return await self._replicas.write(task.slot, call)
 
-    async def _choose_home(self, history: TaskGroupHistory, *, reserve: bool) -> Home:
+    async def _choose_home(self, history: SubmissionHistory, *, reserve: bool) -> Home:
         """Keep the task's folders if this mesh has them, or else choose as a submit does. Raises ValueError."""
         homes = self._submits.homes
-        group = history.group
-        tasks = [history.build_task(index) for index in itertools.islice(group.present, MAX_BATCH_TASKS)]
+        submission = history.submission
+        tasks = [history.build_task(index) for index in itertools.islice(submission.present, MAX_INDEXED_TASKS)]
         roots = {name: folder for task in tasks for name, folder in task.home.roots.items()}
         here = homes.locator.build_home(self._core.me, roots)
         if missing := [name for name, folder in here.roots.items() if not folder]:
@@ -154,11 +157,11 @@ class HistoryTransfer:
         kept = homes.find_allowed_home(specs, here, holders)
         return kept or (await homes.choose_among_hosts(specs, here, reserve=reserve)).home
 
-    async def _check_task_runnable(self, history: TaskGroupHistory) -> None:
+    async def _check_task_runnable(self, history: SubmissionHistory) -> None:
         task = history.build_task().effective
         if task.spec.isolated and task.spec.tenant not in self._host.quotas.tenants:
             raise ValueError(f"it lacks the tenant; run `collect tenant create {task.spec.tenant}` there")
-        if history.build_task().group.created_ms < self._host.settings.get_tenant_epoch(task.spec.tenant):
+        if history.build_task().submission.created_ms < self._host.settings.get_tenant_epoch(task.spec.tenant):
             raise ValueError("the task is older than the deletion of a tenant of that name; submit it there instead")
         checker = self._submits.build_checker()
         checked = await self._submits.check_queues[None].run_check(lambda: checker.check_line(task.raw))
@@ -168,19 +171,23 @@ class HistoryTransfer:
 
     # ---- on a replica of the slot
 
-    def _load_history(self, slot: int, batch: str) -> TaskGroupHistory | None:
-        ledger = self._host.driver.compactor.read_archived(slot, batch) or self._core.replicator.ensure_ledger(slot)
+    def _load_history(self, slot: int, submission: str) -> SubmissionHistory | None:
+        ledger = self._host.driver.compactor.read_archived(slot, submission) or self._core.replicator.ensure_ledger(
+            slot
+        )
         try:
-            return TaskGroupHistory(slot, batch, ledger.iter_facts()) if batch in ledger.batches else None
+            return (
+                SubmissionHistory(slot, submission, ledger.iter_facts()) if submission in ledger.submissions else None
+            )
         except ValueError:
             return None
 
     @handles
     async def _read_history(self, call: ReadTaskHistory) -> bytes:
-        history = self._load_history(call.slot, call.batch)
+        history = self._load_history(call.slot, call.submission)
         if history is None:
             raise build_not_found("there is no such task")
-        if history.group.count > 1:
+        if history.submission.count > 1:
             raise build_refusal(
                 409, "bulk", "the task is stored in bulk with others; cancel it, and submit it to the other mesh"
             )
@@ -192,24 +199,26 @@ class HistoryTransfer:
     async def _write_history(self, call: ImportTask) -> ImportOutcome:
         self._host.health.require_disk_room()
         slot = call.slot
-        batch = call.batch
-        history = TaskGroupHistory(slot, batch, decompress_facts(call.facts))
-        known = self._load_history(slot, batch)
-        if known is not None and (known.count_tasks() or known.group.count > 1 or not known.has_same_submit(history)):
+        submission = call.submission
+        history = SubmissionHistory(slot, submission, decompress_facts(call.facts))
+        known = self._load_history(slot, submission)
+        if known is not None and (
+            known.count_tasks() or known.submission.count > 1 or not known.has_same_submit(history)
+        ):
             return "exists" if known.is_superset(history) else "differs"
         if not call.plan:
-            self._host.driver.compactor.restore_batch(slot, batch)
+            self._host.driver.compactor.restore_submission(slot, submission)
             require_disks(await self._host.driver.write_facts(slot, self._build_facts(history, known, call)), None)
-            if history.group.name and not call.pause:  # otherwise when it is resumed
+            if history.submission.name and not call.pause:  # otherwise when it is resumed
                 await update_companions(TaskStore(self._host), str(history.id), uuid.uuid4().hex)
         return "imported"
 
     def _build_facts(
-        self, history: TaskGroupHistory, deleted: TaskGroupHistory | None, call: ImportTask
+        self, history: SubmissionHistory, deleted: SubmissionHistory | None, call: ImportTask
     ) -> list[FactWrite]:
         """Build the facts of an import. `deleted`: what this mesh remembers of the task; those runs come back too."""
         history.generalize_summaries()
-        paused = [task.id.group_index for task in history.list_unfinished_tasks() if call.pause or task.desired.paused]
+        paused = [task.id.task_index for task in history.list_unfinished_tasks() if call.pause or task.desired.paused]
 
         existing_keys = set()
         if deleted is not None:
@@ -219,7 +228,7 @@ class HistoryTransfer:
             task = history.build_task()
             cancelled_at = task.desired.cancelled_at
             request = task.find_next_request()
-            history.ledger.restore_batch(deleted.ledger.iter_facts())
+            history.ledger.restore_submission(deleted.ledger.iter_facts())
             self._add_command(history, [0], Undelete(cancelled_at, paused=bool(paused)))
             if request is not None and not task.is_cancelled(request):
                 self._retry_cancelled_run(history, request)
@@ -228,7 +237,9 @@ class HistoryTransfer:
         self._replace_run_if_connection_differs(history)
 
         # The home in the submit does not count if an edit has replaced it, or if this mesh keeps its own submit.
-        moved = [index for index, facts in history.group.tasks.items() if merge.merge_commands(facts.commands).home]
+        moved = [
+            index for index, facts in history.submission.tasks.items() if merge.merge_commands(facts.commands).home
+        ]
         if call.roots and (moved or deleted is not None):
             self._add_command(history, moved or [0], SetHome(call.roots, call.origin))
 
@@ -242,14 +253,14 @@ class HistoryTransfer:
         # Facts may travel in several envelopes. Those that let the task run come last.
         return sorted(new.values(), key=lambda fact: "wb".find(fact[1][0]))
 
-    def _replace_run_if_connection_differs(self, history: TaskGroupHistory) -> None:
+    def _replace_run_if_connection_differs(self, history: SubmissionHistory) -> None:
         """Start an interrupted full run again if a connection of its name leads to another database in this mesh.
 
         It would otherwise continue there at its old position. In the other modes, the job itself refuses to continue.
         """
         task = history.build_task()
         request = task.find_next_request()
-        if request is None or request.kind == "letters" or task.is_cancelled(request) or history.group.count > 1:
+        if request is None or request.kind == "letters" or task.is_cancelled(request) or history.submission.count > 1:
             return
         spec = find_run_definition(task, request.run).spec
         # A retry continues at the positions of its `origin`, even if it has not started yet.
@@ -264,7 +275,7 @@ class HistoryTransfer:
             self._add_command(history, [0], AbandonRun(request.run))
             self._add_command(history, [0], StartRun(_name_next_run(task, "run", request)))
 
-    def _retry_cancelled_run(self, history: TaskGroupHistory, request: merge.RunRequest) -> None:
+    def _retry_cancelled_run(self, history: SubmissionHistory, request: merge.RunRequest) -> None:
         """If the deletion has cancelled this run, retry it. The end of a run cannot be undone."""
         task = history.build_task()
         run = task.facts.runs.get(request.run)
@@ -275,16 +286,19 @@ class HistoryTransfer:
         command = ReplayLetters(name, request.letters) if kind == "letters" else RetryRun(name, request.run)
         self._add_command(history, [0], command)
 
-    def _add_command(self, history: TaskGroupHistory, indices: list[int], command: Command) -> None:
+    def _add_command(self, history: SubmissionHistory, indices: list[int], command: Command) -> None:
         _add_command(history, indices, command, writer=self._core.writer, key=uuid.uuid4().hex)
 
 
-def _replace_definition(history: TaskGroupHistory, checked: CheckedSpec, *, writer: Writer, start_over: bool) -> None:
+def _replace_definition(history: SubmissionHistory, checked: CheckedSpec, *, writer: Writer, start_over: bool) -> None:
     """Give the task another spec. Its open run would keep the old one, so a retry continues in its place.
 
     The commands derive from the history, so a repeated import finds that the mesh has them. Raises ValueError.
     """
-    if (checked.name, checked.tenant) != (history.group.name, history.group.tenant) or history.group.count > 1:
+    if (checked.name, checked.tenant) != (
+        history.submission.name,
+        history.submission.tenant,
+    ) or history.submission.count > 1:
         raise ValueError("the spec has another name or tenant than the task")
     task = history.build_task()
     request = task.find_next_request()
@@ -299,11 +313,11 @@ def _replace_definition(history: TaskGroupHistory, checked: CheckedSpec, *, writ
         _add_command(history, [0], command, writer=writer, key=f"handover-{task.desired.revision}")
 
 
-def _add_command(history: TaskGroupHistory, indices: list[int], command: Command, *, writer: Writer, key: str) -> None:
+def _add_command(history: SubmissionHistory, indices: list[int], command: Command, *, writer: Writer, key: str) -> None:
     _, fact_key, fact = user_facts.build_command_fact(
-        history.ledger, history.id.batch, indices, command, writer=writer, key=key, now_ms=read_wall_ms()
+        history.ledger, history.id.submission, indices, command, writer=writer, key=key, now_ms=read_wall_ms()
     )
-    history.ledger.restore_batch([StoredFact(fact_key, model.encode_fact(fact))])
+    history.ledger.restore_submission([StoredFact(fact_key, model.encode_fact(fact))])
 
 
 def _name_next_run(task: LiveTask, kind: str, request: merge.RunRequest | None) -> str:

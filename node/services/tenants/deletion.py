@@ -92,23 +92,23 @@ class TenantDeletions:
 
 def _retire_folder(folder: Path, epoch: int) -> None:
     """Move a folder to `.deleted/NAME-EPOCH`, once for all nodes that share the root. Raises OSError."""
-    target = folder.parent / DELETED_FOLDER / f"{folder.name}-{epoch}"
-    marker = target.with_name(f".{target.name}")  # outlasts the target, which the user may delete
+    destination = folder.parent / DELETED_FOLDER / f"{folder.name}-{epoch}"
+    marker = destination.with_name(f".{destination.name}")  # outlasts the destination, which the user may delete
     if path_exists(marker):
         return
-    if not path_exists(target):
-        _move_folder(folder, target)
+    if not path_exists(destination):
+        _move_folder(folder, destination)
     with contextlib.suppress(OSError):  # the next start tries again
         marker.touch()
 
 
-def _move_folder(folder: Path, target: Path) -> None:
+def _move_folder(folder: Path, destination: Path) -> None:
     try:
         if not folder.is_symlink():
             folder.mkdir(parents=True, exist_ok=True)
-            (folder / DELETED_FOLDER).touch()  # no rename replaces a target that is not empty
-        target.parent.mkdir(exist_ok=True)
-        folder.rename(target)
+            (folder / DELETED_FOLDER).touch()  # no rename replaces a destination that is not empty
+        destination.parent.mkdir(exist_ok=True)
+        folder.rename(destination)
     except OSError:
-        if path_exists(folder) and not path_exists(target):
+        if path_exists(folder) and not path_exists(destination):
             raise

@@ -26,7 +26,7 @@ CountsByTenant = dict[str, dict[str, dict[str, int]]]
 log = get_logger(__name__)
 DAILY_QUOTAS = ("records_per_day", "bytes_per_day")
 ROTATION_INTERVAL = 5.0
-"""Seconds for which a node keeps a job slot that several nodes want."""
+"""Seconds for which a node keeps a place for a job that several nodes want."""
 
 
 class DailyCounts:

@@ -117,27 +117,31 @@ def report_log_damage(
 
 
 def report_archive_damage(
-    node: str, file: str, slot: int, batch: str, why: str, *, repair_result: bool | None
+    node: str, file: str, slot: int, submission: str, why: str, *, repair_result: bool | None
 ) -> Finding:
-    """Report damage in a row of the archive, in the base of a slot (no batch), or in the whole file (slot -1)."""
+    """Report damage in a row of the archive, in the base of a slot (no submission), or in the whole file (slot -1)."""
     repaired = bool(repair_result)
     remedy = _suggest_repair(REMEDY, mended=repair_result)
     if slot < 0:
         return Finding(kind="archive", node=node, file=file, what=f"the file is damaged ({why})", remedy=REMEDY)
     where = format_slot(slot, DEFAULT_REGION)
-    what = f"the tasks of batch {where}-{batch} cannot be read" if batch else "the base of the slot cannot be read"
+    what = (
+        f"the tasks of batch {where}-{submission} cannot be read"
+        if submission
+        else "the base of the slot cannot be read"
+    )
     what += f" ({why})"
     return Finding(kind="archive", node=node, slot=where, file=file, what=what, repaired=repaired, remedy=remedy)
 
 
-def report_lost_batch(node: str, slot: int, batch: str, other: str, *, repair_result: bool | None) -> Finding:
-    """Report that a node has lost an archived batch that another node has."""
+def report_lost_submission(node: str, slot: int, submission: str, other: str, *, repair_result: bool | None) -> Finding:
+    """Report that a node has lost an archived submission that another node has."""
     where = format_slot(slot, DEFAULT_REGION)
     return Finding(
         kind="archive",
         node=node,
         slot=where,
-        what=f"the tasks of batch {where}-{batch} are gone from its archive; node {other} has them",
+        what=f"the tasks of batch {where}-{submission} are gone from its archive; node {other} has them",
         repaired=bool(repair_result),
         remedy="" if repair_result else "collect cluster verify --repair",
     )
@@ -220,9 +224,9 @@ SlotHashes = tuple[bytes, bytes]
 Heads = Mapping[str, int]
 """author -> sequence"""
 
-SlotBatches = tuple[int, Sequence[tuple[str, int | None]], Sequence[str]]
-"""(since, archived, alive) of a slot on one node. Each archived batch has its end time in ms, or None if it is kept
-forever. Batches that ended after `since` are still kept.
+SlotSubmissions = tuple[int, Sequence[tuple[str, int | None]], Sequence[str]]
+"""(since, archived, alive) of a slot on one node. Each archived submission has its end time in ms, or None if it is
+kept forever. Submissions that ended after `since` are still kept.
 """
 
 EMPTY_HASHES: SlotHashes = (b"", b"")
@@ -250,20 +254,22 @@ def merge_heads(heads: Iterable[Heads]) -> dict[str, int]:
     return merged
 
 
-def find_lost_batches(
-    views: Mapping[str, Mapping[int, SlotBatches]], replicas: Callable[[int], Sequence[str]]
+def find_lost_submissions(
+    views: Mapping[str, Mapping[int, SlotSubmissions]], replicas: Callable[[int], Sequence[str]]
 ) -> dict[tuple[int, str, str], str]:
-    """Map `(slot, node, batch)` for each batch that a replica should know but does not to a replica that has it."""
+    """Map `(slot, node, submission)` for each submission that a replica should know but does not to a replica that has
+    it.
+    """
     lost = {}
     for slot in sorted({slot for slot_views in views.values() for slot in slot_views}):
         owners = {node: views[node][slot] for node in replicas(slot) if slot in views.get(node, {})}
         archived = {row[0]: (row[1], node) for node, (_, rows, _) in owners.items() for row in rows}
         for node, (since, rows, alive) in owners.items():
             known = {row[0] for row in rows}.union(alive)
-            for batch in sorted(archived.keys() - known):
-                ended, other = archived[batch]
+            for submission in sorted(archived.keys() - known):
+                ended, other = archived[submission]
                 if ended is None or ended > since:  # otherwise its retention may have ended on that node
-                    lost[slot, node, batch] = other
+                    lost[slot, node, submission] = other
     return lost
 
 

@@ -5,7 +5,7 @@ The check rereads every record from disk, a little at a time.
 Everything that a node has applied is intact in its memory, whatever happened to its log. So a repair folds every slot
 that has data in the damaged file and makes their bases durable. The file is then set aside, or dropped along with the
 files before it. A crash at any moment leaves either the file or the bases that replace it. If a slot is waiting for an
-archived batch, it cannot be folded yet: the file stays, and the next attempt may succeed.
+archived submission, it cannot be folded yet: the file stays, and the next attempt may succeed.
 
 If a node finds damage while reading an envelope to send, it repairs that file automatically.
 """
@@ -136,7 +136,7 @@ log = get_logger(__name__)
 
 MAX_REPAIR_ATTEMPTS = 4
 REPAIR_RETRY_DELAY = 1.5
-"""Seconds between attempts. Archived batches that a slot waits for are looked up every second."""
+"""Seconds between attempts. Archived submissions that a slot waits for are looked up every second."""
 
 
 class Mender:

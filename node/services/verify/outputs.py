@@ -135,8 +135,8 @@ class SlotInspector:
         tasks: list[TaskOutputs] = []
         skipped: dict[str, list[str]] = {}
         seen = 0
-        for ledger, name in self._list_batches(call.slots, call.after):
-            for start in sorted(ledger.batches[name].parts):
+        for ledger, name in self._list_submissions(call.slots, call.after):
+            for start in sorted(ledger.submissions[name].parts):
                 for index, spec in enumerate(ledger.get_part_specs(name, start), start):
                     seen = seen + 1
                     position = (ledger.slot, name, index)
@@ -149,29 +149,29 @@ class SlotInspector:
                         continue
 
                     for kind in _list_skipped_sinks(self.registry, reader):
-                        skipped.setdefault(kind, []).append(reader.group.name or str(reader.id))
+                        skipped.setdefault(kind, []).append(reader.submission.name or str(reader.id))
                     if (outputs := self._describe_task(reader)) is not None:
                         tasks.append(outputs)
                     if len(tasks) == TASKS_PER_PAGE or seen >= MAX_SPECS_PER_PAGE:
                         return {"next": position, "tasks": tasks, "skipped": skipped}
         return {"next": None, "tasks": tasks, "skipped": skipped}
 
-    def _list_batches(self, slots: list[int], after: tuple[int, str, int]) -> Iterator[tuple[Ledger, str]]:
-        """Yield the live and archived batches, from `after` on."""
+    def _list_submissions(self, slots: list[int], after: tuple[int, str, int]) -> Iterator[tuple[Ledger, str]]:
+        """Yield the live and archived submissions, from `after` on."""
         compactor = self.driver.compactor
         for slot in sorted(slots):
             alive = self.core.replicator.ledgers.get(slot)
-            names = {name for name, entry in alive.batches.items() if entry.parts} if alive is not None else set()
-            for name in sorted(names.union(compactor.batches.archive.list_batch_names(slot))):
+            names = {name for name, entry in alive.submissions.items() if entry.parts} if alive is not None else set()
+            for name in sorted(names.union(compactor.submissions.archive.list_submission_ids(slot))):
                 if (slot, name) < after[:2]:
                     continue
                 ledger = compactor.read_archived(slot, name) or self.core.replicator.ledgers.get(slot)
-                if ledger is not None and name in ledger.batches:
+                if ledger is not None and name in ledger.submissions:
                     yield ledger, name
 
     def _open_task(self, ledger: Ledger, name: str, index: int, spec: bytes) -> TaskReader | None:
         """Open a task, unless it was deleted or cannot have stored anything."""
-        entry = ledger.batches.get(name)
+        entry = ledger.submissions.get(name)
         # A task without facts of its own has either not run, or has ended without incident and is in `done`.
         if entry is not None and index not in entry.tasks and (index not in entry.done or _DISCARDS in spec):
             return None
@@ -182,11 +182,11 @@ class SlotInspector:
             current = (
                 self.driver.compactor.read_archived(ledger.slot, name) or self.core.replicator.ledgers[ledger.slot]
             )
-            if name not in current.batches:
+            if name not in current.submissions:
                 return None
             reader = TaskReader(self.core, task, read_wall_ms(), current)
-        has_run = reader.facts.runs or index in reader.group.done
-        return reader if has_run and not (reader.desired.deleted or is_companion_name(reader.group.name)) else None
+        has_run = reader.facts.runs or index in reader.submission.done
+        return reader if has_run and not (reader.desired.deleted or is_companion_name(reader.submission.name)) else None
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
         """Describe the folders of a task. None if it has none that can be checked; see `_list_skipped_sinks`."""

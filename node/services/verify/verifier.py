@@ -22,7 +22,7 @@ from node.runtime.calls import NoAnswer, SlotRouter
 from node.runtime.driver import CoreDriver
 from node.service import Service, ServiceHost
 from node.services.verify import findings
-from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, RepairRow
+from node.services.verify.archives import ArchiveCheck, CheckArchive, ListSubmissions, RepairRow
 from node.services.verify.findings import DamagedEnvelope, DamagedRange, TaskOutputs, report_unchecked_node
 from node.services.verify.logs import CheckEnvelopes, CheckLogFile, ListUnapplied, LogCheck, Mender, RepairLogFile
 from node.services.verify.outputs import (
@@ -98,7 +98,7 @@ class Verifier:
         mender = Mender(driver)
         archives = ArchiveCheck(core, driver, self.call_node)
         driver.storage.on_damage.append(mender.schedule_repair)
-        driver.storage.batches.on_damage.append(archives.schedule_repair)
+        driver.storage.submissions.on_damage.append(archives.schedule_repair)
         inspector = SlotInspector(core, driver, registry)
         self.parts = (LogCheck(driver), inspector, FolderCheck(registry, roots), mender, archives)
         self.routes = SlotRouter(core)
@@ -137,7 +137,7 @@ class _Verification:
             "logs": self._check_logs,
             "archives": self._check_archives,
             "replicas": self._check_replicas,
-            "batches": self._check_batches,
+            "batches": self._check_submissions,
             "outputs": self._check_outputs,
             "stores": self._check_mirrors,
         }
@@ -246,15 +246,15 @@ class _Verification:
             answer = await self._call_node(node, CheckArchive(position))
             self._summary.archived += answer["rows"]
             self._summary.bytes += answer["bytes"]
-            for slot, batch, why in answer["damaged"]:
-                mended = await self._repair_row(node, slot, batch)
-                yield findings.report_archive_damage(node, answer["file"], slot, batch, why, repair_result=mended)
+            for slot, submission, why in answer["damaged"]:
+                mended = await self._repair_row(node, slot, submission)
+                yield findings.report_archive_damage(node, answer["file"], slot, submission, why, repair_result=mended)
             position = answer["next"]
             yield VerifyLine(stage="archives", done=done, total=total)
 
-    async def _repair_row(self, node: NodeId, slot: int, batch: str) -> bool | None:
+    async def _repair_row(self, node: NodeId, slot: int, submission: str) -> bool | None:
         """Return whether the row is intact now; None if no repair is wanted."""
-        return (await self._call_node(node, RepairRow(slot, batch)))["mended"] if self._repair else None
+        return (await self._call_node(node, RepairRow(slot, submission)))["mended"] if self._repair else None
 
     # ---- replicas
 
@@ -272,12 +272,12 @@ class _Verification:
             for finding in await self._recheck_slot(slot):
                 yield finding
 
-    async def _check_batches(self) -> Lines:
-        """Find archived batches that one replica has and another does not know."""
+    async def _check_submissions(self) -> Lines:
+        """Find archived submissions that one replica has and another does not know."""
         slot_ranges = self._split_slots()
         lost = dict[tuple[int, str, str], str]()
         for done, slot_range in enumerate(slot_ranges):
-            lost |= await self._find_lost_batches(slot_range)
+            lost |= await self._find_lost_submissions(slot_range)
             yield VerifyLine(stage="batches", done=done, total=len(slot_ranges))
 
         for _ in range(RECHECK_ROUNDS):  # allow time for data in transit
@@ -285,19 +285,20 @@ class _Verification:
                 break
             await asyncio.sleep(RECHECK_DELAY)
             rechecks = [
-                await self._find_lost_batches(range(slot, slot + 1)) for slot in sorted({slot for slot, _, _ in lost})
+                await self._find_lost_submissions(range(slot, slot + 1))
+                for slot in sorted({slot for slot, _, _ in lost})
             ]
             lost = {key: other for key, other in lost.items() if any(key in recheck for recheck in rechecks)}
 
-        for (slot, node, batch), other in lost.items():
+        for (slot, node, submission), other in lost.items():
             repair_result = None
             with contextlib.suppress(NoAnswer, Refused):
-                repair_result = await self._repair_row(NodeId(node), slot, batch)
-            yield findings.report_lost_batch(node, slot, batch, other, repair_result=repair_result)
+                repair_result = await self._repair_row(NodeId(node), slot, submission)
+            yield findings.report_lost_submission(node, slot, submission, other, repair_result=repair_result)
 
-    async def _find_lost_batches(self, slots: range) -> dict[tuple[int, str, str], str]:
-        batches = await self._call_all_nodes(slots, ListBatches(slots.start, slots.stop))
-        return findings.find_lost_batches(batches, self._core.ownership.placement.get_replicas)
+    async def _find_lost_submissions(self, slots: range) -> dict[tuple[int, str, str], str]:
+        submissions = await self._call_all_nodes(slots, ListSubmissions(slots.start, slots.stop))
+        return findings.find_lost_submissions(submissions, self._core.ownership.placement.get_replicas)
 
     async def _call_all_nodes(self, slots: range, call: Call[R]) -> dict[str, R]:
         """Return the responses about these slots from the nodes that answer."""
@@ -340,8 +341,8 @@ class _Verification:
 
     async def _check_mirrors(self) -> Lines:
         self._summary.stores = list(self._verifier.mirrors)
-        targets = [(store, node) for store in self._summary.stores for node in self._list_nodes()]
-        for done, (store, node) in enumerate(targets):
+        pairs = [(store, node) for store in self._summary.stores for node in self._list_nodes()]
+        for done, (store, node) in enumerate(pairs):
             after: int | None = -1
             while after is not None:
                 try:
@@ -352,7 +353,7 @@ class _Verification:
                 after = page.next
                 for finding in page.findings:
                     yield finding
-                yield VerifyLine(stage="stores", done=done, total=len(targets))
+                yield VerifyLine(stage="stores", done=done, total=len(pairs))
 
     # ---- outputs
 

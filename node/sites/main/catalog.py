@@ -296,7 +296,7 @@ class TaskCatalog:
 
     def _open_task(self, task: TaskId) -> TaskReader | None:
         try:
-            archived = self._host.driver.compactor.read_archived(task.slot, task.batch)
+            archived = self._host.driver.compactor.read_archived(task.slot, task.submission)
             return TaskReader(self._host.core, task, read_wall_ms(), archived)
         except (KeyError, Refused):
             return None
@@ -317,7 +317,7 @@ class TaskCatalog:
         return TaskCopy(
             revision=reader.desired.revision,
             commands=len(reader.facts.commands),
-            created_ms=reader.group.created_ms,
+            created_ms=reader.submission.created_ms,
             spec=msgspec.json.encode(reader.effective.current, order="deterministic"),
             generation=reader.effective.generation,
             cancelled=not reader.live_task.recurring,
@@ -354,7 +354,7 @@ class TaskCatalog:
         if reader is not None:
             ended = reader.desired.deleted or reader.live_task.effective.spec.sites is None
             state = TaskNotice(
-                str(task), reader.group.tenant, 1, reader.desired.revision, len(reader.facts.commands), ended
+                str(task), reader.submission.tenant, 1, reader.desired.revision, len(reader.facts.commands), ended
             )
         elif known is not None:
             state = msgspec.structs.replace(known, revision=_LOST, ended=True)

@@ -33,6 +33,7 @@ from node.calls import CountUndelivered, NoteAssignedAlert, handles
 from node.clock import read_boottime
 from node.logs import get_logger
 from node.problems import Refused
+from node.replication_slots import REPLICATION_SLOT_LAG, SourceReleases
 from node.service import ServiceHost
 from node.sites.protocol.site_tokens import build_site_headers, generate_instance, hash_credential, parse_site_token
 from node.sites.uplink.assignments import derive_local_name
@@ -42,7 +43,6 @@ from node.sites.uplink.readings import SourceReadings
 from node.sites.uplink.reports import explain_log_risk
 from node.sites.uplink.state import Invitation, SiteState, save_state
 from node.sites.uplink.tasks import AssignedTasks
-from node.source_slots import SLOT_LAG, SourceReleases
 from node.spec.units import format_duration
 from plugins.shared.concurrency import wait_for_event
 
@@ -257,7 +257,7 @@ class UpstreamAgent:
         is_stopped = report.state == "refused" or report.task in self._state.orphans
         is_idle = report.state not in ("pending", "scheduled", "running")
         # A paused or ended task counts once it is further behind the log than the limit for alerts.
-        is_forgotten = is_idle and (report.lag or 0) > self._host.settings.get(SLOT_LAG)
+        is_forgotten = is_idle and (report.lag or 0) > self._host.settings.get(REPLICATION_SLOT_LAG)
         is_held = self.is_buffer_full or self._state.halted or is_stopped or is_forgotten
         if not (task and is_held):
             return

@@ -109,7 +109,7 @@ class HttpsLink:
         raise _join_errors(errors)
 
     def _abort_deliveries(self, url: str) -> None:
-        for limit in [limit for limit, target in self._deliveries.items() if target == url]:
+        for limit in [limit for limit, address in self._deliveries.items() if address == url]:
             del self._deliveries[limit]
             limit.reschedule(0)
 

@@ -26,12 +26,12 @@ from node.clock import read_boottime
 from node.core.user_facts import split_submit
 from node.logs import get_logger
 from node.problems import Refused
+from node.replication_slots import SourceReleases
 from node.service import ServiceHost
 from node.sites.protocol.traits import build_buffer_table
 from node.sites.uplink.assignments import check_assignment, derive_local_name
 from node.sites.uplink.reports import describe_task, list_rewinds
 from node.sites.uplink.state import LocalTask, SiteState
-from node.source_slots import SourceReleases
 from node.spec.check import CheckedSpec
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec

@@ -15,7 +15,7 @@ from plugins.sql.writing.schema_manager import index_columns
 from plugins.sql.writing.state import (
     CLAIMS_TABLE,
 )
-from plugins.sql.writing.table_states import StoredTarget, StoredTargets
+from plugins.sql.writing.table_states import StoredState, StoredStates
 from plugins.sql.writing.verify import count_rows
 
 
@@ -55,16 +55,16 @@ async def inspect_tables(
     return {name: InspectedTable(tables[name].content, digests.get(name, "")) for name in tables.keys() - undecided}
 
 
-async def _read_states(db: Database, schema: str | None, task: str, names: Sequence[str]) -> dict[str, StoredTarget]:
+async def _read_states(db: Database, schema: str | None, task: str, names: Sequence[str]) -> dict[str, StoredState]:
     """Read the state of the tables that the task does not share."""
     place = await locate_state(db, schema)
     if not await place.has_table(db, CLAIMS_TABLE):
-        return {name: StoredTarget() for name in names}
-    stored = await StoredTargets(db, place).read_targets([(task, name) for name in names], locks=False)
+        return {name: StoredState() for name in names}
+    stored = await StoredStates(db, place).read_states([(task, name) for name in names], locks=False)
     return {name: state for (_, name), state in stored.items() if not state.is_shared(name)}
 
 
-async def _read_tables(db: Database, schema: str | None, states: Mapping[str, StoredTarget]) -> dict[str, _Table]:
+async def _read_tables(db: Database, schema: str | None, states: Mapping[str, StoredState]) -> dict[str, _Table]:
     """Leave out the tables that have other rows than the task has published."""
     existing = await db.catalog.describe_tables(schema, list(states))
     tables = {name: _Table(SinkContent(history=states[name].history)) for name in states.keys() - existing.keys()}
@@ -81,7 +81,7 @@ async def _read_tables(db: Database, schema: str | None, states: Mapping[str, St
     return tables
 
 
-def _list_own_columns(db: Database, name: str, table: TableSchema, state: StoredTarget) -> list[Column]:
+def _list_own_columns(db: Database, name: str, table: TableSchema, state: StoredState) -> list[Column]:
     """Return the columns that the task has published. Empty if `TableOwnership.has_added_values` must decide."""
     columns = index_columns(db, table)
     written = state.claims.get((name, TableClaim.WROTE), set())

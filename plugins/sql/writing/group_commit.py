@@ -1,8 +1,8 @@
 """Stores and publishes small runs in one transaction, without staging: many tables of a task, or many tasks of a table.
 
 The transaction reads the state and the catalogue once, lets `choose_write_kind` judge each run, and then writes. It
-locks the state of published targets, and inserts that of new ones. So an older run cannot overwrite a newer one, and of
-two executors of the same run only one stores its rows.
+locks the state of published sink tables, and inserts that of new ones. So an older run cannot overwrite a newer one,
+and of two executors of the same run only one stores its rows.
 
 A run that cannot be stored as it is leaves the group: it is *declined*. It then takes the steps of a large run, which
 change columns, make dead letters and report errors. If the database refuses something, the group is cut in halves until
@@ -62,7 +62,7 @@ from plugins.sql.writing.state import (
     build_marks_row,
     build_table_row,
 )
-from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StoredTarget, StoredTargets, Target
+from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StateKey, StoredState, StoredStates
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import count_rows
 from plugins.sql.writing.writer import (
@@ -86,10 +86,10 @@ class WriteKind(enum.Enum):
     JOIN = "upsert them into a table of other tasks, and leave a `CompactState`"
 
 
-def choose_write_kind(commit: RunCommit, state: StoredTarget, columns: Collection[str], rows: int) -> WriteKind | None:
+def choose_write_kind(commit: RunCommit, state: StoredState, columns: Collection[str], rows: int) -> WriteKind | None:
     """Decide what a group does with a run, or return None to decline it. `columns`, `rows`: those of its table now."""
     run = commit.run
-    _, name = _get_target(commit)
+    _, name = _get_state_key(commit)
     publication = decide_publication(run, state.published)
     if not _may_store(commit, state, publication, rows):
         return None
@@ -108,7 +108,7 @@ def choose_write_kind(commit: RunCommit, state: StoredTarget, columns: Collectio
     return WriteKind.REPLACE if may_delete_rows and not state.is_shared(name) else None
 
 
-def _may_store(commit: RunCommit, state: StoredTarget, publication: Publication, rows: int) -> bool:
+def _may_store(commit: RunCommit, state: StoredState, publication: Publication, rows: int) -> bool:
     """Check the conditions that hold for every `WriteKind`."""
     run = commit.run
     # The run is neither late nor incomplete (`LATE`, `DEFER`), and has not been published before.
@@ -128,17 +128,17 @@ def _may_store(commit: RunCommit, state: StoredTarget, publication: Publication,
     return commit.accepts_history(state.history, has_lost_rows)
 
 
-def _owns_content(commit: RunCommit, state: StoredTarget, columns: Collection[str]) -> bool:
+def _owns_content(commit: RunCommit, state: StoredState, columns: Collection[str]) -> bool:
     """Check that the task has published into the table, and writes all its columns except those of other scopes."""
-    _, name = _get_target(commit)
+    _, name = _get_state_key(commit)
     is_published = state.published is not None and (name, TableClaim.PUBLISHED) in state.claims
     shared = state.claims.get((name, TableClaim.CREATED), set()) if commit.plugin.scope else set()
     return is_published and set(columns) - shared <= state.claims.get((name, TableClaim.WROTE), set())
 
 
-def _continues_deletes(commit: RunCommit, state: StoredTarget) -> bool:
+def _continues_deletes(commit: RunCommit, state: StoredState) -> bool:
     """Check that `on_delete` is as in the last run. A run that begins or ends it has more to do; see `SqlPublisher`."""
-    _, name = _get_target(commit)
+    _, name = _get_state_key(commit)
     swept = state.claims.get((name, TableClaim.SWEPT), set())
     on_delete = _get_on_delete(commit)
     if on_delete == "keep":
@@ -154,13 +154,13 @@ def _get_on_delete(commit: RunCommit) -> OnDelete:
     return choose_on_delete(commit.plugin.options.on_delete, changes=False)
 
 
-def _is_joining(commit: RunCommit, state: StoredTarget) -> bool:
+def _is_joining(commit: RunCommit, state: StoredState) -> bool:
     """Check whether this is a task's first run, a full one without a cursor, into a table that other tasks fill."""
     is_new = not (state.history.identity or state.published or state.claims or commit.run.bookmark)
     return is_new and state.has_other_writer and commit.run.replaces and commit.to.max_cursor is None
 
 
-def _get_target(commit: RunCommit) -> Target:
+def _get_state_key(commit: RunCommit) -> StateKey:
     return commit.run.task, commit.plugin.options.table
 
 
@@ -180,7 +180,7 @@ class _KnownClaims(TableOwnership):
     async def _refresh_other_claims(self, name: str) -> None:
         """A group widens no column."""
 
-    async def _refuse_twin_table(self, name: str) -> None:
+    async def _refuse_case_twin(self, name: str) -> None:
         """`_create_tables` compares the names of all tables at once."""
 
 
@@ -244,8 +244,8 @@ class _GroupWriter(ShardWriter):
 class _Load:
     """The rows of one run for its table. Runs that join a table with the same fields share a load."""
 
-    def __init__(self, group: "GroupCommit", commit: RunCommit, state: StoredTarget, kind: WriteKind) -> None:
-        task, self.name = _get_target(commit)
+    def __init__(self, group: "GroupCommit", commit: RunCommit, state: StoredState, kind: WriteKind) -> None:
+        task, self.name = _get_state_key(commit)
         self.part = _get_part(commit)
         self.commits = [commit]
         self.state = state
@@ -402,15 +402,15 @@ class GroupCommit:
 
     async def _plan_loads(self, commits: Sequence[RunCommit]) -> tuple[list[_Load], list[RunCommit]]:
         """Read and decide. Also returns the runs that must wait, because another one is the first in their table."""
-        targets = {_get_target(commit): commit for commit in commits}
+        by_key = {_get_state_key(commit): commit for commit in commits}
         has_scopes = bool(commits[0].plugin.scope)
-        states, tables = await self._read_targets(targets, has_scopes=has_scopes)
+        states, tables = await self._read_states(by_key, has_scopes=has_scopes)
 
         loads: dict[Hashable, _Load] = {}
         later = []
         occupied = set()
         for (task, name), state in states.items():
-            commit = targets[task, name]
+            commit = by_key[task, name]
             table = tables.get(name)
             kind = choose_write_kind(commit, state, index_columns(self.db, table), self._rows[_get_part(commit)])
             shape = _describe_shape(commit) if kind is WriteKind.JOIN else commit
@@ -446,24 +446,27 @@ class GroupCommit:
         ]
         return dict(zip(marked, await look_up_marks(self.db, tables), strict=True))
 
-    async def _read_targets(
-        self, targets: Mapping[Target, RunCommit], *, has_scopes: bool
-    ) -> tuple[dict[Target, StoredTarget], Mapping[str, TableSchema]]:
-        """Lock and read the state of the targets, and describe their tables and staging tables. Also sets `_rows`."""
+    async def _read_states(
+        self, by_key: Mapping[StateKey, RunCommit], *, has_scopes: bool
+    ) -> tuple[dict[StateKey, StoredState], Mapping[str, TableSchema]]:
+        """Lock and read the state of the sink tables, and describe their tables and staging tables.
+
+        Also sets `_rows`.
+        """
         db = self.db
-        names = sorted({name for _, name in targets})
+        names = sorted({name for _, name in by_key})
         if self.locates_state:
             self.place = await locate_state(db, self.schema)
             if self.place.lacks_schema:
                 raise Permanent("the schema is missing", code="source-missing")
 
         await db.writer.mark_targets([name_target(self.schema, name) for name in names])
-        states = await StoredTargets(db, self.place).read_targets(targets, locks=True, has_scopes=has_scopes)
+        states = await StoredStates(db, self.place).read_states(by_key, locks=True, has_scopes=has_scopes)
         self.locates_state = False
         staging = [table for state in states.values() for table in state.staging]
         tables = await db.catalog.describe_tables(self.schema, names + staging)
 
-        counted = {_get_part(targets[key]) for key, state in states.items() if not _is_joining(targets[key], state)}
+        counted = {_get_part(by_key[key]) for key, state in states.items() if not _is_joining(by_key[key], state)}
         self._rows = Counter(await self._count_parts([part for part in counted if part[0] in tables]))
         return states, tables
 
@@ -531,7 +534,7 @@ class GroupCommit:
         if table is None or load.name in self._created or not await load.writer.ownership.is_own_table(load.name):
             return False
 
-        fresh = _Load(self, load.commits[0], StoredTarget(), load.kind)
+        fresh = _Load(self, load.commits[0], StoredState(), load.kind)
         await fresh.prepare_writes()
         wanted = fresh.schemas
         is_alike = len(table.columns) == len(wanted.columns) and table.primary_key == tuple(wanted.key)
@@ -561,10 +564,10 @@ class GroupCommit:
 
         # Where CREATE TABLE commits, the claims must be stored before it.
         if not db.transactional_ddl:
-            targets = StoredTargets(db, self.place)
+            stored = StoredStates(db, self.place)
             for load in missing.values():
-                targets.add_claims(load.writer.ownership, load.claims, load.state.claims)
-            await targets.flush_rows()
+                stored.add_claims(load.writer.ownership, load.claims, load.state.claims)
+            await stored.flush_rows()
 
         async with db.queue_statements():
             for name, load in missing.items():
@@ -668,7 +671,7 @@ class GroupCommit:
 
     async def _write_state(self, loads: Sequence[_Load]) -> None:
         """Count and digest the written tables, and store the state that says that the runs are published."""
-        targets = StoredTargets(self.db, self.place)
+        stored = StoredStates(self.db, self.place)
         own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]  # JOIN stores no count
         changed = {load.part for load in own if load.changes_rows}
         rows = {**self._rows, **await self._count_parts(changed)}
@@ -678,7 +681,7 @@ class GroupCommit:
         for load, states in (await self._look_up_marks(candidates, rows)).items():
             marks = confirm_marks(candidates[load], states)
             if marks != list(load.state.marks):
-                targets.add_row(_get_target(load.commits[0]), build_marks_row(PUBLISHED_MARKS, marks))
+                stored.add_row(_get_state_key(load.commits[0]), build_marks_row(PUBLISHED_MARKS, marks))
 
         digested = {}
         for load in own:
@@ -688,14 +691,14 @@ class GroupCommit:
                     digested[load.name] = columns
         digests = await self.db.reader.digest_tables(self.schema, digested)
 
-        if published := [_get_target(load.commits[0]) for load in loads if load.state.published]:
-            await targets.forget_runs(published)
+        if published := [_get_state_key(load.commits[0]) for load in loads if load.state.published]:
+            await stored.forget_runs(published)
         for load in loads:
             load.writer.report_changed_values()
             for commit in load.commits:
                 identity = commit.build_identity(digests.get(load.name, ""))
-                _add_state(targets, load, commit, identity, rows.get(load.part, 0))
-        await targets.flush_rows()
+                _add_state(stored, load, commit, identity, rows.get(load.part, 0))
+        await stored.flush_rows()
 
 
 def _describe_shape(commit: RunCommit) -> Hashable:
@@ -705,11 +708,11 @@ def _describe_shape(commit: RunCommit) -> Hashable:
     return commit.plugin.options.table, fields, schemas, commit.shard.reports_deletes, *commit.run.key
 
 
-def _add_state(targets: StoredTargets, load: _Load, commit: RunCommit, identity: str, rows: int) -> None:
+def _add_state(stored: StoredStates, load: _Load, commit: RunCommit, identity: str, rows: int) -> None:
     """Add the state of a published run. `rows`: those that its table has afterwards."""
     run = commit.run
     name = load.name
-    target = _get_target(commit)
+    state_key = _get_state_key(commit)
     shards = {commit.shard.shard: Checkpoint(commit.to.position, run.records, commit.to.max_cursor)}
     if (plan := commit.build_plan()) is not None:
         shards["plan"] = Checkpoint(plan, 0)
@@ -717,14 +720,14 @@ def _add_state(targets: StoredTargets, load: _Load, commit: RunCommit, identity:
     if load.kind is WriteKind.JOIN:
         ends = {shard: (end.position, end.committed_records or 0) for shard, end in shards.items()}
         fields = sorted(load.claims.get((name, TableClaim.WROTE), ()))
-        targets.add_compact_state(target, CompactState(identity, run.generation, run.run, ends, fields))
-        targets.add_row((COMPACT_TASKS, name), build_table_row("", name))
+        stored.add_compact_state(state_key, CompactState(identity, run.generation, run.run, ends, fields))
+        stored.add_row((COMPACT_TASKS, name), build_table_row("", name))
         return
 
-    targets.add_row(target, build_identity_row(identity), is_new=not load.state.history.identity)
-    targets.add_run(target, (run.generation, run.run), shards, is_first=not load.state.published)
+    stored.add_row(state_key, build_identity_row(identity), is_new=not load.state.history.identity)
+    stored.add_run(state_key, (run.generation, run.run), shards, is_first=not load.state.published)
     if (bookmarks := advance_bookmarks(load.state.history.bookmarks, run)) != load.state.history.bookmarks:
-        targets.add_row(target, build_bookmarks_row(bookmarks))
-    targets.add_row(target, build_count_row(name, rows))
+        stored.add_row(state_key, build_bookmarks_row(bookmarks))
+    stored.add_row(state_key, build_count_row(name, rows))
     load.claims |= {(name, claim): {""} for claim in (TableClaim.OPENED, TableClaim.PUBLISHED)}
-    targets.add_claims(load.writer.ownership, load.claims, load.state.claims)
+    stored.add_claims(load.writer.ownership, load.claims, load.state.claims)

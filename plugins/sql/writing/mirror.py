@@ -61,7 +61,7 @@ MAX_COUNTED_ROWS = 1000
 """The rows that a commit of a scope counts in each table that it has changed."""
 
 
-class _Target(NamedTuple):
+class _Output(NamedTuple):
     """A table of the user, and the load whose staging table stands for it; "" for the table itself."""
 
     name: str
@@ -88,8 +88,8 @@ class Mirror(SinkPart):
 
     def __post_init__(self) -> None:
         self._editor = TableEditor(self.db, self.state, self.schemas, self.ownership)
-        self._writers: dict[_Target, ChangeWriter] = {}
-        self._steps: dict[_Target, list[_Step]] = {}
+        self._writers: dict[_Output, ChangeWriter] = {}
+        self._steps: dict[_Output, list[_Step]] = {}
         self._swaps: dict[str, ChangeStep] = {}
         self._begun: dict[str, str] = {}
         """A table -> the load that the next commit begins."""
@@ -127,10 +127,10 @@ class Mirror(SinkPart):
             return
 
         # The only action that is left is "truncate".
-        target = _Target(name, step.load)
-        key = await self._find_stored_key(self._name_table(target)) if step.action else batch.schema.key
-        writer = await self._choose_writer(target, step, key)
-        steps = self._steps.setdefault(target, [])
+        output = _Output(name, step.load)
+        key = await self._find_stored_key(self._name_table(output)) if step.action else batch.schema.key
+        writer = await self._choose_writer(output, step, key)
+        steps = self._steps.setdefault(output, [])
 
         records = batch.records
         is_page = isinstance(records, Columns) or not records or records[0].get(CHANGE) == "read"
@@ -155,32 +155,32 @@ class Mirror(SinkPart):
         self._changes += len(batch.records)
         self._size += batch.bytes
 
-    def _name_table(self, target: _Target) -> str:
-        if not target.load:
-            return target.name
-        return name_staging_table(self.schemas, self.context.task, target.load, target.name)
+    def _name_table(self, output: _Output) -> str:
+        if not output.load:
+            return output.name
+        return name_staging_table(self.schemas, self.context.task, output.load, output.name)
 
-    async def _choose_writer(self, target: _Target, step: ChangeStep, key: Sequence[str]) -> ChangeWriter:
-        """Return the writer of a target. A new one is created at first, and whenever the key has changed."""
-        writer = self._writers.get(target)
+    async def _choose_writer(self, output: _Output, step: ChangeStep, key: Sequence[str]) -> ChangeWriter:
+        """Return the writer of an output. A new one is created at first, and whenever the key has changed."""
+        writer = self._writers.get(output)
         if writer is not None and tuple(writer.context.key) == tuple(key):
             return writer
 
-        await self._require_table(target)
-        keyless_mode = "replace" if target.load else "append"
+        await self._require_table(output)
+        keyless_mode = "replace" if output.load else "append"
         mode = "upsert" if key else keyless_mode
-        stores_change_fields = self.on_delete != "delete" or CHANGE in await self.schemas.describe_columns(target.name)
-        writer = self._writers[target] = MirrorWriter(
+        stores_change_fields = self.on_delete != "delete" or CHANGE in await self.schemas.describe_columns(output.name)
+        writer = self._writers[output] = MirrorWriter(
             self.db,
             self.state,
             self.schemas,
             self.ownership,
-            replace(self.context, run=target.load or self.context.run, key=tuple(key), mode=mode),
-            staged=bool(target.load),
-            replaces=bool(target.load),
-            table_per_stream=STREAM_PLACEHOLDER in self.state.target,
+            replace(self.context, run=output.load or self.context.run, key=tuple(key), mode=mode),
+            staged=bool(output.load),
+            replaces=bool(output.load),
+            table_per_stream=STREAM_PLACEHOLDER in self.state.sink_table,
             on_delete=self.on_delete,
-            starts_over=bool(target.load) and self._replaces_rows(step),
+            starts_over=bool(output.load) and self._replaces_rows(step),
             stores_change_fields=stores_change_fields,
         )
         return writer
@@ -188,13 +188,13 @@ class Mirror(SinkPart):
     def _replaces_rows(self, step: ChangeStep) -> bool:
         return step.refreshes or self.on_delete == "delete"
 
-    async def _require_table(self, target: _Target) -> None:
+    async def _require_table(self, output: _Output) -> None:
         """Raise Permanent if a table that had rows is gone. The changes alone would make an incomplete one."""
-        table = self._name_table(target)
-        had_rows = self.db.fold_case(table) in self.ownership.get_claimed_columns(target.name, TableClaim.FILLED)
+        table = self._name_table(output)
+        had_rows = self.db.fold_case(table) in self.ownership.get_claimed_columns(output.name, TableClaim.FILLED)
         if had_rows and await self.schemas.describe_table(table) is None:
             raise Permanent(
-                f"table {table!r} of {self.db.label} has been dropped, so the copy of {target.name!r} is incomplete",
+                f"table {table!r} of {self.db.label} has been dropped, so the copy of {output.name!r} is incomplete",
                 remedy=("to load it again, ", self.schemas.context.refresh),
                 code="sink-behind",
             )
@@ -219,11 +219,11 @@ class Mirror(SinkPart):
                 )
 
             self._stored += self._held
-            for target in self._steps:
-                await self._claim_rows(target)
-                if not target.load:
-                    with self._names.blame(target.name):
-                        await self._advance_sequences(target.name)
+            for output in self._steps:
+                await self._claim_rows(output)
+                if not output.load:
+                    with self._names.blame(output.name):
+                        await self._advance_sequences(output.name)
             if to is not None:
                 await self._commit_transaction(to, transfers)
         except (RecordError, RecordsRefused) as error:
@@ -320,8 +320,8 @@ class Mirror(SinkPart):
         """Prepare the writes within the open transaction. Raises Retryable if a table had to be changed for them."""
         self.schemas.may_alter = False
         try:
-            loads = [target for target in self._steps if target.load]
-            staging_tables = [await self.schemas.describe_table(self._name_table(target)) for target in loads]
+            loads = [output for output in self._steps if output.load]
+            staging_tables = [await self.schemas.describe_table(self._name_table(output)) for output in loads]
             if all(staging_tables):
                 return await self._prepare_writes(columnar=columnar)
         except Permanent as error:
@@ -342,9 +342,9 @@ class Mirror(SinkPart):
         """Make the tables fit, and return the writes in an order that foreign keys allow."""
         first: _Writes = []
         rest: _Writes = []
-        for target in await self._order_targets():
-            with self._names.blame(target.name):
-                writes = await self._prepare_target(target, columnar=columnar)
+        for output in await self._order_outputs():
+            with self._names.blame(output.name):
+                writes = await self._prepare_output(output, columnar=columnar)
             if writes:
                 first_writer, first_part = writes[0]
                 if first_part and first_part[0].deleted:  # children are deleted before their parents
@@ -352,35 +352,35 @@ class Mirror(SinkPart):
             rest += [(writer, part) for writer, part in writes if part]
         return first + rest
 
-    async def _prepare_target(self, target: _Target, *, columnar: bool) -> _Writes:
-        """Make the table of a target fit its steps, and return the writes for each step."""
-        steps = self._steps[target]
+    async def _prepare_output(self, output: _Output, *, columnar: bool) -> _Writes:
+        """Make the table of an output fit its steps, and return the writes for each step."""
+        steps = self._steps[output]
         is_truncated = any(_is_truncation(step) for _, step in steps)
-        if self.schemas.scope and not (target.load or is_truncated):
-            await self._require_scope_rows(target.name)
+        if self.schemas.scope and not (output.load or is_truncated):
+            await self._require_scope_rows(output.name)
 
         while True:
             for writer, _ in steps:
                 writer.forget_changed_values()
             writes = [
-                (writer, await self._prepare_step(target, writer, step, columnar=columnar)) for writer, step in steps
+                (writer, await self._prepare_step(output, writer, step, columnar=columnar)) for writer, step in steps
             ]
 
             # A later step may have changed the type of a column. Then the earlier ones are converted again.
-            now = await self.schemas.describe_columns(self._name_table(target))
+            now = await self.schemas.describe_columns(self._name_table(output))
             if all(have_current_types(part, now) for _, part in writes):
                 return writes
 
     async def _prepare_step(
-        self, target: _Target, writer: ChangeWriter, step: NetChanges | Batch, *, columnar: bool
+        self, output: _Output, writer: ChangeWriter, step: NetChanges | Batch, *, columnar: bool
     ) -> list[TableWrite]:
-        name = target.name
+        name = output.name
         await writer.open_destination(name)
         if isinstance(step, NetChanges):
             return await writer.prepare_changes(name, step)
         if _is_truncation(step):
-            await self._require_own_rows(target)
-            await self.schemas.track_table(self._name_table(target))
+            await self._require_own_rows(output)
+            await self.schemas.track_table(self._name_table(output))
             return [Truncation(name, [], {}, deleted=True)]
         return await writer.prepare_page(name, step, columnar=columnar)
 
@@ -390,29 +390,29 @@ class Mirror(SinkPart):
         if not has_rows and any(rows > 0 for (rows,) in await self.state.select_rows(COUNTS, "min_rows", name=name)):
             raise build_lost_rows_error(name, self.schemas.scope.noun, self.schemas.context.refresh)
 
-    async def _require_own_rows(self, target: _Target) -> None:
-        if not target.load and await self.ownership.is_table_shared(target.name):
+    async def _require_own_rows(self, output: _Output) -> None:
+        if not output.load and await self.ownership.is_table_shared(output.name):
             raise Permanent(
-                f"the source has emptied its table with TRUNCATE, but table {target.name!r} of {self.db.label} also "
+                f"the source has emptied its table with TRUNCATE, but table {output.name!r} of {self.db.label} also "
                 "has rows from elsewhere",
                 remedy=("delete the rows of this task there, and ", self.schemas.context.refresh),
                 code="table-taken",
             )
 
-    async def _order_targets(self) -> list[_Target]:
-        """Return the targets with steps, so that a table precedes those that refer to it."""
-        targets = {self.schemas.quote_table(self._name_table(target)): target for target in self._steps}
-        if len(targets) > 1:
+    async def _order_outputs(self) -> list[_Output]:
+        """Return the outputs with steps, so that a table precedes those that refer to it."""
+        outputs = {self.schemas.quote_table(self._name_table(output)): output for output in self._steps}
+        if len(outputs) > 1:
             for name, load in self._steps:
                 if not load and name not in self._parents and await self.schemas.describe_table(name):
                     keys = await self.schemas.find_foreign_keys(name, incoming=False)
                     self._parents[name] = [key.parent for key in keys]
 
-        graph = {quoted: set(self._parents.get(target.name, ())) - {quoted} for quoted, target in targets.items()}
+        graph = {quoted: set(self._parents.get(output.name, ())) - {quoted} for quoted, output in outputs.items()}
         try:
-            return [targets[quoted] for quoted in graphlib.TopologicalSorter(graph).static_order() if quoted in targets]
+            return [outputs[quoted] for quoted in graphlib.TopologicalSorter(graph).static_order() if quoted in outputs]
         except graphlib.CycleError:
-            return list(targets.values())
+            return list(outputs.values())
 
     async def _begin_transaction(self, expected: Position) -> None:
         self._transaction = contextlib.AsyncExitStack()
@@ -423,12 +423,12 @@ class Mirror(SinkPart):
         self._stored = stored.committed_records or 0
         await self.db.writer.make_constraints_immediate()
 
-    async def _claim_rows(self, target: _Target) -> None:
-        table = self._name_table(target)
-        is_known = self.db.fold_case(table) in self.ownership.get_claimed_columns(target.name, TableClaim.FILLED)
+    async def _claim_rows(self, output: _Output) -> None:
+        table = self._name_table(output)
+        is_known = self.db.fold_case(table) in self.ownership.get_claimed_columns(output.name, TableClaim.FILLED)
         if not is_known and await self.schemas.describe_table(table):
-            await self.ownership.add_claim(target.name, TableClaim.FILLED, [table])
-            await self.ownership.refresh_claims(target.name)
+            await self.ownership.add_claim(output.name, TableClaim.FILLED, [table])
+            await self.ownership.refresh_claims(output.name)
 
     async def _advance_sequences(self, name: str) -> None:
         """Advance the sequences of a table's indexed columns. For the others, each commit would read all rows."""
@@ -468,7 +468,7 @@ class Mirror(SinkPart):
     async def _record_scope_counts(self) -> None:
         """Count the rows of the scope in each table that this commit swaps or changes; see `_require_scope_rows`."""
         verifier = SqlVerifier(self.db, self.state, self.schemas)
-        changed = {target.name for target in self._steps if not target.load}
+        changed = {output.name for output in self._steps if not output.load}
         for name in sorted(changed.union(self._swaps)):
             await verifier.raise_count(name, MAX_VERIFIED_ROWS if name in self._swaps else MAX_COUNTED_ROWS)
 
@@ -518,7 +518,7 @@ class Mirror(SinkPart):
             await self.roll_back()
 
             await self._editor.change_names(name, new_name, alteration)
-            writer = await self._choose_writer(_Target(new_name, ""), ChangeStep(), alteration.schema.key)
+            writer = await self._choose_writer(_Output(new_name, ""), ChangeStep(), alteration.schema.key)
             await writer.prepare_page(new_name, Batch("", [], None, None, schema=alteration.schema), columnar=False)
             if alteration.filled:
                 statement = await writer.prepare_fill(new_name, alteration.schema, alteration.filled)
@@ -539,7 +539,7 @@ class Mirror(SinkPart):
         groups: dict[bool, list[str]] = {}
         for name, step in self._swaps.items():
             with self._names.blame(name):
-                await self._require_table(_Target(name, step.load))
+                await self._require_table(_Output(name, step.load))
             await self.ownership.refresh_claims(name)
             if await self._find_stored_key(self._name_staging(name)):
                 # Rows from elsewhere are safe, because an upsert has claimed `JOINED`.
@@ -571,7 +571,7 @@ class Mirror(SinkPart):
                     )
 
     def _name_staging(self, name: str) -> str:
-        return self._name_table(_Target(name, self._swaps[name].load))
+        return self._name_table(_Output(name, self._swaps[name].load))
 
     @property
     def _shards(self) -> SqlCondition:
@@ -607,10 +607,10 @@ class Mirror(SinkPart):
         table, staging = map(self.schemas.quote_table, (name, self._name_staging(name)))
         same = " AND ".join(f"{staging}.{column} = {table}.{column}" for column in map(self.db.quote_name, key))
         missing = SqlCondition(f"NOT EXISTS (SELECT 1 FROM {staging} WHERE {same})") if key else EVERY_ROW
-        await (await self._choose_writer(_Target(name, ""), ChangeStep(), key)).remove_rows(name, missing)
+        await (await self._choose_writer(_Output(name, ""), ChangeStep(), key)).remove_rows(name, missing)
 
     def _forget_table(self, name: str) -> None:
-        self._writers = {target: writer for target, writer in self._writers.items() if target.name != name}
+        self._writers = {output: writer for output, writer in self._writers.items() if output.name != name}
         self._parents.pop(name, None)
         self._sequences.pop(name, None)
         self.schemas.forget_table(name)
@@ -622,7 +622,7 @@ class Mirror(SinkPart):
             await self.ownership.add_claim(name, claim)
         await self.state.upsert_row(build_table_row(self.context.run, name))
         await self.state.record_deletions(name, MAX_VERIFIED_ROWS)
-        await self._claim_rows(_Target(name, ""))
+        await self._claim_rows(_Output(name, ""))
 
     async def _list_stale_columns(self, name: str, loaded: Collection[str]) -> list[str]:
         """List the columns that the task has created, and that the source no longer has."""

@@ -38,7 +38,7 @@ _ROW_STATES: dict[int | None, RowState] = {1: "present", 0: "changed", None: "mi
 
 async def find_highest_value(part: SinkPart, field: str, now: float, where: SqlCondition = EVERY_ROW) -> Any:
     """See `TracksNewestRows.find_highest_value`. `where`: look only at these rows."""
-    name = part.state.target
+    name = part.state.sink_table
     table = await part.schemas.describe_table(name)
     column = (await part.schemas.describe_columns(name)).get(part.db.fold_case(field))
     if table is None or column is None:
@@ -140,7 +140,7 @@ async def publish_marks(part: SinkPart, generation: int, *, is_small: bool) -> N
     if not stored:
         return
     candidates = list_candidates(stored, generation)
-    [states] = await look_up_marks(part.db, [MarkedRows(part.schemas, part.state.target, candidates, is_small)])
+    [states] = await look_up_marks(part.db, [MarkedRows(part.schemas, part.state.sink_table, candidates, is_small)])
     await write_marks(part.state, PUBLISHED_MARKS, confirm_marks(candidates, states))
     await part.state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE shard <> ''", run=MARKS_RUN)
 

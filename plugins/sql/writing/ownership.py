@@ -100,7 +100,7 @@ class TableOwnership(SinkPart):
 
     def _match_claims(self, only: str = "") -> SqlCondition:
         own = f"task IN ({PLACEHOLDER}, {PLACEHOLDER})"
-        name = only if STREAM_PLACEHOLDER in self.state.target else self.state.target
+        name = only if STREAM_PLACEHOLDER in self.state.sink_table else self.state.sink_table
         if name:
             return SqlCondition(f"{own} AND name = {PLACEHOLDER}", (self.task, self.owner, name))
         return SqlCondition(own, (self.task, self.owner))
@@ -282,7 +282,7 @@ class TableOwnership(SinkPart):
 
         self.schemas.check_column_names(name, fields)
         if table is None and not written:
-            await self._refuse_twin_table(name)
+            await self._refuse_case_twin(name)
         missing = set(map(self.db.fold_case, fields)) - set(index_columns(self.db, table))
         takes_existing_columns = self._select_new_fields(name, fields) - missing
         if takes_existing_columns:
@@ -329,7 +329,7 @@ class TableOwnership(SinkPart):
             if not self.has_claim(name, TableClaim.WROTE):
                 await self.add_claim(name, TableClaim.INHERITED)
 
-    async def _refuse_twin_table(self, name: str) -> None:
+    async def _refuse_case_twin(self, name: str) -> None:
         """Raise Permanent if the user has a table whose name differs only in case.
 
         A database file cannot have both tables, so there the table of another task counts too.

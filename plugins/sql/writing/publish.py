@@ -37,7 +37,7 @@ from plugins.sql.writing.state import (
     TARGETS,
     StoredRun,
     StoredShard,
-    build_target_row,
+    build_fence_row,
 )
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import SqlVerifier
@@ -55,7 +55,7 @@ class SqlPublisher(SinkPart):
     _tables: Sequence[Row] = ()
     """The name and the staging table of each table that the run fills."""
     _stored: StoredRun = dataclasses.field(default_factory=StoredRun)
-    """The state of the run when the transaction locked the target."""
+    """The state of the run when the transaction locked the sink table."""
     _moving: Sequence[str] = ()
     """The shards whose staged rows this publish takes."""
     _swapped: Collection[str] = ()
@@ -131,9 +131,9 @@ class SqlPublisher(SinkPart):
         filled = await self.state.select_rows(TABLES, "run, name, staging")
         counts = await self.verifier.record_counts(sorted({name for _, name, _ in filled}), self._swapped)
         if self._stored.has_marks:
-            is_small = counts.get(self.state.target, 0) < MAX_VERIFIED_ROWS
+            is_small = counts.get(self.state.sink_table, 0) < MAX_VERIFIED_ROWS
             await publish_marks(self, self.run.generation, is_small=is_small)
-        await self.state.upsert_row(build_target_row(published=(self.run.generation, self.run.run)))
+        await self.state.upsert_row(build_fence_row(published=(self.run.generation, self.run.run)))
         return filled
 
     async def _plan_transfer(self, *, replaces: bool, first: bool) -> list[TableMove]:
@@ -154,7 +154,7 @@ class SqlPublisher(SinkPart):
 
         if replaces:
             staged = names or self._moving  # a direct upsert replaces nothing
-            has_all_tables = self.state.target in names  # only a pattern stands for several
+            has_all_tables = self.state.sink_table in names  # only a pattern stands for several
             if staged and run.complete and not (first or has_all_tables):
                 earlier = await self.state.list_tables()
                 names |= {name for name in earlier if self.ownership.has_claim(name, TableClaim.PUBLISHED)}

@@ -244,14 +244,15 @@ class TableCopy(SinkPart):
         assert table is not None
         is_unique = not self.schemas.build_unique_index(self.name, table, [column.name for column in key])
 
-        targets, run = await self._find_targets()
+        sink_tables, run = await self._find_sink_tables()
         await db.writer.enforce_constraints()
         writer, writes = await self._prepare_writes(repair.rows, run, is_unique=is_unique)
         written = [] if is_unique else [[record[field] for field in self.copy.key] for record in repair.rows.records]
 
         async with db.transaction():
             await db.fetch_rows(
-                f"SELECT 1 FROM {self.state.quoted_names[TARGETS]} WHERE {targets.text}{db.for_update}", *targets.values
+                f"SELECT 1 FROM {self.state.quoted_names[TARGETS]} WHERE {sink_tables.text}{db.for_update}",
+                *sink_tables.values,
             )
             if digest_rows([batch async for batch in self.read_rows(repair.selection)]) != repair.digest:
                 return False
@@ -264,15 +265,15 @@ class TableCopy(SinkPart):
                     raise self._build_refusal(str(refusal.error))
         return True
 
-    async def _find_targets(self) -> tuple[SqlCondition, str]:
-        """Select the targets under which the task fills the table. Also return the latest run."""
+    async def _find_sink_tables(self) -> tuple[SqlCondition, str]:
+        """Select the sink tables under which the task fills the table. Also return the latest run."""
         names = self.state.quoted_names
         task = self.copy.task
         statement = f"SELECT target, run FROM {names[TABLES]} WHERE task = {PLACEHOLDER} AND name = {PLACEHOLDER}"
         rows = await self.db.fetch_rows(statement, task, self.name)
-        targets = sorted({self.state.target, *(target for target, _ in rows)})
-        where = f"task = {PLACEHOLDER} AND target IN ({', '.join(PLACEHOLDER * len(targets))})"
-        return SqlCondition(where, (task, *targets)), max((run for _, run in rows), default="0")
+        sink_tables = sorted({self.state.sink_table, *(sink_table for sink_table, _ in rows)})
+        where = f"task = {PLACEHOLDER} AND target IN ({', '.join(PLACEHOLDER * len(sink_tables))})"
+        return SqlCondition(where, (task, *sink_tables)), max((run for _, run in rows), default="0")
 
     async def _prepare_writes(self, rows: Batch, run: str, *, is_unique: bool) -> tuple[ShardWriter, list[TableWrite]]:
         mode, key = ("upsert", self.copy.key) if is_unique else ("append", ())

@@ -22,9 +22,9 @@ _COLUMNS = "task {name}, target {name}, digest {integer}, listing {text}, status
 
 
 async def read_scope_rows(
-    db: Database, place: StatePlace, *, task: str, target: str, digests: range
+    db: Database, place: StatePlace, *, task: str, sink_table: str, digests: range
 ) -> list[tuple[str, str]]:
-    """See `KeepsScopes.read_scopes`. `target` is the option `table`, as in the other state tables."""
+    """See `KeepsScopes.read_scopes`. `sink_table` is the option `table`, as in the other state tables."""
     if not await place.has_table(db, SCOPES):
         return []
     statement = (
@@ -32,7 +32,7 @@ async def read_scope_rows(
         f"WHERE task = {PLACEHOLDER} AND target = {PLACEHOLDER} AND listing <> '' "
         f"AND digest >= {digests.start:d} AND digest < {digests.stop:d} ORDER BY digest"
     )
-    return [(listing, status or "") for listing, status in await db.fetch_rows(statement, task, target)]
+    return [(listing, status or "") for listing, status in await db.fetch_rows(statement, task, sink_table)]
 
 
 async def write_scope_rows(ownership: TableOwnership, part: ScopePart, texts: Mapping[int, str]) -> None:
@@ -40,7 +40,7 @@ async def write_scope_rows(ownership: TableOwnership, part: ScopePart, texts: Ma
     db = ownership.db
     table = await _ensure_table(db, ownership.state.place)
     columns = (*_KEY, part)
-    rows = [(ownership.task, ownership.state.target, digest, text) for digest, text in sorted(texts.items())]
+    rows = [(ownership.task, ownership.state.sink_table, digest, text) for digest, text in sorted(texts.items())]
     async with db.transaction():
         for chunk in chunk_by_count(rows, ROWS_PER_STATEMENT):
             placeholders = ", ".join([f"({', '.join(PLACEHOLDER * len(columns))})"] * len(chunk))
@@ -75,9 +75,11 @@ async def erase_scope_rows(ownership: TableOwnership, *, plan: bool) -> dict[str
     )
     written = await db.fetch_rows(statement, ownership.task, ownership.task)
 
-    pattern = ".+".join(map(re.escape, state.target.split(STREAM_PLACEHOLDER)))  # leaves out the sinks before an edit
+    pattern = ".+".join(
+        map(re.escape, state.sink_table.split(STREAM_PLACEHOLDER))
+    )  # leaves out the sinks before an edit
     counts = {}
-    for name in sorted({state.target, *(name for name, _ in written)}):
+    for name in sorted({state.sink_table, *(name for name, _ in written)}):
         if re.fullmatch(pattern, name) and schemas.scope.column in await schemas.describe_columns(name):
             count = f"SELECT COUNT(*) FROM {schemas.quote_table(name)} WHERE {own_rows.text}"
             [[counts[name]]] = await db.fetch_rows(count, *own_rows.values)

@@ -123,7 +123,7 @@ from plugins.sql.writing.state import (
     StateTables,
     build_identity_row,
 )
-from plugins.sql.writing.table_states import COMPACT_TASKS, StoredTargets, expand_state, is_compact
+from plugins.sql.writing.table_states import COMPACT_TASKS, StoredStates, expand_state, is_compact
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite, list_other_key_tables
@@ -276,7 +276,10 @@ class SqlSink(
             self._admitted.add(name)
 
     async def _open_shard(self, db: Database, context: SinkContext, start: Position) -> Checkpoint:
-        """Claim the target, decide whether the run is staged, and create its writer. Returns the stored checkpoint."""
+        """Claim the sink table, decide whether the run is staged, and create its writer.
+
+        Returns the stored checkpoint.
+        """
         await self._verifier.restart_emptied_upsert(context, deletes=self._sweeps_rows)
         published = await self._state.fence_older_runs(context)
         # Even an append replaces the rows if it is the first run of a new generation.
@@ -481,7 +484,7 @@ class SqlSink(
 
     async def list_copies(self, task: str) -> Sequence[str]:
         async with await connect_sink_reader(self.context) as db, db.transaction(read_only=True):
-            return await StoredTargets(db, await locate_state(db, self.options.schema)).list_targets(task)
+            return await StoredStates(db, await locate_state(db, self.options.schema)).list_sink_tables(task)
 
     async def read_content(self, task: str) -> SinkContent:
         schema = self.options.schema
@@ -700,7 +703,7 @@ class SqlSink(
             return []
         async with await connect_sink_reader(self.context) as db, db.transaction(read_only=True):
             place = await locate_state(db, self.options.schema)
-            return await read_scope_rows(db, place, task=task, target=self.options.table, digests=digests)
+            return await read_scope_rows(db, place, task=task, sink_table=self.options.table, digests=digests)
 
     async def write_scopes(self, task: str, part: ScopePart, texts: Mapping[int, str]) -> None:
         await self._ensure_connected(task)

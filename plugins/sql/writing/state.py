@@ -1,6 +1,7 @@
 """The tables in which the sink keeps its state, in the same database as the user's tables; see `state_place`.
 
-So records and position are stored in one transaction, and each record exactly once. `target` is the option `table`.
+So records and position are stored in one transaction, and each record exactly once. The column `target` holds the
+*sink table*: the option `table`, which may be a pattern for several tables. It has nothing to do with `[targets]`.
 
     _collect_targets     (task, target): the newest run that opened it, the run published last, and the state format
     _collect_positions   (task, target, run, shard): the position, how many records are stored, the highest value of
@@ -16,7 +17,7 @@ So records and position are stored in one transaction, and each record exactly o
 The steps of a large run store these rows one by one, and a group stores them all at once. Both get each kind of row
 from the same function, `build_*_row`.
 
-Fencing. Once a newer run of a task has opened a target, older runs that still execute somewhere cannot commit.
+Fencing. Once a newer run of a task has opened a sink table, older runs that still execute somewhere cannot commit.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
@@ -112,13 +113,13 @@ class StoredRun(NamedTuple):
 
 
 class StateRow(NamedTuple):
-    """A row to store, without its task and target. The columns that it does not name keep their values."""
+    """A row to store, without its task and sink table. The columns that it does not name keep their values."""
 
     table: str
     values: Mapping[str, Any]
 
 
-def build_target_row(*, opened: tuple[int, str] | None = None, published: tuple[int, str] | None = None) -> StateRow:
+def build_fence_row(*, opened: tuple[int, str] | None = None, published: tuple[int, str] | None = None) -> StateRow:
     """Each argument is the generation and the id of a run."""
     values: dict[str, Any] = {}
     if opened:
@@ -167,14 +168,14 @@ def build_identity_row(identity: str) -> StateRow:
 
 
 class StateTables:
-    """The state of one task at one target. Its methods need a transaction, except `ensure_tables`."""
+    """The state of one task at one sink table. Its methods need a transaction, except `ensure_tables`."""
 
-    def __init__(self, db: Database, place: StatePlace, task: str, target: str, *, scope: Scope = NO_SCOPE) -> None:
+    def __init__(self, db: Database, place: StatePlace, task: str, sink_table: str, *, scope: Scope = NO_SCOPE) -> None:
         self._db = db
         self._has_scope = bool(scope)
         self.place = place
-        self.target = target
-        self._scope = {"task": task, "target": target}
+        self.sink_table = sink_table
+        self._scope = {"task": task, "target": sink_table}
         self.quoted_names = {name: place.quote_table(db, name) for name in _COLUMNS}
         self.quoted_claims = place.quote_table(db, CLAIMS_TABLE)
 
@@ -238,9 +239,9 @@ class StateTables:
         return history, [row[:3] for row in rows if row[0] is not None]
 
     async def fence_older_runs(self, context: SinkContext) -> tuple[int, str] | None:
-        """Open the target for this run. Returns the run published last. Raises Permanent if a newer run has it."""
+        """Open the sink table for this run. Returns the run published last. Raises Permanent if a newer run has it."""
         columns = "generation, run, published_generation, published"
-        fence = build_target_row(opened=(context.generation, context.run))
+        fence = build_fence_row(opened=(context.generation, context.run))
         rows = await self.select_rows(TARGETS, columns, self._db.for_update)
         if not rows:
             await self.insert_missing_row(fence)
@@ -272,27 +273,30 @@ class StateTables:
         await self.modify_rows(TARGETS, f"{update} WHERE generation > published_generation")
 
     async def find_predecessor(self, generation: int) -> tuple[int, str] | None:
-        """Return a run older than any other if an earlier generation has filled the table under another target.
+        """Return a run older than any other if an earlier generation has filled the table under another sink table.
 
-        That happens when a task starts over and its streams are separated or combined: the target is then either the
-        name of each table, or one pattern for all of them. The rows of that generation must be replaced.
+        That happens when a task starts over and its streams are separated or combined: the sink table is then either
+        the name of each table, or one pattern for all of them. The rows of that generation must be replaced.
         """
         if not generation:
             return None
 
         task = self._scope["task"]
-        target = self._scope["target"]
+        sink_table = self._scope["target"]
         where = f"task = {PLACEHOLDER} AND target <> {PLACEHOLDER}"
-        values = [task, target]
-        if STREAM_PLACEHOLDER not in target:
+        values = [task, sink_table]
+        if STREAM_PLACEHOLDER not in sink_table:
             where = f"{where} AND name = {PLACEHOLDER}"
-            values = [*values, target]
+            values = [*values, sink_table]
         published = f"SELECT target FROM {self.quoted_names[TARGETS]} WHERE task = {PLACEHOLDER} AND published <> ''"
         statement = f"SELECT 1 FROM {self.quoted_names[TABLES]} WHERE {where} AND target IN ({published}) LIMIT 1"
         return (-1, "0") if await self._db.fetch_rows(statement, *values, task) else None
 
     async def list_other_writers(self, *, includes_own: bool = False) -> dict[str, str]:
-        """Return `SinkHistory.others`. `includes_own`: also this task, if it fills the table under another target."""
+        """Return `SinkHistory.others`.
+
+        `includes_own`: also this task, if it fills the table under another sink table.
+        """
         statement = StableStatement(
             f"SELECT DISTINCT filled.task, known.identity FROM {self.quoted_names[TABLES]} AS filled "
             f"LEFT JOIN {self.quoted_names[IDENTITIES]} AS known ON known.task = filled.task "
@@ -300,7 +304,9 @@ class StateTables:
             f"AND run <> '' LIMIT {MAX_LISTED_WRITERS}"
         )
         left_out = "" if includes_own else self._scope["task"]
-        return {task: identity or "" for task, identity in await self._db.fetch_rows(statement, left_out, self.target)}
+        return {
+            task: identity or "" for task, identity in await self._db.fetch_rows(statement, left_out, self.sink_table)
+        }
 
     async def find_other_writer(self, name: str) -> str:
         """Return another task that fills the table, or "" if there is none."""
@@ -310,16 +316,16 @@ class StateTables:
         return rows[0][0] if rows else ""
 
     async def list_idle_writers(self) -> set[Row]:
-        """List the other tasks that have left rows in the target and are between runs, each with its last run."""
+        """List the other tasks that have left rows in the sink table and are between runs, each with its last run."""
         counted = f"SELECT task FROM {self.quoted_names[COUNTS]} WHERE target = {PLACEHOLDER} AND min_rows > 0"
         statement = (
             f"SELECT task, run FROM {self.quoted_names[TARGETS]} WHERE task <> {PLACEHOLDER} "
             f"AND target = {PLACEHOLDER} AND run = published AND task IN ({counted}) ORDER BY task"
         )
-        return set(map(tuple, await self._db.fetch_rows(statement, *self._scope.values(), self.target)))
+        return set(map(tuple, await self._db.fetch_rows(statement, *self._scope.values(), self.sink_table)))
 
     async def lock_idle_writers(self, writers: set[Row]) -> set[Row]:
-        """Lock the targets of tasks from `list_idle_writers`, and return those that are still idle.
+        """Lock the sink tables of tasks from `list_idle_writers`, and return those that are still idle.
 
         Each is locked by its primary key. A scan in MySQL would also wait for the rows that it only passes, and so
         deadlock with any task that is opening a shard.
@@ -330,27 +336,27 @@ class StateTables:
         )
         locked = set[Row]()
         for task in sorted(task for task, _ in writers):
-            locked.update(map(tuple, await self._db.fetch_rows(statement, task, self.target)))
+            locked.update(map(tuple, await self._db.fetch_rows(statement, task, self.sink_table)))
         return writers & locked
 
     async def remove_writer(self, task: str) -> None:
         for name in self.quoted_names.values():
             statement = f"DELETE FROM {name} WHERE task = {PLACEHOLDER} AND target = {PLACEHOLDER}"
-            await self._db.execute(statement, task, self.target)
+            await self._db.execute(statement, task, self.sink_table)
 
     async def remove_other_writers(self) -> None:
-        """Forget that other tasks fill the target, and let its rows count as a run that is older than any other."""
+        """Forget that other tasks fill the sink table, and let its rows count as a run that is older than any other."""
         for name in self.quoted_names.values():
             statement = f"DELETE FROM {name} WHERE task <> {PLACEHOLDER} AND target = {PLACEHOLDER}"
             await self._db.execute(statement, *self._scope.values())
-        # The target of a mirror of several tables is a pattern, so only the name tells that it has filled this one.
+        # The sink table of a mirror of several tables is a pattern, so only the name tells that it has filled this one.
         statement = f"DELETE FROM {self.quoted_names[TABLES]} WHERE task <> {PLACEHOLDER} AND name = {PLACEHOLDER}"
         await self._db.execute(statement, *self._scope.values())
         if await self.read_last_published_run() is None:
-            await self.upsert_row(build_target_row(published=(0, "0")))
+            await self.upsert_row(build_fence_row(published=(0, "0")))
 
     async def check_fence(self, context: SinkContext) -> None:
-        """Raise Permanent if a newer run has opened the target. None can do so before this transaction ends."""
+        """Raise Permanent if a newer run has opened the sink table. None can do so before this transaction ends."""
         for generation, run in await self.select_rows(TARGETS, "generation, run", self._db.for_share):
             require_current_run((context.generation, context.run), (generation, run))
 
@@ -377,7 +383,7 @@ class StateTables:
         return [StoredShard(*row) for row in rows]
 
     async def read_run(self, run: str) -> StoredRun:
-        """Read with one statement. No commit and no publish can change the result while the target is locked."""
+        """Read with one statement. No commit and no publish can change the result while the sink table is locked."""
         own, values = self.build_where()
         statement = StableStatement(
             f"SELECT run, high, {_SHARD_COLUMNS} FROM {self.quoted_names[POSITIONS]} "
@@ -392,12 +398,12 @@ class StateTables:
         )
 
     async def store_bookmarks(self, run: RunSummary, stored: str) -> None:
-        """Raise Permanent if the cursor has moved. `stored`: the bookmarks, read after the target was locked."""
+        """Raise Permanent if the cursor has moved. `stored`: the bookmarks, read after the sink table was locked."""
         if (text := advance_bookmarks(stored, run)) != stored:
             await self.upsert_row(build_bookmarks_row(text))
 
     async def select_rows(self, table: str, columns: str, lock: str = "", **where: Any) -> Sequence[Row]:
-        """Select the rows of a state table that belong to this task and target."""
+        """Select the rows of a state table that belong to this task and sink table."""
         text, values = self.build_where(**where)
         return await self._db.fetch_rows(
             StableStatement(f"SELECT {columns} FROM {self.quoted_names[table]} WHERE {text}{lock}"), *values

@@ -1,7 +1,7 @@
-"""Reads and writes the state of many targets at once. Their number does not change the number of statements.
+"""Reads and writes the state of many sink tables at once. Their number does not change the number of statements.
 
-A target is *settled* if no run has unpublished state there, which includes a target that is new. All others are left
-out, because a run that has begun must continue in the steps of `plugins.sql.writing.sink`.
+A sink table is *settled* if no run has unpublished state there, which includes a sink table that is new. All others are
+left out, because a run that has begun must continue in the steps of `plugins.sql.writing.sink`.
 
 Most tasks that upsert into a shared table run only once. Such a task stores a `CompactState` in the place of its
 identity, which stands for a dozen rows. These are written when the task returns: to repeat a run whose report was
@@ -40,12 +40,12 @@ from plugins.sql.writing.state import (
     TARGETS,
     StateRow,
     build_checkpoint_row,
+    build_fence_row,
     build_identity_row,
     build_table_row,
-    build_target_row,
 )
 
-Target = tuple[str, str]
+StateKey = tuple[str, str]
 """A task and the name of its table."""
 COMPACT_PREFIX = "receipt:"
 COMPACT_TASKS = "(several tasks)"
@@ -63,8 +63,8 @@ class CompactState(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclasses.dataclass
-class StoredTarget:
-    """A settled target.
+class StoredState:
+    """A settled sink table.
 
     `staging`: the staging tables that its runs have named. `min_rows`: see `COUNTS`. `has_other_writer`: another task
     fills the table too. `marks`: those of its last publish; see `newest_rows`.
@@ -88,7 +88,7 @@ class StoredTarget:
 
 
 @dataclasses.dataclass
-class StoredTargets:
+class StoredStates:
     """The state tables of one schema. The methods `add_*` collect rows for `flush_rows`. It needs a transaction."""
 
     db: Database
@@ -96,24 +96,24 @@ class StoredTargets:
     _rows: dict[tuple[str, bool], dict[tuple[str, ...], Mapping[str, Any]]] = dataclasses.field(default_factory=dict)
     """For each table and value of `is_new`, the added rows by their primary key."""
 
-    async def list_targets(self, task: str) -> list[str]:
-        """List all targets of a task, whatever their state."""
+    async def list_sink_tables(self, task: str) -> list[str]:
+        """List all sink tables of a task, whatever their state."""
         if not await self.place.has_table(self.db, TARGETS):
             return []
         statement = f"SELECT target FROM {self.place.quote_table(self.db, TARGETS)} WHERE task = {PLACEHOLDER}"
-        return [target for (target,) in await self.db.fetch_rows(statement, task)]
+        return [sink_table for (sink_table,) in await self.db.fetch_rows(statement, task)]
 
-    async def read_targets(
-        self, keys: Collection[Target], *, locks: bool, has_scopes: bool = False
-    ) -> dict[Target, StoredTarget]:
-        """Return the settled targets. `locks`: no run can open a published one, and no erasure can change it.
+    async def read_states(
+        self, keys: Collection[StateKey], *, locks: bool, has_scopes: bool = False
+    ) -> dict[StateKey, StoredState]:
+        """Return the settled sink tables. `locks`: no run can open a published one, and no erasure can change it.
 
         `has_scopes`: the tasks are scopes. They also have the claims of their owner, and see no other writer.
         """
         lock = f" ORDER BY 1, 2{self.db.for_update}" if locks else ""
         columns = "generation, run, published_generation, published, state_format"
-        targets = await self._select_rows(TARGETS, columns, keys, lock)
-        known = list(targets)
+        fences = await self._select_rows(TARGETS, columns, keys, lock)
+        known = list(fences)
         # The row without a run holds the bookmarks.
         is_needed = f" AND (position IS NOT NULL AND records > 0 OR run = '' OR run = '{MARKS_RUN}' AND shard = '')"
         positions = await self._select_rows(POSITIONS, "run, published, high", known, is_needed)
@@ -126,12 +126,12 @@ class StoredTargets:
         states = {}
         for key in keys:
             task, name = key
-            history = _build_settled_history(targets[key], identities[key], positions[key])
+            history = _build_settled_history(fences[key], identities[key], positions[key])
             # Another value of the option `table`, such as one with `{stream}`, also leads to this table.
-            has_other_target = any(target != name for target, *_ in writers[name])
-            if history is None or has_other_target:
+            has_other_sink_table = any(sink_table != name for sink_table, *_ in writers[name])
+            if history is None or has_other_sink_table:
                 continue
-            states[key] = StoredTarget(
+            states[key] = StoredState(
                 add_server_zone(self.db, history),
                 _group_claims(name, claims[key]),
                 staging=[table for (table,) in staging[key]],
@@ -141,7 +141,7 @@ class StoredTargets:
             )
         return states
 
-    async def _select_claims(self, keys: Collection[Target], *, has_scopes: bool) -> Mapping[Target, list[Row]]:
+    async def _select_claims(self, keys: Collection[StateKey], *, has_scopes: bool) -> Mapping[StateKey, list[Row]]:
         owners = {(task, name): (name_shared_owner(task), name) for task, name in keys} if has_scopes else {}
         claims = await self._select_rows(CLAIMS_TABLE, "claim, field", [*keys, *owners.values()])
         for key, owner in owners.items():
@@ -149,7 +149,7 @@ class StoredTargets:
         return claims
 
     async def _select_writers(self, names: Collection[str]) -> Mapping[str, list[Row]]:
-        """For each table, select the targets that fill it, each with the first and the last of its tasks."""
+        """For each table, select the sink tables that fill it, each with the first and the last of its tasks."""
         statement = (
             f"SELECT name, target, min(task), max(task) FROM {self.place.quote_table(self.db, TABLES)} "
             f"WHERE name IN ({_list_placeholders(names)}) GROUP BY name, target"
@@ -157,48 +157,46 @@ class StoredTargets:
         return group_rows(await self.db.fetch_rows(statement, *names))
 
     async def _select_rows(
-        self, table: str, columns: str, keys: Collection[Target], ending: str = ""
-    ) -> Mapping[Target, list[Row]]:
-        selected = defaultdict[Target, list[Row]](list)
+        self, table: str, columns: str, keys: Collection[StateKey], ending: str = ""
+    ) -> Mapping[StateKey, list[Row]]:
+        selected = defaultdict[StateKey, list[Row]](list)
         if keys:
-            rows, values = self._match_targets(table, keys)
-            statement = f"SELECT task, {_get_target_column(table)}, {columns} {rows}{ending}"
+            rows, values = self._match_keys(table, keys)
+            statement = f"SELECT task, {_get_table_column(table)}, {columns} {rows}{ending}"
             for task, name, *row in await self.db.fetch_rows(statement, *values):
                 selected[task, name].append(tuple(row))
         return selected
 
-    def _match_targets(self, table: str, keys: Collection[Target]) -> tuple[str, list[str]]:
-        """Build FROM and WHERE, with their values, for targets that have either one task or one table."""
+    def _match_keys(self, table: str, keys: Collection[StateKey]) -> tuple[str, list[str]]:
+        """Build FROM and WHERE, with their values, for sink tables that have either one task or one table."""
         tasks, names = map(set, zip(*keys, strict=True))
         assert 1 in (len(tasks), len(names))
-        where = (
-            f"task IN ({_list_placeholders(tasks)}) AND {_get_target_column(table)} IN ({_list_placeholders(names)})"
-        )
+        where = f"task IN ({_list_placeholders(tasks)}) AND {_get_table_column(table)} IN ({_list_placeholders(names)})"
         return f"FROM {self.place.quote_table(self.db, table)} WHERE {where}", [*tasks, *names]
 
-    async def forget_runs(self, keys: Collection[Target]) -> None:
-        """Delete what `SqlPublisher.drop_leftovers` would of the earlier runs of settled targets."""
+    async def forget_runs(self, keys: Collection[StateKey]) -> None:
+        """Delete what `SqlPublisher.drop_leftovers` would of the earlier runs of settled sink tables."""
         for table, condition in ((POSITIONS, " AND position IS NOT NULL"), (TABLES, "")):
-            rows, values = self._match_targets(table, keys)
+            rows, values = self._match_keys(table, keys)
             await self.db.execute(f"DELETE {rows}{condition}", *values)
 
-    def add_row(self, key: Target, row: StateRow, *, is_new: bool = False) -> None:
+    def add_row(self, key: StateKey, row: StateRow, *, is_new: bool = False) -> None:
         """Add a row. All rows of a state table must name the same columns.
 
         `is_new`: the database must refuse the row if another executor has stored one with its key meanwhile.
         """
-        task, target = key
-        self._add_values(row.table, {"task": task, "target": target, **row.values}, is_new=is_new)
+        task, sink_table = key
+        self._add_values(row.table, {"task": task, "target": sink_table, **row.values}, is_new=is_new)
 
     def _add_values(self, table: str, values: Mapping[str, Any], *, is_new: bool = False) -> None:
         primary_key = tuple(values[column] for column in PRIMARY_KEYS[table])
         self._rows.setdefault((table, is_new), {})[primary_key] = values
 
-    def add_run(self, key: Target, run: tuple[int, str], shards: Mapping[str, Checkpoint], *, is_first: bool) -> None:
+    def add_run(self, key: StateKey, run: tuple[int, str], shards: Mapping[str, Checkpoint], *, is_first: bool) -> None:
         """Add the rows of a published run. `run`: its generation and its id."""
         _, name = key
         _, run_id = run
-        self.add_row(key, build_target_row(opened=run, published=run), is_new=is_first)
+        self.add_row(key, build_fence_row(opened=run, published=run), is_new=is_first)
         self.add_row(key, build_table_row(run_id, name))
         for shard, end in shards.items():
             self.add_row(key, build_checkpoint_row(run_id, shard, end, PUBLISHED))
@@ -208,7 +206,7 @@ class StoredTargets:
             for field in fields - stored.get((name, claim), set()):
                 self._add_values(CLAIMS_TABLE, ownership.build_claim_row(name, claim, field))
 
-    def add_compact_state(self, key: Target, state: CompactState) -> None:
+    def add_compact_state(self, key: StateKey, state: CompactState) -> None:
         encoded = COMPACT_PREFIX + msgspec.json.encode(state, order="deterministic").decode()
         self.add_row(key, build_identity_row(encoded), is_new=True)
 
@@ -228,16 +226,19 @@ class StoredTargets:
 
 
 def _build_settled_history(
-    targets: Sequence[Row], identities: Sequence[Row], positions: Sequence[Row]
+    fences: Sequence[Row], identities: Sequence[Row], positions: Sequence[Row]
 ) -> SinkHistory | None:
-    """Build the history of a target from its rows in three state tables. None: it is not settled, or not readable."""
-    [(*opened, generation, run, state_format)] = targets or [(None, None, 0, "", STATE_FORMAT)]
+    """Build the history of a sink table from its rows in three state tables.
+
+    None: it is not settled, or not readable.
+    """
+    [(*opened, generation, run, state_format)] = fences or [(None, None, 0, "", STATE_FORMAT)]
     [(identity,)] = identities or [("",)]
     # The row without a run holds the bookmarks.
     shards = {(shard_run, status) for shard_run, status, _ in positions if shard_run not in ("", MARKS_RUN)}
     bookmarks = next((high for shard_run, _, high in positions if not shard_run), "")
 
-    # No run has opened the target since the last publish, and no shard has unpublished records.
+    # No run has opened the sink table since the last publish, and no shard has unpublished records.
     is_published = opened in ([None, None], [generation, run]) and shards <= {(run, PUBLISHED)}
     is_readable = state_format == STATE_FORMAT and not is_compact(identity)
     if not (is_published and is_readable):
@@ -266,11 +267,11 @@ async def expand_state(ownership: TableOwnership, name: str) -> None:
         for (identity,) in await ownership.state.select_rows(IDENTITIES, "identity", ownership.db.for_update):
             if is_compact(identity):
                 state = msgspec.json.decode(identity.removeprefix(COMPACT_PREFIX), type=CompactState)
-                targets = StoredTargets(ownership.db, ownership.state.place)
+                stored = StoredStates(ownership.db, ownership.state.place)
                 shards = {shard: Checkpoint(*end) for shard, end in state.shards.items()}
-                targets.add_run((ownership.task, name), (state.generation, state.run), shards, is_first=False)
-                targets.add_row((ownership.task, name), build_identity_row(state.identity))
-                await targets.flush_rows()
+                stored.add_run((ownership.task, name), (state.generation, state.run), shards, is_first=False)
+                stored.add_row((ownership.task, name), build_identity_row(state.identity))
+                await stored.flush_rows()
 
                 for claim in (TableClaim.OPENED, TableClaim.JOINED, TableClaim.PUBLISHED):
                     await ownership.add_claim(name, claim)
@@ -278,7 +279,7 @@ async def expand_state(ownership: TableOwnership, name: str) -> None:
                 await ownership.refresh_claims()
 
 
-def _get_target_column(table: str) -> str:
+def _get_table_column(table: str) -> str:
     return "name" if table == CLAIMS_TABLE else "target"
 
 

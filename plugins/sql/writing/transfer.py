@@ -237,16 +237,16 @@ class RowTransfer:
 
             new = f"{staging}_new"
             old = f"{staging}_old"
-            target, copy, gone = map(schemas.quote_table, (name, new, old))
+            quoted, copy, gone = map(schemas.quote_table, (name, new, old))
             await db.execute(f"DROP TABLE IF EXISTS {copy}, {gone}")
-            await db.execute(f"CREATE TABLE {copy} LIKE {target}")
+            await db.execute(f"CREATE TABLE {copy} LIKE {quoted}")
             await schemas.alter_table(new, await self._describe_existing_table(name), change)
 
             listed = db.quote_columns(column.name for column in columns)
             rows = self._build_staged_from_clause(name, shards)
             await db.execute(f"INSERT INTO {copy} ({listed}) SELECT {listed} {rows}", *shards.values)
 
-            await db.editor.execute_exclusive(f"RENAME TABLE {target} TO {gone}, {copy} TO {target}")
+            await db.editor.execute_exclusive(f"RENAME TABLE {quoted} TO {gone}, {copy} TO {quoted}")
             await schemas.drop_table(old)
             schemas.forget_table(name)
             del self._redefined[name]

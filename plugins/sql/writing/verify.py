@@ -68,7 +68,7 @@ class SqlVerifier(SinkPart):
     async def track_deletions(self, names: Sequence[str]) -> AsyncIterator[None]:
         """Note the rows that the block deletes from these tables, which other tasks may share. Needs a transaction."""
         before = {name: await self._count_rows(name) for name in names}
-        async with track_marked_rows(self, self.state.target):
+        async with track_marked_rows(self, self.state.sink_table):
             yield
         for name, rows in before.items():
             await self.state.record_deletions(name, max(0, rows - await self._count_rows(name)))
@@ -87,7 +87,7 @@ class SqlVerifier(SinkPart):
 
     async def check_rows(self, generation: int) -> RowCheck:
         """See `TracksNewestRows.check_rows`. It leaves out who else writes the table."""
-        name = self.state.target
+        name = self.state.sink_table
         async with self.db.transaction():
             counts = await self.state.select_rows(COUNTS, "min_rows", self.db.for_update, name=name)
             rows = await self._count_rows(name)
@@ -138,14 +138,14 @@ class SqlVerifier(SinkPart):
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        """Lock the target only to confirm a loss: without the lock, a commit or a publish can look like one."""
+        """Lock the sink table only to confirm a loss: without the lock, a commit or a publish can look like one."""
         stored = await self._read_shards(context.run, shards, self.db.for_share)  # waits for commits that have begun
         # In an upsert, records with one key share a row, so counts prove nothing.
         is_countable = context.mode != "upsert" and any(shard.has_staged_records for shard in stored)
         damaged: Collection[str] = ()
         if is_countable and not await self._is_staging_intact(context.run, stored):
             async with self.db.transaction():
-                await self.state.read_last_published_run()  # locks the target
+                await self.state.read_last_published_run()  # locks the sink table
                 stored = await self._read_shards(context.run, shards)
                 staging = await self._list_written_tables(context.run)
                 damaged = await self._find_damaged_shards(stored, staging)

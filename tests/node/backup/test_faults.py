@@ -57,7 +57,7 @@ def replay_backup(url: Path | str, at_ms: int = 1 << 42) -> BackupReplay:
 
 
 def list_backed_up_tasks(url: Path | str, at_ms: int = 1 << 42) -> set[str | None]:
-    return {history.group.name for history in replay_backup(url, at_ms).iter_histories()}
+    return {history.submission.name for history in replay_backup(url, at_ms).iter_histories()}
 
 
 def truncate_objects(folder: Path) -> None:

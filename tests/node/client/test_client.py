@@ -156,7 +156,7 @@ async def test_only_a_temporary_refusal_is_retried_on_another_node(nodes: Nodes)
     async with AsyncClient([first.url, second.url]) as client:
         task = parse_task_id((await client.submit_task(VALID_TASK)).id)
         assert task is not None
-        assert task.batch in second.harness.core.replicator.ensure_ledger(task.slot).batches
+        assert task.submission in second.harness.core.replicator.ensure_ledger(task.slot).submissions
     second.intake.refusal = build_refusal(422, "invalid", "no")
     async with AsyncClient([second.url, first.url]) as client:
         with pytest.raises(ProblemError, match="no"):

@@ -15,7 +15,7 @@ from collect_node.plugin import Record
 from node.spec.toml import format_task_file
 from tests.node.copy.conftest import read_result, run_copy
 from tests.node.copy.test_cursor_times import Api, api
-from tests.plugins.shared.tables.targets import TARGETS
+from tests.plugins.shared.tables.stores import STORES
 
 __all__ = ["api"]
 pytestmark = pytest.mark.slow
@@ -39,9 +39,9 @@ def table(_home: None, request: pytest.FixtureRequest, tmp_path: Path, monkeypat
             lambda: pq.read_table(name).to_pylist(),
             lambda: {field.name: str(field.type) for field in pq.read_table(name).schema},
         )
-    target = TARGETS[name](request.getfixturevalue)
-    sink = {"plugin": "sql" if name in SQL else name, **target.locate_table("copied")}
-    return Table(sink, lambda: target.read_table("copied"), lambda: target.describe_table("copied"))
+    store = STORES[name](request.getfixturevalue)
+    sink = {"plugin": "sql" if name in SQL else name, **store.locate_table("copied")}
+    return Table(sink, lambda: store.read_table("copied"), lambda: store.describe_table("copied"))
 
 
 def generate_rows(count: int) -> list[Record]:

@@ -20,7 +20,7 @@ from collect_node.plugin import Record
 from node.spec.toml import format_task_file
 from tests.node.copy.conftest import COMMAND
 from tests.plugins.buckets import Files
-from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore
 
 pytestmark = pytest.mark.slow
 TABLES = ["delta", "iceberg", "mongodb", "sqlalchemy", "clickhouse"]
@@ -54,20 +54,20 @@ def store(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mo
         access = {"endpoint": bucket.url, "access_key": "me", "secret_key": {"secret": "S3"}}
         sink = {"plugin": "jsonl", "path": f"{bucket.base}/items", "s3": access}
         return Store(sink, lambda: parse_files(bucket.read_files("items")), lambda: Files(bucket.url))
-    target = TARGETS[request.param](request.getfixturevalue)
+    store = STORES[request.param](request.getfixturevalue)
 
     def drop_rows() -> None:
         """The state of the sink stays."""
-        if isinstance(target, SqlTarget):
-            target.fetch_rows("DROP TABLE items")
-        elif isinstance(target, MongoTarget):
-            with target.open_collection("items") as collection:
+        if isinstance(store, SqlStore):
+            store.fetch_rows("DROP TABLE items")
+        elif isinstance(store, MongoStore):
+            with store.open_collection("items") as collection:
                 collection.drop()
         else:
             shutil.rmtree("items/_delta_log" if request.param == "delta" else "items/metadata")
 
-    sink = {"plugin": request.param, **target.locate_table("items")}
-    return Store(sink, lambda: target.read_table("items"), drop_rows)
+    sink = {"plugin": request.param, **store.locate_table("items")}
+    return Store(sink, lambda: store.read_table("items"), drop_rows)
 
 
 def change_source(script: str) -> None:

@@ -18,7 +18,7 @@ from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.lakes.formats import FORMATS
-from tests.plugins.shared.tables.targets import ClickHouseTarget
+from tests.plugins.shared.tables.stores import ClickHouseStore
 
 pytestmark = pytest.mark.slow
 ONCE = ("--follow", "--set", "source.idle_timeout=0.1")
@@ -158,10 +158,10 @@ def test_mongodb_continues_with_a_mask_key(mongodb: str, monkeypatch: pytest.Mon
 
 
 def test_a_journal_sink_continues(shop: str, clickhouse: int) -> None:
-    target = ClickHouseTarget(clickhouse)
-    copy = (shop, target.locate_table("a")["url"], "--keep-slot")
+    store = ClickHouseStore(clickhouse)
+    copy = (shop, store.locate_table("a")["url"], "--keep-slot")
     with follow_source(*copy):
-        target.fill_column("a", "mail", "kept")
+        store.fill_column("a", "mail", "kept")
     run_psql(shop, "INSERT INTO a VALUES (2, 'new')")
     catch_up(*copy)
-    assert sorted(row["mail"] for row in target.read_table("a")) == ["kept", "new"]
+    assert sorted(row["mail"] for row in store.read_table("a")) == ["kept", "new"]

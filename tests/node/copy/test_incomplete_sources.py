@@ -22,7 +22,7 @@ from tests.node.copy.test_deletes import (
     run_night,
 )
 from tests.node.copy.test_servers import create_database, run_psql
-from tests.plugins.shared.tables.targets import LakeTarget
+from tests.plugins.shared.tables.stores import LakeStore
 
 pytestmark = pytest.mark.slow
 ALL = list(range(1, 101))
@@ -212,7 +212,7 @@ def test_a_large_delete_is_remembered_by_a_sample() -> None:
 
 
 def open_lake(name: str) -> tuple[str, Callable[[], list[int]]]:
-    return f"{name}:./", lambda: sorted(row["n"] for row in LakeTarget(name, Path.cwd()).read_table("t"))
+    return f"{name}:./", lambda: sorted(row["n"] for row in LakeStore(name, Path.cwd()).read_table("t"))
 
 
 @pytest.mark.parametrize("sink", [pytest.param("delta", marks=pytest.mark.core), "iceberg"])

@@ -10,7 +10,7 @@ import pytest
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from tests.node.copy.conftest import read_result, run_copy
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore
 
 pytestmark = pytest.mark.slow
 
@@ -25,7 +25,7 @@ class Nights:
     """A job that has copied the first ten orders."""
 
     def __init__(self, request: pytest.FixtureRequest, sink: str, source: str, *options: str) -> None:
-        self.sink: Any = TARGETS[sink](request.getfixturevalue)
+        self.sink: Any = STORES[sink](request.getfixturevalue)
         place = self.sink.locate_table("")
         url = place.get("url", "").replace("sqlite:///", f"sqlite+pysqlite:///{Path.cwd().parent}/")
         self.job = [*SOURCES[source], url or f"../{place['path']}", "--incremental=version", *options]
@@ -51,14 +51,14 @@ class Nights:
         return "".join(warnings)
 
     def delete_copied_rows(self, first: int, last: int) -> None:
-        if isinstance(self.sink, MongoTarget):
+        if isinstance(self.sink, MongoStore):
             with self.sink.open_collection("orders") as orders:
                 orders.delete_many({"id": {"$gte": first, "$lte": last}})
         else:
             self.sink.fetch_rows(f"DELETE FROM orders WHERE id BETWEEN {first} AND {last}")
 
     def undo_updates(self) -> None:
-        if isinstance(self.sink, SqlTarget):
+        if isinstance(self.sink, SqlStore):
             self.sink.fetch_rows("UPDATE orders SET version = id")
         else:
             with self.sink.open_collection("orders") as orders:
@@ -137,7 +137,7 @@ def test_a_transformed_cursor_reads_all_rows(request: pytest.FixtureRequest) -> 
 
 
 def test_files_are_read_again(request: pytest.FixtureRequest) -> None:
-    sink: Any = TARGETS["sqlite"](request.getfixturevalue)
+    sink: Any = STORES["sqlite"](request.getfixturevalue)
     job = ["*.csv", "../shop.db", "--sink-table=orders", "--incremental=version", "--key=id"]
     for key, version in [(1, 20), (2, 10)]:  # the second file is late
         Path(f"{key}.csv").write_text(f"id,version\n{key},{version}\n")

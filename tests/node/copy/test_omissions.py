@@ -18,7 +18,7 @@ from tests.node.copy.conftest import read_error, read_result, run_copy
 from tests.node.copy.test_follow import LOG, follow_source, wait_for
 from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.shared.tables.targets import TARGETS
+from tests.plugins.shared.tables.stores import STORES
 from tests.plugins.sqlalchemy.test_sqlalchemy import URL
 from tests.plugins.sqlalchemy.test_sqlalchemy import Database as FirebirdDatabase
 
@@ -214,7 +214,7 @@ def locate_sink(kind: str, request: pytest.FixtureRequest) -> tuple[str, ...]:
     if kind == "sqlalchemy":
         FirebirdDatabase(Path.cwd()).connection.close()
         return URL, "--sink-table", "raw_{stream}"
-    url = TARGETS[kind](request.getfixturevalue).locate_table("").get("url", "copy.db")
+    url = STORES[kind](request.getfixturevalue).locate_table("").get("url", "copy.db")
     return url, "--sink-table", "raw_{stream}"
 
 

@@ -18,7 +18,7 @@ from plugins.sql.writing.state import POSITIONS
 from tests.node.copy.conftest import locate_state, read_result
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import query_sqlite
-from tests.plugins.shared.tables.targets import TARGETS
+from tests.plugins.shared.tables.stores import STORES
 
 pytestmark = pytest.mark.slow
 
@@ -108,13 +108,13 @@ def test_a_null_field_is_named_once(
     url: str, sink: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    target = TARGETS[sink](request.getfixturevalue)
+    store = STORES[sink](request.getfixturevalue)
     plugin = "sql" if sink in ("duckdb", "postgresql") else sink
     task = {
         "mode": "incremental",
         "incremental": {"field": "id"},
         "source": {"plugin": "http", "url": url},
-        "sink": {"plugin": plugin, **target.locate_table("copied")},
+        "sink": {"plugin": plugin, **store.locate_table("copied")},
     }
     Path("task.toml").write_text(format_task_file(task))
     nights: list[tuple[dict[str, Any], list[str]]] = [
@@ -126,7 +126,7 @@ def test_a_null_field_is_named_once(
     for key, (row, named) in enumerate(nights):
         serve_rows({"id": key, **row})
         assert select_warnings(copy_afresh("task.toml"), NO_COLUMN) == named
-    assert {row["id"]: row["closed"] for row in target.read_table("copied")} == {0: None, 1: None, 2: None, 3: 7}
+    assert {row["id"]: row["closed"] for row in store.read_table("copied")} == {0: None, 1: None, 2: None, 3: 7}
 
 
 @pytest.mark.parametrize("copy", [copy_afresh, copy_at_home])

@@ -25,7 +25,7 @@ from node.core.user_facts import SubmitOrigin
 from sharding.ids import parse_task_id
 from state import merge
 from state.commands import COMMAND_TYPES
-from state.entries import TaskGroup
+from state.entries import SubmissionFacts
 from state.facts import FIRST_RUN, RunFact
 from state.replication.messages import Append, Resend, Send, WriteSettled
 
@@ -109,9 +109,9 @@ class CoreHarness:
 
     def _apply_effect(self, effect: object) -> None:
         match effect:
-            case Append(batch, items):
+            case Append(serial, items):
                 self.log.update({item[:3]: item[3] for item in items})
-                self.appends.append(batch)
+                self.appends.append(serial)
                 if self.durable:
                     self.sync_disk()
             case RunJobs(jobs):
@@ -128,8 +128,8 @@ class CoreHarness:
             case Resend(to, ranges):
                 envelopes = [self.log[s, a, n] for s, a, low, high in ranges for n in range(low, high + 1)]
                 self.outbox.append((to, messages.Envelopes(envelopes)))
-            case SavePromises(batch, _):
-                self.core.on_promises_saved(batch, self.now, self.wall)
+            case SavePromises(serial, _):
+                self.core.on_promises_saved(serial, self.now, self.wall)
             case WriteSettled(write_id, level):
                 self.levels[write_id] = level
             case Notice():
@@ -138,9 +138,9 @@ class CoreHarness:
                 pass
 
     def sync_disk(self) -> None:
-        batches, self.appends = self.appends, []
-        for batch in batches:
-            self.core.on_log_appended(batch, self.now, self.wall)
+        serials, self.appends = self.appends, []
+        for serial in serials:
+            self.core.on_log_appended(serial, self.now, self.wall)
 
     def advance(self, seconds: float = 0.1, *, pace: float = 0.1) -> None:
         """Advance the clock, with a tick every `pace` seconds."""
@@ -168,8 +168,8 @@ class CoreHarness:
         assert at is not None
         command = msgspec.convert({**arguments, "run": run}, COMMAND_TYPES[kind])
         fact = user_facts.build_command_fact(
-            self.core.replicator.ensure_ledger(at.slot), at.batch, [at.group_index], command, writer=self.core.writer,
-            key=str(next(self._keys)), now_ms=self.wall,
+            self.core.replicator.ensure_ledger(at.slot), at.submission, [at.task_index], command,
+            writer=self.core.writer, key=str(next(self._keys)), now_ms=self.wall,
         )  # fmt: skip
         self.core.write_facts(at.slot, [fact], self.now, self.wall)
         self.flush()
@@ -214,10 +214,10 @@ class CoreHarness:
 
     # ---- queries
 
-    def locate_task(self, task: str) -> tuple[TaskGroup, int]:
+    def locate_task(self, task: str) -> tuple[SubmissionFacts, int]:
         at = parse_task_id(task)
         assert at is not None
-        return self.core.replicator.ensure_ledger(at.slot).batches[at.batch], at.group_index
+        return self.core.replicator.ensure_ledger(at.slot).submissions[at.submission], at.task_index
 
     def get_reader(self, task: str) -> TaskReader:
         at = parse_task_id(task)
@@ -225,15 +225,15 @@ class CoreHarness:
         return TaskReader(self.core, at, self.wall)
 
     def get_run_fact(self, task: str, run: str = FIRST_RUN) -> RunFact | None:
-        batch, place = self.locate_task(task)
-        facts = batch.tasks.get(place)
+        submission, place = self.locate_task(task)
+        facts = submission.tasks.get(place)
         return merge.pick_run_fact(facts.runs[run].facts) if facts is not None and run in facts.runs else None
 
     def run_state(self, task: str, run: str = FIRST_RUN) -> str:
         """The state of a run in the ledger; "" if it is not there yet."""
-        batch, place = self.locate_task(task)
-        if run == FIRST_RUN and place in batch.done:
-            outcome = batch.find_outcome(place)
+        submission, place = self.locate_task(task)
+        if run == FIRST_RUN and place in submission.done:
+            outcome = submission.find_outcome(place)
             assert outcome is not None
             return outcome.group.state
         fact = self.get_run_fact(task, run)

@@ -73,7 +73,7 @@ def test_a_fact_of_an_unknown_kind_is_relayed_and_hashed_and_not_read() -> None:
         == []
     )
     assert first.heads == {author: 1}
-    assert first.batches == {}
+    assert first.submissions == {}
     assert first.hash_content() == other.hash_content() != Ledger(1, lambda: 4).hash_content()
 
 

@@ -40,7 +40,7 @@ class LoneNode:
         self.core = Core(
             A, Boot(boot), CoreConfig(slots=8, leases=LeaseConfig.local()), rng=rng,
             client_id=lambda: rng.getrandbits(52), sharded=lambda _: True,
-            load_archived=self.storage.batches.take_intact_facts, founded=True,
+            load_archived=self.storage.submissions.take_intact_facts, founded=True,
         )  # fmt: skip
         self.driver = CoreDriver(
             self.core, self.storage, CompactionPolicy(), send=partial(wire.send, A), on_notice=lambda _: None

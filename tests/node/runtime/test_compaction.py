@@ -23,7 +23,7 @@ async def node(tmp_path: Path) -> AsyncIterator[LoneNode]:
 
 
 async def test_a_damaged_row_is_refused_with_the_file_and_the_remedy(node: LoneNode) -> None:
-    node.storage.batches.put(3, msgspec.structs.replace(make_row("one"), data=b"rot"))
+    node.storage.submissions.put(3, msgspec.structs.replace(make_row("one"), data=b"rot"))
     assert node.driver.compactor.read_archived(3, "two") is None
     with pytest.raises(Refused, match=r"archive\.sqlite is damaged at one; .*--salvage") as caught:
         node.driver.compactor.read_archived(3, "one")
@@ -57,7 +57,7 @@ async def test_the_slot_of_a_frequent_task_does_not_grow_with_its_runs(node: Lon
     compactor = Compactor(harness.core, node.storage, policy, flush_soon=harness.flush, clock=lambda: harness.now)
     compactor.start()
     harness.submit(make_spec("many", schedule="every 1m"), name="frequent")
-    (ledger,) = [ledger for ledger in harness.core.replicator.ledgers.values() if ledger.batches]
+    (ledger,) = [ledger for ledger in harness.core.replicator.ledgers.values() if ledger.submissions]
     stored_facts = []
     for number in range(150):
         harness.complete_next_run(number, notes={})

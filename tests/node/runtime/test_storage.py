@@ -26,7 +26,7 @@ async def test_a_log_without_its_archive_is_refused(tmp_path: Path) -> None:
     node.start()
     await node.submit("k")
     await node.driver.close()
-    node.storage.batches.archive.path.unlink()
+    node.storage.submissions.archive.path.unlink()
     with pytest.raises(UnreadableStorage, match=r"archive\.sqlite is missing.*--salvage"):
         Storage(tmp_path)
     assert await restart_and_hash(tmp_path, salvage=True) == node.get_ledger_hashes()

@@ -24,13 +24,13 @@ async def compactor(harness: CoreHarness, tmp_path: Path) -> AsyncIterator[Compa
     """Of a node that has seven more tasks in its archive, of another tenant."""
     async with open_host(harness, tmp_path) as host:
         row = ArchiveRow("archived", 1, False, "sales", None, {"succeeded": 7, "failed": 0}, compress_facts([]))
-        host.driver.storage.batches.put(0, row)
+        host.driver.storage.submissions.put(0, row)
         yield host.driver.compactor
 
 
 @pytest.fixture
 def counts(compactor: Compactor) -> TaskCounts:
-    return TaskCounts(compactor.core, compactor.batches.archive.counts)
+    return TaskCounts(compactor.core, compactor.submissions.archive.counts)
 
 
 async def test_every_task_is_counted_in_its_state(

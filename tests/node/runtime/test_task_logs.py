@@ -11,12 +11,12 @@ from node.logs import keep_only_critical_logs
 from node.runtime import task_log_file, task_logs
 from node.runtime.task_log_file import FILE_NAME, GAP_TEXT, LineQuery, TaskLogFile
 from node.runtime.task_logs import LOST_TEXT, TaskLogs, reencrypt_task_logs
-from sharding.ids import TaskId, derive_batch_name
+from sharding.ids import TaskId, derive_submission_id
 from sharding.slots import hash_task_name, make_slot
 from state.storage.cipher import PLAIN, Cipher
 
-BATCH = derive_batch_name(hash_task_name("default", "orders"))
-TASKS = [str(TaskId(make_slot("eu", 0), BATCH, index)) for index in range(20)]
+SUBMISSION = derive_submission_id(hash_task_name("default", "orders"))
+TASKS = [str(TaskId(make_slot("eu", 0), SUBMISSION, index)) for index in range(20)]
 
 
 @asynccontextmanager

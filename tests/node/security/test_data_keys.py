@@ -90,7 +90,7 @@ def test_an_interrupted_change_is_finished_or_undone_at_the_next_start(tmp_path:
     assert all(DataKeys(tmp_path, EncryptionConfig(key=key, state=state)).needs_rewrite for state in (True, False))
 
 
-def test_archived_batches_are_rewritten(tmp_path: Path) -> None:
+def test_archived_submissions_are_rewritten(tmp_path: Path) -> None:
     row = ArchiveRow("b", 1, False, "default", None, {}, CANARY)
     plain, encrypted = Archive(tmp_path / "a"), Archive(tmp_path / "a", Cipher([FIRST_KEY.encode()]))
     plain.stage_row(1, row)

@@ -12,12 +12,12 @@ import pymongo
 import pytest
 
 from node.core.protocol.jobs import JobReport, TaskPast
-from node.execution.host.job_calls import TargetSlotsJob
+from node.execution.host.job_calls import ReplicationSlotsJob
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
 from node.services.alerts.change_lag import _find_target_lag
-from node.targets.slots import handle_slots
+from node.targets.replication_slots import handle_slots
 from state.facts import BoundNames
 from tests.node.copy.conftest import run_copy
 from tests.node.copy.test_follow import LOG, follow_source, wait_for
@@ -254,7 +254,7 @@ async def test_a_missing_target_whose_slot_cannot_be_checked_raises_an_alert(sho
     shops.write_list(**tenants.list_entries("a"), down="nowhere")
     await shops.plan()
     shops.write_list(**tenants.list_entries("a"))
-    slots = await handle_slots(JobPlugins(TargetSlotsJob(1, drops=False).to_job(await shops.plan()), shops.host))
+    slots = await handle_slots(JobPlugins(ReplicationSlotsJob(1, drops=False).to_job(await shops.plan()), shops.host))
     harness = CoreHarness()
     harness.set_members()
     (task,) = harness.submit(make_spec(), name="orders")

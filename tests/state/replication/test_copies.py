@@ -51,7 +51,7 @@ def list_holders(harnesses: list[CoreHarness], task: str) -> set[str]:
     """Names of the nodes that have the task on disk."""
     at = parse_task_id(task)
     assert at is not None
-    needle = f"b|{at.batch}|".encode()
+    needle = f"b|{at.submission}|".encode()
     return {d.name for d in harnesses if any(key[0] == at.slot and needle in data for key, data in d.log.items())}
 
 
@@ -145,7 +145,7 @@ def test_a_dead_replica_is_waited_for_until_it_is_forgotten() -> None:
     set_members(alive, make_drained_member("a"), make_member("b"), make_member("c"), gone)
     advance_all(alive, 4.0)
     assert not leaving.core.copies.list_unsafe_slots(), "two nodes can keep two copies, and have them"
-    assert leaving.core.copies.get_target_copies(0) == 2
+    assert leaving.core.copies.get_wanted_copies(0) == 2
 
 
 def test_the_last_one_is_a_replica_although_it_is_drained() -> None:

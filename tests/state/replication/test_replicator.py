@@ -276,7 +276,7 @@ def test_a_former_replica_sends_on_data_that_only_it_has() -> None:
         stray += alone.name not in owners
         for harness in harnesses:
             if harness.name in owners:
-                assert at.batch in harness.core.replicator.ledgers[at.slot].batches
+                assert at.submission in harness.core.replicator.ledgers[at.slot].submissions
     assert stray > 0
 
 
@@ -299,8 +299,8 @@ def test_slots_out_of_range_are_not_taken_up() -> None:
 
 
 def test_an_older_snapshot_does_not_report_changes_that_the_archive_replaced() -> None:
-    """The batch is over and archived here; then the base of a replica comes that knows one author's end and not the
-    other's."""
+    """The submission is over and archived here; then the base of a replica comes that knows one author's end and not
+    the other's."""
     (harness,) = make_mesh("a")
     client, writer, steward = itertools.count(1), Writer("b.1"), Writer("c.1")
     older, newer = (Ledger(0, lambda: next(client)) for _ in range(2))
@@ -314,7 +314,7 @@ def test_an_older_snapshot_does_not_report_changes_that_the_archive_replaced() -
     archived = newer.compact(["p"])["p"]
     older.compact()
     reported: list[FactChange] = []
-    harness.core._read_archived = lambda _slot, _batch: archived
+    harness.core._read_archived = lambda _slot, _submission: archived
     harness.core.listeners.append(lambda _slot, changes, _author: reported.extend(changes))
     harness.core.replicator.merge_snapshot(older.build_snapshot(), {})
     assert [fact.state for at, fact in reported if at == key and isinstance(fact, RunFact)] == ["succeeded"]

@@ -15,11 +15,17 @@ OpenArchive = Callable[[], Archive]
 
 
 def make_row(
-    batch: str, *, ended_ms: int = 1000, lasting: bool = False, states: dict[str, int] | None = None
+    submission: str, *, ended_ms: int = 1000, lasting: bool = False, states: dict[str, int] | None = None
 ) -> ArchiveRow:
-    facts = [StoredFact(f"b|{batch}|0|a.1", b"spec" * 100), StoredFact(f"r|{batch}|0|x|a.1", b"run", 7, 3, 1)]
+    facts = [StoredFact(f"b|{submission}|0|a.1", b"spec" * 100), StoredFact(f"r|{submission}|0|x|a.1", b"run", 7, 3, 1)]
     return ArchiveRow(
-        batch, ended_ms, lasting, "t", "name" if lasting else None, states or {"succeeded": 2}, compress_facts(facts)
+        submission,
+        ended_ms,
+        lasting,
+        "t",
+        "name" if lasting else None,
+        states or {"succeeded": 2},
+        compress_facts(facts),
     )
 
 
@@ -41,7 +47,7 @@ def test_staged_rows_are_readable_at_once_and_durable_after_the_commit(open_arch
     archive.stage_snapshot(3, b"base")
     assert archive.has_staged_writes
     assert archive.get(3, "one") == make_row("one")
-    assert archive.list_batch_names(3) == ["one"]
+    assert archive.list_submission_ids(3) == ["one"]
     archive = open_archive()  # a crash before the commit
     assert archive.get(3, "one") is None
     archive.stage_row(3, make_row("one"))
@@ -51,8 +57,8 @@ def test_staged_rows_are_readable_at_once_and_durable_after_the_commit(open_arch
     archive = open_archive()
     assert archive.get(3, "one") == make_row("one")
     assert list(archive.iter_snapshots()) == [b"base"]
-    assert [(o.batch, o.data) for o in archive.list_row_headers(3)] == [("one", b"")]
-    assert archive.list_batch_names(4) == []
+    assert [(o.submission, o.data) for o in archive.list_row_headers(3)] == [("one", b"")]
+    assert archive.list_submission_ids(4) == []
 
 
 def test_replaced_tasks_are_counted_once(open_archive: OpenArchive) -> None:
@@ -76,9 +82,9 @@ def test_expired_rows_are_deleted_and_named_tasks_stay(open_archive: OpenArchive
     ):
         archive.stage_row(3, archived)
     archive.commit()
-    assert [(slot, gone.batch) for slot, gone in archive.list_expired(50)] == [(3, "old")]
+    assert [(slot, gone.submission) for slot, gone in archive.list_expired(50)] == [(3, "old")]
     archive.delete_expired_rows(50)
-    assert archive.list_batch_names(3) == ["kept", "new"]
+    assert archive.list_submission_ids(3) == ["kept", "new"]
 
 
 def test_a_full_disk_loses_nothing_that_is_staged(open_archive: OpenArchive) -> None:
@@ -93,7 +99,7 @@ def test_a_full_disk_loses_nothing_that_is_staged(open_archive: OpenArchive) -> 
     assert archive.get(3, "one") == make_row("one")
     archive._writer.execute("pragma max_page_count=100000")
     archive.commit()
-    assert open_archive().list_batch_names(3) == ["large", "one"]
+    assert open_archive().list_submission_ids(3) == ["large", "one"]
 
 
 def test_two_copies_of_a_row_are_merged_fact_by_fact() -> None:

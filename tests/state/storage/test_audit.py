@@ -18,7 +18,7 @@ START = (-1, "")
 
 @pytest.fixture
 def archive(tmp_path: Path) -> Iterator[Archive]:
-    """Slots 3 and 4 with a base each and five batches each; open, as in a node that runs."""
+    """Slots 3 and 4 with a base each and five submissions each; open, as in a node that runs."""
     opened = Archive(tmp_path / "a.sqlite")
     for slot in (3, 4):
         opened.stage_snapshot(slot, encode_snapshot(Snapshot(VERSION, slot, {"a.1": 7}, {}, {}, [])))
@@ -55,7 +55,7 @@ def test_an_intact_archive_is_read_to_its_end(archive: Archive) -> None:
 )  # fmt: skip
 def test_a_changed_row_is_found(archive: Archive, change_to: str) -> None:
     execute_sql(archive, f"update archived set {change_to} where slot = 4 and batch = 'b1'")
-    assert [(d.slot, d.batch) for d in audit_archive(archive.path, START, 100).damaged] == [(4, "b1")]
+    assert [(d.slot, d.submission) for d in audit_archive(archive.path, START, 100).damaged] == [(4, "b1")]
     with pytest.raises(CorruptData):
         archive.get(4, "b1")
     assert archive.get(3, "b1") == make_row("b1", lasting=True)
@@ -77,7 +77,7 @@ def test_an_invalid_checksum_is_damage(archive: Archive) -> None:
 @pytest.mark.parametrize("data", [b"\x00", encode_snapshot(Snapshot(VERSION, 3, {"a.1": 6}, {}, {}, []))])
 def test_a_changed_snapshot_is_found(archive: Archive, data: bytes) -> None:
     execute_sql(archive, f"update base set data = x'{data.hex()}' where slot = 3")
-    assert [(d.slot, d.batch) for d in audit_archive(archive.path, START, 100).damaged] == [(3, SNAPSHOT_NAME)]
+    assert [(d.slot, d.submission) for d in audit_archive(archive.path, START, 100).damaged] == [(3, SNAPSHOT_NAME)]
     with pytest.raises(CorruptData):
         list(archive.iter_snapshots())
 

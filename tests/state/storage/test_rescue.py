@@ -14,10 +14,10 @@ from tests.state.storage.test_archive import make_row
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """Slots 3 and 4 with a base each, slot 3 with two batches, slot 4 with one."""
+    """Slots 3 and 4 with a base each, slot 3 with two submissions, slot 4 with one."""
     archive = Archive(tmp_path / "a.sqlite")
-    for slot, batch in ((3, "one"), (3, "two"), (4, "one")):
-        archive.stage_row(slot, make_row(batch))
+    for slot, submission in ((3, "one"), (3, "two"), (4, "one")):
+        archive.stage_row(slot, make_row(submission))
         archive.stage_snapshot(slot, encode_snapshot(Snapshot(VERSION, slot, {}, {}, {}, [])))
     archive.commit()
     archive.close()
@@ -33,12 +33,12 @@ def corrupt_slot(path: Path, table: str, slot: int) -> None:
 
 def read_contents(path: Path) -> tuple[int, list[str], list[str]]:
     archive = Archive(path)
-    batches = archive.list_batch_names(3), archive.list_batch_names(4)
+    submissions = archive.list_submission_ids(3), archive.list_submission_ids(4)
     archive.close()
     db = sqlite3.connect(path)
     (bases,) = db.execute("select count(*) from base").fetchone()
     db.close()
-    return bases, *batches
+    return bases, *submissions
 
 
 def test_intact_data_stays_unchanged(path: Path) -> None:

@@ -248,7 +248,7 @@ async function startDraft(wizard) {
   await startTask(wizard, task, { runsNow: true });
 }
 
-/** Create the task and open it. `runsNow`: a scheduled task does not wait for its first time slot. */
+/** Create the task and open it. `runsNow`: a scheduled task does not wait for its first scheduled time. */
 export async function startTask(wizard, task, { runsNow = false } = {}) {
   const plans = await post('/v1/tasks/plan', task);
   if (plans.some(({ does }) => does !== 'create')) {

@@ -62,7 +62,7 @@ def test_runs_like_a_normal_run_are_normal_until_that_is_undone() -> None:
     assert feed.run(JobCounts(400, 400))
     run = feed.get_reader().list_runs()[-1].id
     feed.harness.send_command(feed.id, "normal", run=run)
-    assert feed.get_reader().live_task.past.recent[run].anomalies == []
+    assert feed.get_reader().live_task.past_runs.recent[run].anomalies == []
     assert [bool(feed.run(JobCounts(n, n))) for n in (420, 1000, 100)] == [False, False, True]
     feed.harness.send_command(feed.id, "unusual", run=run)
     assert feed.run(JobCounts(420, 420))

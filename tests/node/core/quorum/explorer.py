@@ -138,7 +138,7 @@ class SimulatedNode:
             if self.boot == boot and self.up:
                 self.disk.extend(self.unsynced[:count])
                 del self.unsynced[:count]
-                self.run(lambda: self.leases.on_promises_saved(effect.batch))
+                self.run(lambda: self.leases.on_promises_saved(effect.serial))
 
         self.world.after_write(self.name, synced)
         if self.world.rng.random() < 0.03:  # a crash between what it decided and what its disk holds

@@ -30,8 +30,8 @@ def run_with_two_letters(harness: CoreHarness, **fields: object) -> tuple[str, l
     harness.advance()
     harness.end_job(harness.only_job("publish", task))
     harness.advance()
-    batch, place = harness.locate_task(task)
-    ids = [letter.id for _, letter in list_dead_letters(batch.tasks[place])]
+    submission, place = harness.locate_task(task)
+    ids = [letter.id for _, letter in list_dead_letters(submission.tasks[place])]
     return task, [{"id": letter_id, "record": {}} for letter_id in ids]
 
 
@@ -75,8 +75,8 @@ def run_again(harness: CoreHarness, task: str, run: str, letters: tuple[DeadLett
     harness.advance()
     harness.end_job(harness.only_job("publish", task))
     harness.advance()
-    batch, place = harness.locate_task(task)
-    return [f"{run}: {letter.id}" for run, letter in list_dead_letters(batch.tasks[place])]
+    submission, place = harness.locate_task(task)
+    return [f"{run}: {letter.id}" for run, letter in list_dead_letters(submission.tasks[place])]
 
 
 @pytest.mark.parametrize(

@@ -44,8 +44,8 @@ def get_task_id(harness: CoreHarness) -> str:
 
 
 def list_letter_ids(harness: CoreHarness) -> list[str]:
-    batch, place = harness.locate_task(get_task_id(harness))
-    return [letter.id for _, letter in merge.list_dead_letters(batch.tasks[place])]
+    submission, place = harness.locate_task(get_task_id(harness))
+    return [letter.id for _, letter in merge.list_dead_letters(submission.tasks[place])]
 
 
 def request_replay(harness: CoreHarness, run: str) -> None:
@@ -58,11 +58,11 @@ def receive_foreign_replay(harness: CoreHarness, run: str, cleared: list[str]) -
     """Another node reports a replay that has succeeded and cleared these letters."""
     at = parse_task_id(get_task_id(harness))
     assert at is not None
-    place = (at.batch, at.group_index, run, harness.core.writer)
+    place = (at.submission, at.task_index, run, harness.core.writer)
     ended = RunFact(token=(1, "z", 1), state="succeeded", scheduled_ms=1, started_ms=1, finished_ms=2)
     facts = [
-        (at.batch, model.make_fact_key("x", *place, 1 << 30), ClearedLetters(cleared)),
-        (at.batch, model.make_fact_key("r", *place), ended),
+        (at.submission, model.make_fact_key("x", *place, 1 << 30), ClearedLetters(cleared)),
+        (at.submission, model.make_fact_key("r", *place), ended),
     ]
     harness.core.write_facts(at.slot, facts, harness.now, harness.wall)
     harness.flush()
@@ -85,8 +85,8 @@ def test_a_record_is_replayed_from_the_step_that_refused_it(harness: CoreHarness
     request_replay(harness, RUNS[0])
     job = harness.only_job("shard")
     steps = {letter["edited"]: passed for letter, passed in zip(job.letters, job.passed, strict=True)}
-    batch, place = harness.locate_task(get_task_id(harness))
-    positions = {letter.id: letter.position for _, letter in merge.list_dead_letters(batch.tasks[place])}
+    submission, place = harness.locate_task(get_task_id(harness))
+    positions = {letter.id: letter.position for _, letter in merge.list_dead_letters(submission.tasks[place])}
     assert {tuple(positions[name]): passed for name, passed in steps.items()} == {(9, 1, 0): 0, (9, 3, 0): 2}
 
 

@@ -87,8 +87,8 @@ def test_a_node_without_a_successor_records_its_last_progress_when_it_stops() ->
     harness.end_job(job, "progress", written=10, position=10, initial_records=0)
 
     def read_position() -> object:
-        batch, index = harness.locate_task(task)
-        (run,) = batch.tasks[index].runs.values()
+        submission, index = harness.locate_task(task)
+        (run,) = submission.tasks[index].runs.values()
         return merge_live_shards(run)["0"].position
 
     harness.core.executor.set_paused(paused=True)

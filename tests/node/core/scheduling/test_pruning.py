@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gossip.member import MemberState
-from node.core.history import TaskGroupHistory
+from node.core.history import SubmissionHistory
 from node.core.protocol.jobs import DeadLetter
 from node.core.scheduling import pruning
 from node.services.tasks.read import list_abandoned_runs
@@ -99,7 +99,7 @@ def test_restoring_facts_of_pruned_runs_reports_no_change() -> None:
     stored, runs = get_stored_facts(harness, task), harness.get_reader(task).list_runs()
     reported: list[object] = []
     harness.core.listeners.append(lambda _slot, changes, _author: reported.extend(changes))
-    assert harness.core.replicator.restore_batch(harness.get_reader(task).id.slot, old_facts)
+    assert harness.core.replicator.restore_submission(harness.get_reader(task).id.slot, old_facts)
     assert reported == []
     assert harness.get_reader(task).list_runs() == runs
     assert get_stored_facts(harness, task) == stored
@@ -120,9 +120,9 @@ def test_a_new_steward_knows_the_hours_of_pruned_runs() -> None:
         complete_run(harness, number, written=1000 if number < 10 else 10)
     at = harness.get_reader(task).id
     band = (
-        TaskGroupHistory(at.slot, at.batch, get_stored_facts(harness, task))
+        SubmissionHistory(at.slot, at.submission, get_stored_facts(harness, task))
         .build_task()
-        .past.predict_records(morning + 7 * 86_400_000)
+        .past_runs.predict_records(morning + 7 * 86_400_000)
     )
     assert band is not None
     assert band.expected == 1000
@@ -174,7 +174,7 @@ def test_both_sides_of_a_partition_keep_what_the_other_has_collected(apart: int)
     assert (get_visible_state(b, task), get_stored_facts(b, task)) == (get_visible_state(a, task), facts)
     for seed in range(10):
         mixed = random.Random(seed).sample([*old, *facts], len(old) + len(facts))
-        merged_facts = TaskGroupHistory(reader.id.slot, reader.id.batch, mixed).build_task().facts
+        merged_facts = SubmissionHistory(reader.id.slot, reader.id.submission, mixed).build_task().facts
         assert (merged_facts.summaries, merged_facts.runs.keys()) == ((summary,), reader.facts.runs.keys())
         assert merge.list_dead_letters(merged_facts) == merge.list_dead_letters(reader.facts)
 

@@ -248,8 +248,8 @@ def test_a_field_is_stored_with_one_shard_only(harness: CoreHarness) -> None:
     fact = harness.get_run_fact(task)
     assert fact is not None
     assert fact.totals.fields == {"": ["id", "size"]}
-    batch, place = harness.locate_task(task)
-    (run,) = batch.tasks[place].runs.values()
+    submission, place = harness.locate_task(task)
+    (run,) = submission.tasks[place].runs.values()
     stored = [ended.totals.fields for ended in run.ended.values()]
     assert sorted(stored, key=str) == [{"": ["id"]}, {"": ["size"]}, {}]
 
@@ -322,8 +322,8 @@ def test_a_replay_of_dead_letters_does_not_move_the_source_position(harness: Cor
         harness.only_job("solo"), position="p", letters=(letter,), counts=JobCounts(read=2, written=1, dead=1)
     )
     harness.advance()
-    batch, place = harness.locate_task(task)
-    listed = [{"id": letter.id, "record": {"a": 1}} for _, letter in merge.list_dead_letters(batch.tasks[place])]
+    submission, place = harness.locate_task(task)
+    listed = [{"id": letter.id, "record": {"a": 1}} for _, letter in merge.list_dead_letters(submission.tasks[place])]
     harness.send_command(task, "letters", run="2", letters=listed)
     harness.advance()
     harness.end_job(harness.only_job("shard"), state, position=1, retryable=False)

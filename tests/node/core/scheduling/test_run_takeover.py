@@ -128,7 +128,7 @@ def test_the_start_of_a_run_that_is_prepared_again_is_recorded() -> None:
     late = msgspec.structs.replace(fact, state="succeeded", cursor=100, published=True)
     harness.core.write_facts(
         at.slot,
-        [(at.batch, make_fact_key("r", at.batch, at.group_index, "late", "other.1"), late)],
+        [(at.submission, make_fact_key("r", at.submission, at.task_index, "late", "other.1"), late)],
         harness.now,
         harness.wall,
     )
@@ -183,9 +183,9 @@ def test_a_published_run_does_not_count_the_shards_of_another_plan() -> None:
     harness.advance()
     at = parse_task_id(task)
     assert at is not None
-    key = make_fact_key("d", at.batch, at.group_index, FIRST_RUN, "other.1", 7)
+    key = make_fact_key("d", at.submission, at.task_index, FIRST_RUN, "other.1", 7)
     ended = EndedShard("y", (0, "other", 1), "succeeded", totals=Totals(2, 2))
-    harness.core.write_facts(at.slot, [(at.batch, key, FinishedShards([ended]))], harness.now, harness.wall)
+    harness.core.write_facts(at.slot, [(at.submission, key, FinishedShards([ended]))], harness.now, harness.wall)
     harness.flush()
     (run,) = TaskReader(harness.core, at, WALL_START_MS).list_runs()
     assert run.records.written == 3
@@ -197,7 +197,7 @@ def receive_fact(harness: CoreHarness, task: str, key: str, fact: Fact) -> None:
     assert at is not None
     other = CoreHarness("z")
     other.set_members()
-    other.core.replicator.write(at.slot, [(at.batch, key, fact)], other.now)
+    other.core.replicator.write(at.slot, [(at.submission, key, fact)], other.now)
     other.flush()
     harness.core.handle_message(other.name, Envelopes(list(other.log.values())), harness.now, harness.wall)
     harness.flush()
@@ -209,11 +209,11 @@ def test_a_live_task_that_another_steward_ended_in_bulk_is_stopped() -> None:
     job = harness.only_job("solo")
     harness.end_job(job, "progress")
     at = harness.get_reader(task).id
-    group = BulkGroup(at.slot, at.batch, "t", 5, [0])
+    group = BulkGroup(at.slot, at.submission, "t", 5, [0])
     group.mark_tasks_succeeded(group.lease_tasks(1, harness.name, 0.0), JobCounts(1, 1))
     outcomes = group.take_outcomes(WALL_START_MS)
     assert outcomes is not None
-    receive_fact(harness, task, make_fact_key("o", at.batch, OTHER_WRITER, 1), outcomes)
+    receive_fact(harness, task, make_fact_key("o", at.submission, OTHER_WRITER, 1), outcomes)
     assert harness.run_state(task) == "succeeded"
     assert harness.stops == [(job.key, False)]
     assert not harness.core.steward.scheduler.tasks
@@ -239,7 +239,7 @@ def start_run_without_command(*commands: str, missing: int = 1, **fields: Any) -
     harness.advance(5)
     run = derive_run_id("run", "t", "key", now_ms=harness.wall, revision=len(commands) + missing)
     begun = RunFact(token=(0, "z", 1), state="running", scheduled_ms=harness.wall, started_ms=harness.wall)
-    receive_fact(harness, task, make_fact_key("r", harness.get_reader(task).id.batch, 0, run, OTHER_WRITER), begun)
+    receive_fact(harness, task, make_fact_key("r", harness.get_reader(task).id.submission, 0, run, OTHER_WRITER), begun)
     harness.advance(5)
     assert harness.run_state(task, run) == harness.get_reader(task).get_state()[0] == "running"
     assert not harness.jobs
@@ -280,7 +280,7 @@ def test_a_later_run_waits_behind_a_run_whose_command_is_late() -> None:
     at = harness.get_reader(task).id
     harness.core.write_facts(
         at.slot,
-        [(at.batch, make_fact_key("w", at.batch, "late", harness.core.writer), wish)],
+        [(at.submission, make_fact_key("w", at.submission, "late", harness.core.writer), wish)],
         harness.now,
         harness.wall,
     )

@@ -81,8 +81,8 @@ def test_finished_bulk_tasks_leave_no_per_task_facts(harness: CoreHarness) -> No
         harness.end_job(next(iter(harness.jobs.values())), written=5)
         harness.advance()
     assert [harness.run_state(task) for task in ids] == ["succeeded"] * 20
-    batch, _ = harness.locate_task(ids[0])
-    assert batch.tasks == {}
+    submission, _ = harness.locate_task(ids[0])
+    assert submission.tasks == {}
     assert len(harness.started) == 20
     assert harness.core.scheduler.bulk == {}
 
@@ -99,8 +99,8 @@ def test_a_bulk_task_that_fails_turns_single_and_is_retried(harness: CoreHarness
     harness.end_job(again, written=2)
     harness.advance()
     assert [harness.run_state(task) for task in ids] == ["succeeded", "succeeded"]
-    batch, _ = harness.locate_task(ids[0])
-    assert list(batch.tasks) == [1]
+    submission, _ = harness.locate_task(ids[0])
+    assert list(submission.tasks) == [1]
 
 
 def test_a_task_out_of_attempts_fails_with_its_error(harness: CoreHarness) -> None:
@@ -197,8 +197,8 @@ def test_a_record_set_aside_makes_the_run_partial(harness: CoreHarness) -> None:
     harness.end_job(harness.only_job("solo"), counts=JobCounts(2, 1, 0, 1), letters=(letter,))
     harness.advance()
     assert harness.run_state(task) == "partial"
-    batch, place = harness.locate_task(task)
-    assert len(batch.tasks[place].runs[FIRST_RUN].letters) == 1
+    submission, place = harness.locate_task(task)
+    assert len(submission.tasks[place].runs[FIRST_RUN].letters) == 1
 
 
 @pytest.mark.parametrize("plugin", ["solo", "many"])

@@ -188,8 +188,8 @@ def test_clocks_that_differ_a_little_start_no_run(harness: CoreHarness) -> None:
     assert at is not None
     hourly = ReplaceSpec(make_spec("many", name="n", schedule="every 1h"), rescheduled=True)
     fact = build_command_fact(
-        harness.core.replicator.ensure_ledger(at.slot), at.batch, [at.group_index], hourly, writer=harness.core.writer,
-        key="k", now_ms=harness.wall + 1000,
+        harness.core.replicator.ensure_ledger(at.slot), at.submission, [at.task_index], hourly,
+        writer=harness.core.writer, key="k", now_ms=harness.wall + 1000,
     )  # fmt: skip
     harness.core.write_facts(at.slot, [fact], harness.now, harness.wall)
     harness.flush()

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import ShardPlan
-from node.core.history import TaskGroupHistory
+from node.core.history import SubmissionHistory
 from node.core.protocol.jobs import Job
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
@@ -75,7 +75,7 @@ def test_pruning_keeps_the_state_of_each_stream() -> None:
     assert read_cursors(pruned, task) == {"a": 19, "b": 3}
     assert [*collect_stream_states(pruned.get_reader(task).facts)["b"].source_state.values()] == [1, 2, 3]
     at = pruned.get_reader(task).id
-    restored = TaskGroupHistory(at.slot, at.batch, get_stored_facts(pruned, task)).build_task().facts
+    restored = SubmissionHistory(at.slot, at.submission, get_stored_facts(pruned, task)).build_task().facts
     assert collect_stream_states(restored) == collect_stream_states(whole.get_reader(task).facts)
     shown = describe_with_streams(pruned.get_reader(task))
     assert (shown.last_run, shown.last_error) == ("partial", "table b failed: no room")

@@ -47,7 +47,7 @@ async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
     """No steward claims a slot whose tasks are all archived."""
 
     async def is_archived() -> bool:
-        archive = node.app.driver.storage.batches.archive
+        archive = node.app.driver.storage.submissions.archive
         return bool(archive.counts) and not archive.has_staged_writes
 
     with closing(RunningNode(tmp_path)) as node:
@@ -70,7 +70,7 @@ async def test_dead_letters_of_an_old_archived_task_are_found(tmp_path: Path, mo
     source, sink = {"plugin": "jsonl", "path": "in.jsonl"}, {"plugin": "jsonl", "path": "out"}
 
     async def archived_as_succeeded() -> bool:
-        archive = node.app.driver.storage.batches.archive
+        archive = node.app.driver.storage.submissions.archive
         return (
             any(counts["default", "succeeded"] for counts in archive.counts.values()) and not archive.has_staged_writes
         )

@@ -1,4 +1,4 @@
-"""Single submits that arrive together share a batch. Each keeps its own answer, key and refusal."""
+"""Single submits that arrive together share a submission. Each keeps its own answer, key and refusal."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -15,7 +15,7 @@ from node.services.tasks.service import TaskService
 from node.services.tasks.submit import Submitted
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
-from tests.node.host import archive_batch
+from tests.node.host import archive_submission
 from tests.node.services.tasks.test_replicas import make_node_in_mesh, service_of
 
 INSTALLED = Registry.from_entry_points()
@@ -42,14 +42,14 @@ async def submit_concurrently(service: TaskService, count: int, **more: Any) -> 
     return await asyncio.gather(*submits, return_exceptions=True)
 
 
-def count_batches(answers: list[Submitted]) -> int:
+def count_submissions(answers: list[Submitted]) -> int:
     return len({answer.ids[0][:-3] for answer in answers})
 
 
 @pytest.mark.costly
 async def test_each_member_is_answered_with_its_own_task(service: TaskService) -> None:
     answers = await submit_concurrently(service, MAX_GROUP_SIZE + 3)
-    assert count_batches(answers) == 2
+    assert count_submissions(answers) == 2
     for records, answer in enumerate(answers, 1):
         (task,) = answer.tasks
         assert (answer.created, task.spec["source"]["records"]) == (True, records)
@@ -64,14 +64,14 @@ async def test_a_submit_with_other_properties_is_not_grouped(service: TaskServic
     first, second, third = await asyncio.gather(
         submit_task(service, 1), submit_task(service, 2, **other), submit_task(service, 3)
     )
-    assert (count_batches([first, third]), count_batches([first, second])) == (1, 2)
+    assert (count_submissions([first, third]), count_submissions([first, second])) == (1, 2)
 
 
 @pytest.mark.parametrize("archived", [False, True])
 async def test_the_key_of_a_member_finds_its_task(service: TaskService, archived: bool) -> None:
     _, original, _ = await submit_concurrently(service, 3)
     if archived and (task := parse_task_id(original.ids[0])):
-        archive_batch(service.host.driver.compactor, task.slot, task.batch)
+        archive_submission(service.host.driver.compactor, task.slot, task.submission)
     again = await submit_task(service, 2, original.key)
     assert (again.ids, again.created) == (original.ids, False)
     with pytest.raises(Refused, match="was used for another request"):

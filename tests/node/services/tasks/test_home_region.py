@@ -16,14 +16,14 @@ from node.calls import CallHandler
 from node.problems import Refused, build_refusal
 from node.runtime.calls import run_concurrently
 from node.services.tasks.home_region import (
-    MAX_TARGETS,
+    MAX_SERVERS,
     MEASURE_INTERVAL,
     HomeRegions,
     LatencyProbe,
     MeasureLatency,
     NearestRegions,
     choose_nearest_region,
-    find_common_target,
+    find_common_server,
     get_pinned_region,
 )
 from node.services.tasks.replicas import Replicas
@@ -73,14 +73,14 @@ def test_another_region_must_be_clearly_nearer(seconds: dict[str, float | None],
 
 
 def test_the_target_is_the_host_that_all_specs_name() -> None:
-    assert find_common_target([make_http_spec(), make_http_spec("https://api.example.com/v2")]) == (
+    assert find_common_server([make_http_spec(), make_http_spec("https://api.example.com/v2")]) == (
         "api.example.com",
         443,
     )
-    assert find_common_target([make_http_spec("http://a.example:8080/x")]) == ("a.example", 8080)
-    assert find_common_target([make_http_spec(), make_http_spec("https://b.example")]) is None
-    assert find_common_target([CSV]) is None
-    assert find_common_target([make_http_spec("no url at all")]) is None
+    assert find_common_server([make_http_spec("http://a.example:8080/x")]) == ("a.example", 8080)
+    assert find_common_server([make_http_spec(), make_http_spec("https://b.example")]) is None
+    assert find_common_server([CSV]) is None
+    assert find_common_server([make_http_spec("no url at all")]) is None
 
 
 def test_a_submit_is_pinned_if_all_specs_name_one_region() -> None:
@@ -155,7 +155,7 @@ async def test_a_target_is_measured_again_after_a_while() -> None:
 async def test_the_newest_targets_are_remembered() -> None:
     mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
     await mesh.wait_for_nearest("eu")
-    for number in range(MAX_TARGETS - 1):
+    for number in range(MAX_SERVERS - 1):
         mesh.nearest.get_region(("other.example", number))
     assert mesh.nearest.get_region(TARGET) == "eu"
     mesh.nearest.get_region(("one.more.example", 443))

@@ -20,7 +20,7 @@ from node.services.tasks.read import NO_STEWARD, TaskPlacement, explain_task
 from node.services.tasks.replicas import ListTasks
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_spec
-from tests.node.host import archive_batch
+from tests.node.host import archive_submission
 from tests.node.services.turns import count_loop_turns
 
 
@@ -51,7 +51,7 @@ def harness() -> CoreHarness:
 def compactor(harness: CoreHarness, tmp_path: Path) -> Iterator[Compactor]:
     """With an empty archive."""
     storage = Storage(tmp_path)
-    with closing(storage.batches.archive):
+    with closing(storage.submissions.archive):
         yield Compactor(harness.core, storage, CompactionPolicy(), flush_soon=harness.flush)
 
 
@@ -105,7 +105,7 @@ async def test_a_long_scan_without_matches_yields_to_the_event_loop(
 
 
 @pytest.mark.parametrize("turns", [1, 4], ids=["before its turn", "while its tasks are read"])
-async def test_a_batch_that_is_archived_while_the_list_is_made_is_listed(
+async def test_a_submission_that_is_archived_while_the_list_is_made_is_listed(
     harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch, turns: int
 ) -> None:
     monkeypatch.setattr(listing, "ITEMS_PER_YIELD", 1)
@@ -113,15 +113,15 @@ async def test_a_batch_that_is_archived_while_the_list_is_made_is_listed(
     slot, name = next(
         (slot, name)
         for slot, ledger in replicator.ledgers.items()
-        for name, batch in ledger.batches.items()
-        if len(batch.present) == 6
+        for name, submission in ledger.submissions.items()
+        if len(submission.present) == 6
     )
     before = await list_task_ids(harness, compactor, slots=[slot])
     pending = asyncio.create_task(list_task_ids(harness, compactor, slots=[slot]))
     for _ in range(turns):
         await asyncio.sleep(0)
-    archive_batch(compactor, slot, name)
-    assert name not in replicator.ensure_ledger(slot).batches
+    archive_submission(compactor, slot, name)
+    assert name not in replicator.ensure_ledger(slot).submissions
     assert await pending == before
 
 
@@ -135,7 +135,7 @@ def test_a_scheduled_task_without_a_steward_says_so_first(harness: CoreHarness, 
 
 
 @pytest.mark.parametrize("limit", ["MIN_CACHED_ROW_BYTES", "MAX_ROW_BYTES"])
-async def test_a_large_batch_is_read_after_a_compaction(
+async def test_a_large_submission_is_read_after_a_compaction(
     harness: CoreHarness, compactor: Compactor, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the archive, unless its row would not fit into a message."""
@@ -143,8 +143,8 @@ async def test_a_large_batch_is_read_after_a_compaction(
     (task,) = harness.submit(make_spec("many"))
     harness.send_command(task, "cancel")
     harness.advance(20, pace=20)
-    slot, batch, _ = harness.get_reader(task).id
+    slot, submission, _ = harness.get_reader(task).id
     compactor.compact_slot(slot)
-    assert (compactor.find_archived_row(slot, batch) is None) == (limit == "MAX_ROW_BYTES")
-    assert compactor.read_archived(slot, batch) is compactor.read_archived(slot, batch)
+    assert (compactor.find_archived_row(slot, submission) is None) == (limit == "MAX_ROW_BYTES")
+    assert compactor.read_archived(slot, submission) is compactor.read_archived(slot, submission)
     assert task in await list_task_ids(harness, compactor, state=["cancelled"])

@@ -35,8 +35,8 @@ class ReplicaPair:
         self.id = ""
 
     def get_commands(self, at: int) -> list[CommandFact]:
-        batch, place = self.harnesses[at].locate_task(self.id)
-        return batch.tasks[place].commands
+        submission, place = self.harnesses[at].locate_task(self.id)
+        return submission.tasks[place].commands
 
     async def submit(self, at: int, raw: bytes, name: str | None, key: str = "k") -> Any:
         (part,) = user_facts.split_submit([raw], tenant="t", key=key, region="local", name=name, slots=8)

@@ -16,14 +16,14 @@ from node.core import user_facts
 from node.execution.host.roots import FolderRoots
 from node.runtime.calls import NoAnswer
 from node.runtime.handoff import decode_row, encode_row
-from node.services.verify.archives import ArchiveCheck, CheckArchive, ListBatches, ReadArchivedRow, RepairRow
+from node.services.verify.archives import ArchiveCheck, CheckArchive, ListSubmissions, ReadArchivedRow, RepairRow
 from node.services.verify.verifier import Verifier
 from plugins.registry import Registry
 from state.commands import Pause
 from state.snapshot import StoredFact
 from state.storage.archive import ArchiveRow, CorruptData, compress_facts, decompress_facts
 from tests.node.core.harness import make_member
-from tests.node.host import archive_batch
+from tests.node.host import archive_submission
 from tests.node.runtime.alone import LoneNode
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 
@@ -31,7 +31,7 @@ A, B, C = NodeId("a"), NodeId("b"), NodeId("c")
 
 
 def make_row(*seqs: int) -> ArchiveRow:
-    """A batch with one fact for each of these numbers, each by another writer."""
+    """A submission with one fact for each of these numbers, each by another writer."""
     facts = [StoredFact(f"r|x|0|1|w{n}.1", b"%d" % seq, n, 1, seq) for n, seq in enumerate(seqs)]
     return ArchiveRow("x", 1000, False, "t", None, {"succeeded": 1}, compress_facts(facts))
 
@@ -45,7 +45,7 @@ class RepairHarness:
     """Node a with a row in slot 3. `answers`: the rows of the other replicas. `before`: called before each answer."""
 
     def __init__(self, node: LoneNode) -> None:
-        self.node, self.core, self.batches = node, node.core, node.storage.batches
+        self.node, self.core, self.submissions = node, node.core, node.storage.submissions
         self.core.update_members({node_id: make_member(node_id) for node_id in (A, B, C)}, 1.0, 1)
         assert set(self.core.ownership.placement.get_replicas(3)) == {A, B, C}
         self.answers: dict[NodeId, ArchiveRow] = {}
@@ -61,8 +61,8 @@ class RepairHarness:
 
     def damage_rows(self, change: str = "data = x'00'") -> None:
         """Change the stored rows behind the archive's back."""
-        self.batches.archive.commit()
-        with contextlib.closing(sqlite3.connect(self.batches.archive.path, timeout=HANG_TIMEOUT)) as db, db:
+        self.submissions.archive.commit()
+        with contextlib.closing(sqlite3.connect(self.submissions.archive.path, timeout=HANG_TIMEOUT)) as db, db:
             db.execute(f"update archived set {change}")
         db.close()
 
@@ -80,8 +80,8 @@ async def repair(tmp_path: Path) -> AsyncIterator[RepairHarness]:
 
 
 async def test_a_repaired_row_is_counted_once_and_durable(repair: RepairHarness) -> None:
-    archive = repair.batches.archive
-    repair.batches.put(3, make_row(1))
+    archive = repair.submissions.archive
+    repair.submissions.put(3, make_row(1))
     repair.damage_rows()
     repair.answers = {B: make_row(1)}
     assert await repair.repair_row()
@@ -91,62 +91,62 @@ async def test_a_repaired_row_is_counted_once_and_durable(repair: RepairHarness)
 
 
 async def test_the_newest_facts_of_all_replicas_are_taken(repair: RepairHarness) -> None:
-    repair.batches.put(3, make_row(5, 5))
+    repair.submissions.put(3, make_row(5, 5))
     repair.damage_rows()
     repair.answers = {B: make_row(5, 3), C: make_row(4, 5)}
     assert await repair.repair_row()
-    assert get_sequence_numbers(repair.batches.get(3, "x")) == [5, 5]
+    assert get_sequence_numbers(repair.submissions.get(3, "x")) == [5, 5]
 
 
 async def test_a_row_that_is_archived_again_meanwhile_stays(repair: RepairHarness) -> None:
-    repair.batches.put(3, make_row(1))
+    repair.submissions.put(3, make_row(1))
     repair.damage_rows()
     repair.answers = {B: make_row(1)}
-    repair.before = lambda: repair.batches.put(3, make_row(7))
+    repair.before = lambda: repair.submissions.put(3, make_row(7))
     assert await repair.repair_row()
-    assert get_sequence_numbers(repair.batches.get(3, "x")) == [7]
+    assert get_sequence_numbers(repair.submissions.get(3, "x")) == [7]
 
 
 async def test_a_repair_that_found_no_intact_row_can_be_repeated(repair: RepairHarness) -> None:
-    repair.batches.put(3, make_row(1))
+    repair.submissions.put(3, make_row(1))
     repair.damage_rows()
     assert not await repair.repair_row()
     repair.answers = {C: make_row(1)}
     assert await repair.repair_row()
 
 
-async def test_the_row_of_a_live_batch_is_sent_with_its_newest_facts(repair: RepairHarness) -> None:
+async def test_the_row_of_a_live_submission_is_sent_with_its_newest_facts(repair: RepairHarness) -> None:
     """The row itself is older. A replica that lost it may have received the newer facts, and would never get them
     again.
     """
     core, compactor = repair.core, repair.node.driver.compactor
     core.update_members({A: make_member("a")}, 1.0, 1)  # no write waits for the others
     await repair.node.submit("k")
-    (slot,) = (slot for slot, ledger in core.replicator.ledgers.items() if ledger.batches)
-    (batch,) = core.replicator.ensure_ledger(slot).batches
-    archive_batch(compactor, slot, batch)
-    stored = repair.batches.get(slot, batch)
+    (slot,) = (slot for slot, ledger in core.replicator.ledgers.items() if ledger.submissions)
+    (submission,) = core.replicator.ensure_ledger(slot).submissions
+    archive_submission(compactor, slot, submission)
+    stored = repair.submissions.get(slot, submission)
     assert stored is not None
-    compactor.restore_batch(slot, batch)
+    compactor.restore_submission(slot, submission)
     wish = user_facts.build_command_fact(
-        core.replicator.ensure_ledger(slot), batch, [0], Pause(), writer=core.writer, key="w", now_ms=2
+        core.replicator.ensure_ledger(slot), submission, [0], Pause(), writer=core.writer, key="w", now_ms=2
     )
     assert await repair.node.driver.write_facts(slot, [wish]) == 1
-    sent = decode_row(await repair.check.read_row(ReadArchivedRow(slot, batch)) or b"")
+    sent = decode_row(await repair.check.read_row(ReadArchivedRow(slot, submission)) or b"")
     assert {fact.key for fact in decompress_facts(sent.data)} > {fact.key for fact in decompress_facts(stored.data)}
 
 
 async def test_a_damaged_row_does_not_hide_the_others(repair: RepairHarness) -> None:
     damaged: list[tuple[int, str]] = []
-    repair.batches.on_damage.append(lambda slot, batch: damaged.append((slot, batch)))
-    repair.batches.put(3, make_row(1))
-    repair.batches.put(3, msgspec.structs.replace(make_row(1), batch="y"))
+    repair.submissions.on_damage.append(lambda slot, submission: damaged.append((slot, submission)))
+    repair.submissions.put(3, make_row(1))
+    repair.submissions.put(3, msgspec.structs.replace(make_row(1), submission="y"))
     repair.damage_rows("states = x'ff' where batch = 'x'")
-    assert [outline.batch for outline in repair.batches.list_row_headers(3)] == ["y"]
+    assert [outline.submission for outline in repair.submissions.list_row_headers(3)] == ["y"]
     assert damaged == [(3, "x")]
-    assert [outline.batch for _, outline in repair.batches.archive.list_expired(2000)] == ["y"]
+    assert [outline.submission for _, outline in repair.submissions.archive.list_expired(2000)] == ["y"]
     repair.core.replicator.ensure_ledger(3)
-    (_, rows, known) = (await repair.check.list_batches(ListBatches(3, 4)))[3]
+    (_, rows, known) = (await repair.check.list_submissions(ListSubmissions(3, 4)))[3]
     assert ([name for name, _ in rows], known) == (["y"], ["x"])
 
 
@@ -164,7 +164,7 @@ async def test_compaction_and_handoff_go_on_after_damage(
         return call
 
     repair.core.replicator.ensure_ledger(3)
-    monkeypatch.setattr(repair.batches.archive, "list_batch_names", fails("names"))
+    monkeypatch.setattr(repair.submissions.archive, "list_submission_ids", fails("names"))
     monkeypatch.setattr(driver.compactor, "run_round", fails("round"))
     monkeypatch.setattr("node.runtime.compaction.ROUND_INTERVAL", 0.0)
     before = len(driver._tasks)

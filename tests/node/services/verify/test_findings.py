@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from node.services.verify.findings import (
-    SlotBatches,
-    find_lost_batches,
+    SlotSubmissions,
+    find_lost_submissions,
     find_unequal_slots,
     merge_heads,
     report_diverged_replicas,
@@ -120,14 +120,14 @@ def test_replicas_that_differ_under_equal_heads_have_diverged() -> None:
     assert "replicas differ under equal heads (a: 6f6e65, b: 74776f)" in finding.what
 
 
-def test_an_archived_batch_that_a_replica_does_not_know_is_lost_there() -> None:
+def test_an_archived_submission_that_a_replica_does_not_know_is_lost_there() -> None:
     rows: list[tuple[str, int | None]] = [("alive", 50), ("gone", 50), ("kept", None), ("over", 10)]
-    views: dict[str, dict[int, SlotBatches]] = {
+    views: dict[str, dict[int, SlotSubmissions]] = {
         "a": {1: (0, rows, []), 2: (0, [("x", 50)], [])},
         "b": {1: (20, [("other", 60)], ["alive"])},
         "z": {1: (0, [], [])},
     }
-    assert find_lost_batches(
+    assert find_lost_submissions(
         views, get_owners
     ) == {  # b may have let go of `over`, z is no replica, nobody holds 2 but a
         (1, "b", "gone"): "a",

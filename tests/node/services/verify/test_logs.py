@@ -70,7 +70,7 @@ async def test_a_damaged_file_is_replaced_while_writes_go_on(node: CheckedNode, 
 
 
 async def test_a_file_stays_while_something_in_it_is_needed(node: CheckedNode) -> None:
-    """A slot that waits for an archived batch cannot be compacted."""
+    """A slot that waits for an archived submission cannot be compacted."""
     node.flip_bytes(40)
     ledger = node.core.replicator.ensure_ledger(node.storage.log_index.list_slots_in_file(1)[0])
     ledger.unresolved[1, 1] = UpdateItem(1, None, 1, b""), 1

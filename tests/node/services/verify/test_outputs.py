@@ -16,7 +16,7 @@ from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
-from tests.node.host import archive_batch, open_host
+from tests.node.host import archive_submission, open_host
 from tests.plugins.files.test_file_sinks import R1, R2, ROWS, write_run
 
 INTACT_RESULT = {"runs": {R1: 30, R2: 3}, "parts": 2, "problems": [], "repaired": False}
@@ -105,8 +105,8 @@ async def test_archived_tasks_are_checked_as_well(tmp_path: Path) -> None:
     at = parse_task_id(task)
     assert at is not None
     async with open_host(harness, tmp_path) as host:
-        archive_batch(host.driver.compactor, at.slot, at.batch)
-        assert at.batch not in harness.core.replicator.ensure_ledger(at.slot).batches
+        archive_submission(host.driver.compactor, at.slot, at.submission)
+        assert at.submission not in harness.core.replicator.ensure_ledger(at.slot).submissions
         registry, call = Registry.from_entry_points(), ListOutputs(list(range(8)), (-1, "", -1))
         page = await SlotInspector(harness.core, host.driver, registry).list_outputs(call)
     assert "plugins" not in page["tasks"][0]

@@ -27,7 +27,7 @@ from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.registry import Registry
 from tests.node.execution.conftest import job
 from tests.plugins.databases import shared
-from tests.plugins.shared.tables.targets import TARGETS, MongoTarget, SqlTarget
+from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore
 from tests.plugins.sql.writing.test_group_commit import PagesSource
 
 __all__ = ["shared"]
@@ -46,10 +46,10 @@ class Place:
     def __init__(self, request: pytest.FixtureRequest, root: Path, shared: dict[Any, Any]) -> None:
         self._root = root
         self._runs: Counter[str] = Counter()
-        self._target = None if request.param == "folder" else TARGETS[request.param](request.getfixturevalue)
+        self._store = None if request.param == "folder" else STORES[request.param](request.getfixturevalue)
         registry = Registry()
         registry.add("source", "pages", PagesSource)
-        registry.add("sink", "place", self._target.sink if self._target else ParquetSink)
+        registry.add("sink", "place", self._store.sink if self._store else ParquetSink)
         self._host = PluginHost(
             registry=registry,
             roots=FolderRoots({"default": root}),
@@ -64,7 +64,7 @@ class Place:
         """Run a task once more, with the retries of a node. A task named "command" stands for `collect copy`."""
         self._runs[task] += 1
         generation = sink.pop("generation", 0)
-        options = self._target.locate_table("items") if self._target else {"path": "out", "partition": ["day"]}
+        options = self._store.locate_table("items") if self._store else {"path": "out", "partition": ["day"]}
         solo = job(
             {"plugin": "pages", "pages": [rows] if rows else []},
             {"plugin": "place", "mode": "append", **options, **sink},
@@ -88,17 +88,17 @@ class Place:
         assert (report.state, report.counts.dead) == ("done", 0), report.error
 
     async def read_last_run(self, task: str) -> str:
-        assert self._target
-        async with SinkDriver(self._target).connect() as sink:
+        assert self._store
+        async with SinkDriver(self._store).connect() as sink:
             return str((await sink.read_history(task)).run)
 
     def execute(self, statement: str) -> None:
-        assert isinstance(self._target, SqlTarget)
-        self._target.fetch_rows(statement)
+        assert isinstance(self._store, SqlStore)
+        self._store.fetch_rows(statement)
 
     def read(self, column: str = "day") -> list[tuple[Any, ...]]:
-        if self._target:
-            return sorted((row["id"], row[column]) for row in self._target.read_table("items"))
+        if self._store:
+            return sorted((row["id"], row[column]) for row in self._store.read_table("items"))
         with duckdb.connect() as database:
             files = f"read_parquet('{self._root}/out/*/*.parquet', hive_partitioning = false, union_by_name = true)"
             rows = database.execute(f"SELECT id, {column} FROM {files} ORDER BY id").fetchall()
@@ -116,7 +116,7 @@ def make_rows(day: str | None, *ids: int) -> list[Record]:
 
 
 @pytest.mark.costly
-@run_on("folder", *TARGETS)
+@run_on("folder", *STORES)
 async def test_tasks_append_at_the_same_time(place: Place) -> None:
     for rows in (1, 0, 0, 1):
         await asyncio.gather(*(place.load(f"t{key}", make_rows("a", key) * rows) for key in range(3)))
@@ -126,7 +126,7 @@ async def test_tasks_append_at_the_same_time(place: Place) -> None:
     assert place.read() == [(key, "a") for key in (0, 0, 1, 1, 2, 2, 3)]
 
 
-@run_on("folder", *TARGETS)
+@run_on("folder", *STORES)
 @pytest.mark.parametrize("first", ["command", "task"])
 async def test_a_table_that_a_task_replaces_or_of_another_tenant_is_refused(place: Place, first: str) -> None:
     await place.load(first, make_rows("a", 1), mode="replace")
@@ -142,14 +142,14 @@ async def test_a_table_that_a_task_replaces_or_of_another_tenant_is_refused(plac
 async def test_new_rows_do_not_hide_that_a_table_was_dropped(
     system: str, mode: str, request: pytest.FixtureRequest
 ) -> None:
-    driver = SinkDriver(target := TARGETS[system](request.getfixturevalue))
+    driver = SinkDriver(store := STORES[system](request.getfixturevalue))
     await driver.load([{"id": 1, "v": 1}], "append", task="first")
-    if isinstance(target, MongoTarget):
-        with target.open_collection("items") as collection:
+    if isinstance(store, MongoStore):
+        with store.open_collection("items") as collection:
             collection.drop()
     else:
-        assert isinstance(target, SqlTarget)
-        target.fetch_rows("DROP TABLE items")
+        assert isinstance(store, SqlStore)
+        store.fetch_rows("DROP TABLE items")
     await driver.load([{"id": 2, "v": 2}], mode, task="second")
     driver.expect_rows({2: 2}, "a dropped table refuses nobody")
     async with driver.connect() as sink:
@@ -225,9 +225,9 @@ async def test_files_of_another_partitioning_are_not_replaced(place: Place) -> N
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("system", [name for name in TARGETS if name != "clickhouse"])  # it refuses such a table
+@pytest.mark.parametrize("system", [name for name in STORES if name != "clickhouse"])  # it refuses such a table
 async def test_a_removal_warns_only_if_its_row_may_be_stored(system: str, request: pytest.FixtureRequest) -> None:
-    driver = SinkDriver(TARGETS[system](request.getfixturevalue))
+    driver = SinkDriver(STORES[system](request.getfixturevalue))
     fields = (Field("id", Type("int64"), nullable=False), Field("v", Type("int64")))
     driver.target.create_table(TABLE, Schema(fields, ("id",)), [{"id": 9, "v": 9}])
     await driver.load([{"id": 1, "v": 1}])
@@ -255,7 +255,7 @@ async def test_the_refusal_of_a_sink_names_no_task_of_another_tenant(place: Plac
     assert "name-of-first" not in error
 
 
-@run_on("folder", *(name for name in TARGETS if name != "mongodb"))  # documents have no columns
+@run_on("folder", *(name for name in STORES if name != "mongodb"))  # documents have no columns
 async def test_a_new_type_for_an_old_column_warns_until_a_refresh(place: Place) -> None:
     words = [
         "text(9)",

@@ -16,7 +16,12 @@ from node.config.setting import Setting
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.scheduling.task import LiveTask, derive_requirements
 from node.execution.host.change_rules import format_owner
-from node.execution.host.job_calls import LogRetentionJob, SlotJob, TargetSlot, TargetSlotsJob
+from node.execution.host.job_calls import (
+    LogRetentionJob,
+    ReplicationSlotJob,
+    ReplicationSlotsJob,
+    TargetReplicationSlot,
+)
 from node.execution.jobs.backlog import BacklogJob
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
@@ -26,7 +31,7 @@ from sharding.ownership import NO_TOKEN
 
 RELEASE_TIMEOUT = 12.0
 """Seconds. The answer must come before a client gives up."""
-SLOT_LAG = Setting(
+REPLICATION_SLOT_LAG = Setting(
     "alerts.slot_lag",
     Seconds,
     1800.0,
@@ -36,7 +41,7 @@ SLOT_LAG = Setting(
 _DATABASE_KEYS = ("plugin", "url", "connection", "connection_url")
 
 
-class SlotCall(Call[R]):
+class ReplicationSlotCall(Call[R]):
     """A request about the replication slot of a task."""
 
     task: str
@@ -46,11 +51,11 @@ class SlotCall(Call[R]):
     slot: str
 
 
-class ReleaseSource(SlotCall[str], name="release-source"):
+class ReleaseSource(ReplicationSlotCall[str], name="release-source"):
     """Any node -> a node that could run the source: call `FollowsLog.release` in a worker. Answer: the error, or ""."""
 
 
-class MeasureSlot(SlotCall[SlotSize | None], name="measure-slot"):
+class MeasureReplicationSlot(ReplicationSlotCall[SlotSize | None], name="measure-slot"):
     """A steward -> a node that could run the source: call `FollowsLog.measure_slot` in a worker. Answer: its result."""
 
 
@@ -63,7 +68,7 @@ class MeasureBacklog(Call[int], name="measure-backlog"):
     job: BacklogJob
 
 
-class HandleTargetSlots(Call[list[TargetSlot]], name="target-slots"):
+class HandleReplicationSlots(Call[list[TargetReplicationSlot]], name="target-slots"):
     """Any node -> a node that could run a task with targets: run the job in a worker. Answer: its result."""
 
     job: Job
@@ -136,7 +141,7 @@ class SourceReleases:
 
         spec = msgspec.convert(before.spec, TaskSpec)
         try:
-            slots = await self.handle_target_slots(before.id, spec, TargetSlotsJob(created_ms, drops=True))
+            slots = await self.handle_replication_slots(before.id, spec, ReplicationSlotsJob(created_ms, drops=True))
         except (NoAnswer, Refused) as error:
             return [f"{risk}, and were not dropped ({error}); {remedy}"]
         warnings = [slot.problem for slot in slots if slot.problem]
@@ -144,11 +149,15 @@ class SourceReleases:
             warnings.append("to run the task again without its replication slots, use `collect run --full-refresh`")
         return warnings
 
-    async def handle_target_slots(self, task: str, spec: TaskSpec, call: TargetSlotsJob) -> list[TargetSlot]:
+    async def handle_replication_slots(
+        self, task: str, spec: TaskSpec, call: ReplicationSlotsJob
+    ) -> list[TargetReplicationSlot]:
         """Run the job on a node that also reaches the sink, which has the list. Raises NoAnswer and Refused."""
         key = JobKey(task, uuid.uuid4().hex, "target-slots")
         job = call.to_job(Job(key=key, tenant=spec.tenant, spec=msgspec.json.encode(spec), token=NO_TOKEN))
-        return await self.host.rpc.call_node(self._find_node(spec), HandleTargetSlots(job), timeout=RELEASE_TIMEOUT + 2)
+        return await self.host.rpc.call_node(
+            self._find_node(spec), HandleReplicationSlots(job), timeout=RELEASE_TIMEOUT + 2
+        )
 
     async def _request_release(self, task: Task, owner: str, slot: str) -> str:
         """Have a node with the plugin and the secrets of the source release it. Returns the error, or ""."""
@@ -162,7 +171,7 @@ class SourceReleases:
     async def measure_slot(self, task: LiveTask, owner: str, slot: str) -> SlotSize | None:
         """Have such a node ask how much log the source keeps. Raises NoAnswer and Refused."""
         node, spec = self._choose_node(task.effective.current)
-        call = MeasureSlot(str(task.id), task.tenant, spec, owner, slot)
+        call = MeasureReplicationSlot(str(task.id), task.tenant, spec, owner, slot)
         return await self.host.rpc.call_node(node, call, timeout=RELEASE_TIMEOUT + 2)
 
     async def measure_backlog(self, task: LiveTask) -> int:
@@ -199,10 +208,10 @@ class SourceReleases:
         return core.me if core.me in eligible else eligible[0]
 
     @handles
-    async def _handle_target_slots(self, call: HandleTargetSlots) -> list[TargetSlot]:
+    async def _handle_replication_slots(self, call: HandleReplicationSlots) -> list[TargetReplicationSlot]:
         if (report := await self.host.run_in_worker(call.job, RELEASE_TIMEOUT)).state != "done":
             raise build_refusal(503, "no-node", report.error)
-        return TargetSlotsJob.read_result(report)
+        return ReplicationSlotsJob.read_result(report)
 
     @handles
     async def _release_source(self, call: ReleaseSource) -> str:
@@ -210,10 +219,10 @@ class SourceReleases:
         return "" if report.state == "done" else report.error or "the attempt was interrupted"
 
     @handles
-    async def _measure_slot(self, call: MeasureSlot) -> SlotSize | None:
+    async def _measure_slot(self, call: MeasureReplicationSlot) -> SlotSize | None:
         if (report := await self._run_job(call, "measure")).state != "done":
             raise build_refusal(503, "no-node", report.error)
-        return SlotJob.read_result(report)
+        return ReplicationSlotJob.read_result(report)
 
     @handles
     async def _measure_backlog(self, call: MeasureBacklog) -> int:
@@ -224,6 +233,6 @@ class SourceReleases:
             raise build_refusal(503, "no-node", report.error)
         return sum(BacklogJob.read_result(report).values())
 
-    async def _run_job(self, call: SlotCall[Any], kind: str) -> JobReport:
+    async def _run_job(self, call: ReplicationSlotCall[Any], kind: str) -> JobReport:
         job = Job(key=JobKey(call.task, uuid.uuid4().hex, kind), tenant=call.tenant, spec=call.spec, token=NO_TOKEN)
-        return await self.host.run_in_worker(SlotJob(call.owner, call.slot).to_job(job), RELEASE_TIMEOUT)
+        return await self.host.run_in_worker(ReplicationSlotJob(call.owner, call.slot).to_job(job), RELEASE_TIMEOUT)

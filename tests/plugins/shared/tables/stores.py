@@ -1,4 +1,4 @@
-"""A target of the table suite for each built-in sink. They use the system's own client."""
+"""A `TableTarget` of the table suite for each built-in sink. They use the system's own client."""
 
 import contextlib
 import sqlite3
@@ -36,7 +36,7 @@ def _quote_text(text: str | None) -> str:
     return "NULL" if text is None else f"'{text}'"
 
 
-class SqlTarget(TableTarget):
+class SqlStore(TableTarget):
     sink: type[Sink[Any]] = SqlSink
     declarations: Mapping[str, str] = {"int32": "integer", "int64": "bigint", "text": "text", "json": "json"}
     table_options = ""
@@ -75,7 +75,7 @@ class SqlTarget(TableTarget):
         return True
 
 
-class ServerTarget(SqlTarget):
+class ServerStore(SqlStore):
     """PostgreSQL or MySQL."""
 
     def __init__(self, url: str) -> None:
@@ -95,7 +95,7 @@ class ServerTarget(SqlTarget):
         return dict(rows)
 
 
-class SqliteTarget(SqlTarget):
+class SqliteStore(SqlStore):
     def __init__(self, folder: Path) -> None:
         self.roots = FolderRoots(folder)
         self._file = folder / "shop.db"
@@ -111,7 +111,7 @@ class SqliteTarget(SqlTarget):
         return {row[1]: str(row[2:]) for row in self.fetch_rows(f"PRAGMA table_info({name})")}
 
 
-class SqlAlchemyTarget(SqliteTarget):
+class SqlAlchemyStore(SqliteStore):
     sink = SqlAlchemySink
     refuses = frozenset({"soft_delete", "keeping_mirror"})
 
@@ -120,7 +120,7 @@ class SqlAlchemyTarget(SqliteTarget):
         return {"url": f"sqlite:///{self._file.name}", "table": name}
 
 
-class DuckDbTarget(SqlTarget):
+class DuckDbStore(SqlStore):
     def __init__(self, folder: Path) -> None:
         self.roots = FolderRoots(folder)
         self._file = folder / "shop.duckdb"
@@ -142,7 +142,7 @@ class DuckDbTarget(SqlTarget):
         return dict(self.fetch_rows(query))
 
 
-class ClickHouseTarget(SqlTarget):
+class ClickHouseStore(SqlStore):
     sink = ClickHouseSink
     refuses = frozenset({"soft_delete", "keeping_mirror", "user_upsert"})
     column_types = WITHOUT_JSON
@@ -183,7 +183,7 @@ class ClickHouseTarget(SqlTarget):
         return dict(self.fetch_rows(f"SELECT name, type FROM system.columns WHERE {where}"))
 
 
-class MongoTarget(TableTarget):
+class MongoStore(TableTarget):
     sink = MongoSink
     column_types = frozenset[str]()
 
@@ -222,7 +222,7 @@ class MongoTarget(TableTarget):
         return True
 
 
-class LakeTarget(TableTarget):
+class LakeStore(TableTarget):
     column_types = WITHOUT_JSON
 
     def __init__(self, kind: str, folder: Path) -> None:
@@ -289,15 +289,15 @@ class LakeTarget(TableTarget):
         (metadata / "version-hint.text").write_text(str(version + 1))
 
 
-TARGETS: dict[str, Callable[[Callable[[str], Any]], TableTarget]] = {
-    "postgresql": lambda fixture: ServerTarget(fixture("postgresql")),
-    "mysql": lambda fixture: ServerTarget(fixture("mysql8")),
-    "sqlite": lambda fixture: SqliteTarget(fixture("tmp_path")),
-    "duckdb": lambda fixture: DuckDbTarget(fixture("tmp_path")),
-    "sqlalchemy": lambda fixture: SqlAlchemyTarget(fixture("tmp_path")),
-    "clickhouse": lambda fixture: ClickHouseTarget(fixture("clickhouse")),
-    "mongodb": lambda fixture: MongoTarget(fixture("mongodb")),
-    "delta": lambda fixture: LakeTarget("delta", fixture("tmp_path")),
-    "iceberg": lambda fixture: LakeTarget("iceberg", fixture("tmp_path")),
+STORES: dict[str, Callable[[Callable[[str], Any]], TableTarget]] = {
+    "postgresql": lambda fixture: ServerStore(fixture("postgresql")),
+    "mysql": lambda fixture: ServerStore(fixture("mysql8")),
+    "sqlite": lambda fixture: SqliteStore(fixture("tmp_path")),
+    "duckdb": lambda fixture: DuckDbStore(fixture("tmp_path")),
+    "sqlalchemy": lambda fixture: SqlAlchemyStore(fixture("tmp_path")),
+    "clickhouse": lambda fixture: ClickHouseStore(fixture("clickhouse")),
+    "mongodb": lambda fixture: MongoStore(fixture("mongodb")),
+    "delta": lambda fixture: LakeStore("delta", fixture("tmp_path")),
+    "iceberg": lambda fixture: LakeStore("iceberg", fixture("tmp_path")),
 }
 """Each gets a function that returns fixtures. The table suite and the test of combinations run on all of them."""

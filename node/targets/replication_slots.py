@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from collect_node.plugin import CollectError, FollowsLog, Permanent
 from collect_node.plurals import format_count
 from node.execution.host.change_rules import format_owner
-from node.execution.host.job_calls import TargetSlot, TargetSlotsJob
+from node.execution.host.job_calls import ReplicationSlotsJob, TargetReplicationSlot
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_fields
 from node.spec.targets import Target
@@ -15,7 +15,7 @@ from node.targets.logs import format_release, read_identity
 from node.targets.model import ListedTarget, TargetStatus
 from node.targets.scope import enter_scope, enter_target
 from node.targets.store import TargetStore
-from plugins.capabilities import CountsSlots, FreeSlots, require_capability
+from plugins.capabilities import CountsReplicationSlots, FreeReplicationSlots, require_capability
 from plugins.shared.tables.scopes import make_scope_task_id
 
 SYNC_INTERVAL = 2.0
@@ -34,14 +34,17 @@ def _is_fresh(task: JobPlugins, status: TargetStatus) -> bool:
     return task.process_host.clock() - status.success_ms / 1000 < FRESH_SECONDS
 
 
-async def require_free_slots(task: JobPlugins, targets: Sequence[Target]) -> None:
-    """Before the first slot is created, raise Permanent if a server has too few. Later a new target fails alone."""
-    if not issubclass(task.facts.source_class, CountsSlots):
+async def require_free_replication_slots(task: JobPlugins, targets: Sequence[Target]) -> None:
+    """Before the first replication slot is created, raise Permanent if a server has too few.
+
+    Later a new target fails alone.
+    """
+    if not issubclass(task.facts.source_class, CountsReplicationSlots):
         return
     if any(status.run for _, status in await TargetStore(task).read_targets()):
         return
 
-    servers: dict[str, list[tuple[str, FreeSlots]]] = {}
+    servers: dict[str, list[tuple[str, FreeReplicationSlots]]] = {}
     answers = await asyncio.gather(*(_count_free_slots(task, target) for target in targets))
     for target, answer in zip(targets, answers, strict=True):
         if answer is not None:
@@ -58,29 +61,29 @@ async def require_free_slots(task: JobPlugins, targets: Sequence[Target]) -> Non
             )
 
 
-async def _count_free_slots(task: JobPlugins, target: Target) -> FreeSlots | None:
+async def _count_free_slots(task: JobPlugins, target: Target) -> FreeReplicationSlots | None:
     past = task.facts.job.past
     assert past is not None
     with contextlib.suppress(CollectError, OSError, TimeoutError):  # its shard reports that
         async with asyncio.timeout(SOURCE_TIMEOUT), enter_target(task, target).open_source() as source:
             owner = _name_owner(task, target, past.created_ms[0])
-            return await require_capability(source, CountsSlots).count_free_slots(owner)
+            return await require_capability(source, CountsReplicationSlots).count_free_replication_slots(owner)
     return None
 
 
-async def handle_slots(task: JobPlugins) -> list[TargetSlot]:
-    """Carry out a `TargetSlotsJob`."""
-    call = TargetSlotsJob.from_job(task.facts.job)
+async def handle_slots(task: JobPlugins) -> list[TargetReplicationSlot]:
+    """Carry out a `ReplicationSlotsJob`."""
+    call = ReplicationSlotsJob.from_job(task.facts.job)
     stored = await TargetStore(task).read_targets()
     stored = [(listed, status) for listed, status in stored if status.success_ms or not listed.target.error]
-    if not call.drops:  # the slot of a target that is being followed needs no measuring
+    if not call.drops:  # the replication slot of a target that is being followed needs no measuring
         stored = [(listed, status) for listed, status in stored if listed.is_missing or not _is_fresh(task, status)]
     return await asyncio.gather(*(_handle_slot(task, listed, call) for listed, _ in stored))
 
 
-async def _handle_slot(task: JobPlugins, listed: ListedTarget, call: TargetSlotsJob) -> TargetSlot:
+async def _handle_slot(task: JobPlugins, listed: ListedTarget, call: ReplicationSlotsJob) -> TargetReplicationSlot:
     owner = _name_owner(task, listed.target, call.created_ms)
-    slot = TargetSlot(target=listed.target.id, is_missing=listed.is_missing)
+    slot = TargetReplicationSlot(target=listed.target.id, is_missing=listed.is_missing)
     plugins = task
     try:
         plugins = enter_target(task, listed.target)
@@ -101,10 +104,10 @@ async def _handle_slot(task: JobPlugins, listed: ListedTarget, call: TargetSlots
 
 
 async def release_target(task: JobPlugins, listed: ListedTarget) -> str:
-    """Drop the slot of a target that is about to be erased. Returns why it may still exist, or ""."""
+    """Drop the replication slot of a target that is about to be erased. Returns why it may still exist, or ""."""
     if listed.is_missing:  # its shard may not know yet, and would load it again
         await asyncio.sleep(2 * SYNC_INTERVAL)
     identity = await read_identity(enter_scope(task, listed.target.id))
     if identity is None or not format_release(task.facts):
         return ""
-    return (await _handle_slot(task, listed, TargetSlotsJob(identity.created_ms, drops=True))).problem
+    return (await _handle_slot(task, listed, ReplicationSlotsJob(identity.created_ms, drops=True))).problem
