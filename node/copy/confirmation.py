@@ -9,9 +9,10 @@ from node.copy.report import describe_sink
 from node.copy.start_plan import CopyStart
 from node.core.starts.answers import StartAction
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
-from node.spec.effective import deletes_rows
+from node.spec.effective import deletes_rows, keeps_rows
 from node.spec.kept_history import HISTORY_EFFECT
-from node.spec.write_modes import Decision
+from node.spec.streams import has_time_filter
+from node.spec.write_modes import WINDOW_EFFECT, Decision
 from plugins.traits import get_traits
 
 RELOADED_WARNING = (
@@ -55,6 +56,7 @@ class WriteConfirmation:
         )
         decisions = destinations.decide_writes(streams)
         self._confirm_history_loss()
+        self._confirm_window_loss(streams)
 
         if questions := decisions - {Decision.GO_ON, Decision.RELOAD, *self._confirmed}:
             if self._call.options.confirm:
@@ -82,6 +84,20 @@ class WriteConfirmation:
         if options.reload and tables and options.confirm:
             options.confirm([Loss(effect=HISTORY_EFFECT, tables=tables)], False)
         self._call.releases_history = options.reload and (bool(tables) or not options.confirm)
+
+    def _confirm_window_loss(self, streams: Sequence[InspectedStream]) -> None:
+        """Ask before a reload deletes the rows that passed a filter with now() when they were copied."""
+        options, spec = self._call.options, self._call.job.task.spec
+        if not (options.reload and options.confirm and self._call.is_incremental):
+            return
+
+        windowed = [stream for stream in streams if has_time_filter(spec, stream.name, self._call.registry)]
+        filled = [sink for stream in windowed for sink in stream.sinks if sink.upserts and sink.content.has_records]
+        if tables := tuple(describe_sink(sink.table) for sink in filled if not keeps_rows(sink.table)):
+            alternative = "to keep them, add --set sink.on_delete=keep"
+            options.confirm(
+                [Loss(effect=f"the copy would {WINDOW_EFFECT}", tables=tables, alternative=alternative)], False
+            )
 
     def withdraw_warnings(self) -> None:
         """Remove the warnings that say that rows were written, after a run that has written none."""

@@ -14,6 +14,9 @@ import msgspec
 from collect_node.schema.spec import TaskSpec
 from node.spec.streams import merge_stream_rules
 
+WINDOW_EFFECT = "read all rows again, and delete those that are now too old for its filter"
+"""What a reload does to an incremental upsert whose filter uses now()."""
+
 
 class Content(enum.StrEnum):
     """What a destination holds, as one job sees it. The value describes it in a question."""

@@ -48,14 +48,14 @@ from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.streams import describe_streams
 from node.spec import streams
-from node.spec.effective import decode_spec, deletes_rows
+from node.spec.effective import decode_spec, deletes_rows, keeps_rows
 from node.spec.endpoints import describe_endpoint
 from node.spec.kept_history import HISTORY_EFFECT, HISTORY_NOTICE
 from node.spec.masks import hides_values
 from node.spec.own_tables import fills_from_other_source
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.stream_sources import build_stream_source, has_endpoints, omits_endpoint
-from node.spec.write_modes import Content, PlannedWrite, describe_question, find_stated_mode, hash_filter
+from node.spec.write_modes import WINDOW_EFFECT, Content, PlannedWrite, describe_question, find_stated_mode, hash_filter
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
 from plugins.shared.tables.names import list_matching_patterns
@@ -413,7 +413,8 @@ class TaskLosses:
         # `run.streams` are the tables of a full refresh. `cursor=None` resets the cursor, while UNSET would keep it.
         takes_over = any(isinstance(run, StartRun) and (run.accept_sink or run.streams) for run in commands)
         rereads = any(isinstance(edit, ReplaceSpec) and edit.cursor is None for edit in commands)
-        affects_copies = patterns or takes_over or rereads or after.source != self._spec.source
+        reloads = rereads or any(map(_reloads_scopes, commands))
+        affects_copies = patterns or takes_over or reloads or after.source != self._spec.source
         if not (self._list_replaceable_sinks(self._spec) and affects_copies):
             return []
 
@@ -439,7 +440,7 @@ class TaskLosses:
         if taken:
             effect = f"{self._name} would take over its sink, and replace any rows that others wrote there"
             losses.append(Loss(effect=effect, tables=self._name_tables(taken, self._spec)))
-        if rereads and not is_reload:
+        if reloads:
             unasked = [stream for stream in known if not any(stream in chosen for chosen in asked.values())]
             losses += self._list_window_losses(unasked, after)
         return losses
@@ -454,8 +455,9 @@ class TaskLosses:
             and "upsert" in self._list_write_modes(stream)
             and streams.has_time_filter(after, stream.name, self._registry)
         ]
-        effect = f"{self._name} would read all rows again, and delete those that are now too old for its filter"
-        return [Loss(effect=effect, tables=self._name_tables(windowed, self._spec))] if windowed else []
+        if not windowed or all(map(keeps_rows, after.sink)):
+            return []
+        return [Loss(effect=f"{self._name} would {WINDOW_EFFECT}", tables=self._name_tables(windowed, self._spec))]
 
     def _list_affected_streams(self, patterns: Sequence[str], after: TaskSpec) -> list[StreamDetail]:
         """List the streams to judge: those of the task, or stand-ins if only its sites or targets know them."""
@@ -706,6 +708,13 @@ def _name_endpoint(table: PluginTable) -> str:
 
 def _follows_deletes(sink: PluginTable, *, changes: bool) -> bool:
     return choose_on_delete(sink.get("on_delete"), changes=changes) == "delete"
+
+
+def _reloads_scopes(command: Command) -> bool:
+    """Check whether a command reloads targets or sites, which keep their own cursors."""
+    if isinstance(command, CommandSites):
+        return command.action == "reload"
+    return isinstance(command, StartRun) and command.reloads_targets
 
 
 def _is_selected(name: str, spec: TaskSpec, source: type[Source]) -> bool:

@@ -230,6 +230,21 @@ def test_a_moving_window_deletes_no_history(job: tuple[str, ...]) -> None:
     assert (run_night(*job, *window, *DELETE), read_numbers()) == ([], [1, 3, 4, 5])
 
 
+@pytest.mark.parametrize("on_delete", [(), DELETE])
+def test_a_reload_asks_before_it_deletes_the_history_of_a_moving_window(on_delete: tuple[str, ...]) -> None:
+    create_shop()
+    change("ALTER TABLE t ADD expires timestamp DEFAULT '2999-01-01T00:00:00Z'")
+    job = (*NIGHTLY, "--where", "expires > now()")
+    run_night(*job, *on_delete)
+    change("UPDATE t SET expires = '2000-01-01T00:00:00Z' WHERE id = 1")
+
+    assert "too old for its filter" in read_error(*job, *on_delete, "--reload", code=2)[1]
+    run_night(*job, "--reload", "--set", "sink.on_delete=keep")
+    assert read_numbers() == [1, 2, 3, 4, 5]
+    run_night(*job, *on_delete, "--reload", "--yes")
+    assert read_numbers() == [2, 3, 4, 5]
+
+
 def test_the_nights_may_follow_a_full_load() -> None:
     create_shop()
     run_night(*FULL)

@@ -218,6 +218,22 @@ def test_a_deployment_does_not_read_a_moving_window_again(project: Project) -> N
     assert project.read_keys("sql") == [1, 2]
 
 
+def test_a_reload_asks_before_it_reads_a_moving_window_again(project: Project) -> None:
+    make_history(project, {"mode": "upsert"}, has_window=True)
+    reload = ("run", f"{project.name}-old", "--wait", "--reload")
+    assert "too old for its filter" in "".join(run_cli(project.capsys, *reload, code=2))
+    assert project.read_keys("sql") == [1, 2]
+
+    assert "confirmed: " in "".join(run_cli(project.capsys, *reload, "--yes"))
+    assert project.read_keys("sql") == [2]
+
+
+def test_a_reload_that_keeps_filtered_rows_asks_nothing(project: Project) -> None:
+    make_history(project, {"mode": "upsert", "on_delete": "keep"}, has_window=True)
+    project.run("old", "--reload")
+    assert project.read_keys("sql") == [1, 2]
+
+
 @pytest.mark.parametrize(("sink", "has_window"), HISTORIES)
 def test_a_renamed_upsert_keeps_its_history(project: Project, sink: dict[str, str], *, has_window: bool) -> None:
     project.write(new=make_history(project, sink, has_window=has_window), other={})
