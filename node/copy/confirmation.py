@@ -83,7 +83,7 @@ class WriteConfirmation:
         tables = tuple(describe_sink(sink.table) for sink in self._call.list_sinks() if _keeps_history(sink))
         if options.reload and tables and options.confirm:
             options.confirm([Loss(effect=HISTORY_EFFECT, tables=tables)], False)
-        self._call.releases_history = options.reload and (bool(tables) or not options.confirm)
+        self._call.releases_history = options.reload and (bool(tables) or options.yes)
 
     def _confirm_window_loss(self, streams: Sequence[InspectedStream]) -> None:
         """Ask before a reload deletes the rows that passed a filter with now() when they were copied."""

@@ -70,7 +70,8 @@ class CopyOptions:
 
     Attributes:
         confirm: Asks about losses, and raises CopyFailed unless the user agrees. Its second argument says that only a
-            write mode is missing. None: the user has agreed already.
+            write mode is missing. None: the user has agreed already, and is not told.
+        yes: The user has agreed to every loss, so `confirm` only prints them.
         streams: The only tables of a change stream to which `full_refresh` applies.
         targets: The ids of the only targets to copy.
         bare_patterns: The patterns of `--table`, if the user has named no schema.
@@ -81,6 +82,7 @@ class CopyOptions:
     full_refresh: bool
     reload: bool
     shows_progress: bool
+    yes: bool = False
     is_quiet: bool = False
     accept_new: bool = False
     streams: Sequence[str] = ()

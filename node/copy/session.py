@@ -10,6 +10,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
 from http import HTTPStatus
 from pathlib import Path
 
@@ -90,7 +91,8 @@ def run_copies(
     tune_arrow()  # a plugin may import pyarrow before the workers are forked
     names_schema = arguments.schema or any("." in name for name in arguments.tables)
     options = CopyOptions(
-        confirm=None if yes else _confirm_losses,
+        confirm=None if yes and quiet else partial(_confirm_losses, yes=yes),
+        yes=yes,
         full_refresh=full_refresh,
         streams=streams,
         targets=tuple(dict.fromkeys(targets)),
@@ -193,14 +195,14 @@ def _create_scratch_folder() -> Iterator[Path]:
         yield Path(name)
 
 
-def _confirm_losses(losses: Sequence[Loss], lacks_mode: bool) -> None:  # noqa: FBT001 -- a callback
-    """Ask the user to accept these losses. Raises CopyFailed without consent.
+def _confirm_losses(losses: Sequence[Loss], lacks_mode: bool, *, yes: bool) -> None:  # noqa: FBT001 -- a callback
+    """Ask the user to accept these losses, or with `yes` print them. Raises CopyFailed without consent.
 
     A script that lacks only a write mode is not told of --yes, which would also answer all later questions.
     """
     shown = [replace(loss, tables=tuple(map(files.shorten_paths, loss.tables))) for loss in losses]
     try:
-        confirm_losses(shown, yes=False)
+        confirm_losses(shown, yes=yes)
     except CommandError as error:
         text = describe_losses(shown) if lacks_mode and isinstance(error, UsageError) else str(error)
         raise CopyFailed(text.replace("\n", " ") if len(shown) == 1 else text, "unconfirmed", error.code) from None

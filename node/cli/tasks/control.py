@@ -392,6 +392,7 @@ async def _apply_action(client: AsyncClient, ref: str, request: ControlRequest) 
 
 async def _send_action(send: Callable[..., Awaitable[T]], request: ControlRequest) -> T:
     # Only a confirmed full refresh takes over the table of a deleted task, so it is not tried unconfirmed first.
+    # The node names its losses in the warnings of the task instead.
     is_refresh = bool(request.arguments.get("full_refresh"))
     return await send_confirmed(send, yes=request.selection.yes, prints_losses=not is_refresh)
 

@@ -20,7 +20,7 @@ from collect_node.plugin.spelling import spell_exactly_like
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.connections import ConnectionInfo
-from collect_node.schema.losses import Loss
+from collect_node.schema.losses import Loss, describe_losses
 from collect_node.schema.sites import Site
 from collect_node.schema.spec import Bound, NewTask, TaskSpec
 from collect_node.schema.tasks import TERMINAL, Task, explain_ended_schedule, explain_reload, is_selected
@@ -455,9 +455,15 @@ class TaskControls:
                 known = await self._losses.fetch_replica_losses(str(task_id), action, options)
                 require_confirmation([*known, *sink_losses], confirmed=False)
 
+        # A confirmed refresh may take over a table, so a client cannot send it unconfirmed first to learn its losses.
+        confirmed_losses = []
+        if options.confirmed and options.full_refresh:
+            confirmed_losses = await self._losses.fetch_replica_losses(str(task_id), action, options)
+
         call = ControlTask(str(task_id), action, options, change.key, change.if_match)
         write = self._replicas.write_at_steward if action == "cancel-run" else self._replicas.write
         task = await write(task_id.slot, call)
+        task.warnings += [f"confirmed: {describe_losses([loss])}" for loss in confirmed_losses]
         if action == "cancel" and (ended := explain_ended_schedule(task)):
             task.warnings.append(f"{ended}. To cancel only one run, use `collect task cancel TASK --run current`")
 

@@ -15,7 +15,7 @@ from pymongo import MongoClient
 
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from plugins.mongodb.scopes import TASKS
-from tests.node.copy.conftest import locate_state, read_error, read_result
+from tests.node.copy.conftest import locate_state, read_error, read_result, run_copy
 from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase, query_file, query_sqlite
 
@@ -243,6 +243,17 @@ def test_a_reload_asks_before_it_deletes_the_history_of_a_moving_window(on_delet
     assert read_numbers() == [1, 2, 3, 4, 5]
     run_night(*job, *on_delete, "--reload", "--yes")
     assert read_numbers() == [2, 3, 4, 5]
+
+
+def test_a_confirmed_refresh_says_what_it_destroys() -> None:
+    create_shop()
+    run_night(*NIGHTLY)
+    change("DELETE FROM t WHERE id = 1")
+
+    errors = run_copy(*NIGHTLY, "--full-refresh", "--yes").stderr
+    assert re.search("confirmed: the copy would start over.*5 rows", errors)
+    assert read_numbers() == [2, 3, 4, 5]
+    assert "confirmed" not in run_copy(*NIGHTLY, "--yes").stderr
 
 
 def test_the_nights_may_follow_a_full_load() -> None:

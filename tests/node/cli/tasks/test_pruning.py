@@ -228,6 +228,13 @@ def test_a_reload_asks_before_it_reads_a_moving_window_again(project: Project) -
     assert project.read_keys("sql") == [2]
 
 
+def test_a_confirmed_refresh_says_what_it_destroys(project: Project) -> None:
+    make_history(project, {"mode": "upsert"}, has_window=False)
+    _, errors = run_cli(project.capsys, "run", f"{project.name}-old", "--wait", "--full-refresh", "--yes")
+    assert f"confirmed: {project.name}-old would start over" in errors
+    assert project.read_keys("sql") == [2]
+
+
 def test_a_reload_that_keeps_filtered_rows_asks_nothing(project: Project) -> None:
     make_history(project, {"mode": "upsert", "on_delete": "keep"}, has_window=True)
     project.run("old", "--reload")
