@@ -20,7 +20,8 @@ REAL_HOME = Path.home()
 
 
 @pytest.fixture(autouse=True)
-def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, _surroundings: None) -> None:
+    """Runs after `_surroundings`, whose home folder and working folder it replaces."""
     for name in [name for name in os.environ if name.startswith(("PG", "XDG_", "COLLECT_"))]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
