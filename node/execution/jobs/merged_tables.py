@@ -1,4 +1,4 @@
-"""Compares the keys of the tables that a run merges into one, before it writes a row; see `checks.merged_keys`.
+"""Compares the keys of the tables that a run merges into one, before it writes a row; see `pipeline.merged_keys`.
 
 Each run reads all keys, even one with a cursor: a new row may have the key of a row that an earlier run has copied.
 """
@@ -10,9 +10,9 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, Permanent, Source
-from node.execution.checks.merged_keys import REMEDY, KeyOwners, SharedKey, can_compare_before_run, list_merged_keys
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.source_keys import read_source_keys
+from node.execution.pipeline.merged_keys import REMEDY, KeyOwners, SharedKey, can_compare_before_run, list_merged_keys
 from plugins.capabilities import ListsKeys
 from plugins.traits import TRAITS
 

@@ -16,6 +16,7 @@
     log_identity       what a command that follows a log leaves there instead
     provenance         where the rows of an upsert have come from, and whether `on_delete` may remove them
     delete_holds       holds the deletes of a run while its source seems incomplete
+    merged_keys        finds the keys that two merged tables share
     versions           leaves out the records that are older than the row with their key
     reserved_names     renames the fields whose names the task needs itself
     transform_thread   computes expressions outside the event loop

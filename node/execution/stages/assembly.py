@@ -5,10 +5,10 @@ import sys
 from collections.abc import Callable
 
 from node.core.protocol.jobs import JobReport
-from node.execution.checks.merged_keys import can_compare_before_run, list_merged_keys
 from node.execution.host.loop import JobControl
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.merged_keys import can_compare_before_run, list_merged_keys
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sinks import ShardSinks

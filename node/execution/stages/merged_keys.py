@@ -1,10 +1,10 @@
-"""The stage that stops a run before the rows of one table overwrite those of another; see `checks.merged_keys`."""
+"""The stage that stops a run before the rows of one table overwrite those of another; see `pipeline.merged_keys`."""
 
 import weakref
 from collections.abc import Sequence
 
 from collect_node.plugin import Batch
-from node.execution.checks.merged_keys import KeyOwners, list_merged_keys
+from node.execution.pipeline.merged_keys import KeyOwners, list_merged_keys
 from node.execution.pipeline.stage import Stage
 
 
