@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from node.terminal.failures import CommandError, sanitize_text
+from plugins.shared.network.policy import NODE_POLICY, ProcessPolicy
 
 if TYPE_CHECKING:
     from node.config.config import Config
@@ -18,12 +19,11 @@ if TYPE_CHECKING:
 
 @contextlib.asynccontextmanager
 async def open_job(
-    job: "Job", config: "Config", connections: dict[str, str], step: str, *, is_command: bool = False
+    job: "Job", config: "Config", connections: dict[str, str], step: str, *, policy: ProcessPolicy = NODE_POLICY
 ) -> AsyncIterator["JobPlugins"]:
     """Set up the plugins of a job as a node that starts here would. An error in the block becomes a CommandError.
 
-    `connections`: see `export_connections`. `step`: what an error message begins with. `is_command`: see
-    `NetworkRules`.
+    `connections`: see `export_connections`. `step`: what an error message begins with.
     """
     from node.execution.host.fallbacks import locate_error
     from node.execution.host.grants import Grants
@@ -40,7 +40,7 @@ async def open_job(
     from plugins.registry import Registry
     from plugins.shared.network.net import NetworkRules
 
-    rules = NetworkRules(**msgspec.structs.asdict(config.network), is_command=is_command)
+    rules = NetworkRules(**msgspec.structs.asdict(config.network), policy=policy)
     web = SessionPool(rules)
     roots = build_roots(config)
     sandboxes = Sandboxes(roots, rules)
@@ -55,7 +55,7 @@ async def open_job(
         network=rules,
         programs=list_programs(config),
         functions=config.exec.functions,
-        grants=Grants(config.credentials, is_command=is_command),
+        grants=Grants(config.credentials, policy=policy),
     )
     try:
         plugins = JobPlugins(job, host)

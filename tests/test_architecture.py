@@ -278,6 +278,39 @@ def test_no_class_of_execution_has_over_forty_public_methods() -> None:
             assert sum(not name.startswith("_") for name in names) <= 40, class_def.name
 
 
+POLICY_NAMES = {"CALLER_POLICY", "COPY_POLICY", "NODE_POLICY", "TASK_POLICY", "PRIVATE_MESH_ID"}
+
+
+def asks_for_caller(node: ast.AST) -> bool:
+    """Check whether an expression finds out if a command runs it. The identity in a sink may say who wrote it."""
+    match node:
+        case ast.Attribute(owner, "is_command" | "as_caller", ast.Load()):
+            return not re.search(r"(identity|other|writer)$", ast.unparse(owner))
+        case ast.Name("is_command" | "as_caller", ast.Load()):
+            return True
+    return any(
+        isinstance(part, ast.Name) and part.id in POLICY_NAMES
+        for operand in list_compared(node)
+        for part in ast.walk(operand)
+    )
+
+
+def test_the_engine_asks_for_a_policy_and_not_for_its_caller(product: SyntaxNodes) -> None:
+    """Read a field of `RunPolicy` or `ProcessPolicy`. The flag `is_command` is only passed on, to be sent or stored."""
+    allowed = {node.value for _, node in product if isinstance(node, ast.keyword) and node.arg == "is_command"}
+    for _, node in product:
+        is_decoder = isinstance(node, ast.FunctionDef) and node.name == "run_policy"
+        if is_decoder or (isinstance(node, ast.ClassDef) and node.name == "TaskIdentity"):
+            allowed.update(part for part in ast.walk(node) if isinstance(part, ast.Attribute))
+
+    wrong = [
+        f"{format_path(path)}: {ast.unparse(node)}"
+        for path, node in product
+        if asks_for_caller(node) and (node not in allowed or isinstance(node, ast.Compare))
+    ]
+    assert not wrong, "\n".join(wrong)
+
+
 def test_services_do_not_import_each_other() -> None:
     wrong = []
     for module, others in build_import_graph().items():

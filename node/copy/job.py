@@ -50,6 +50,7 @@ from plugins.caller import CALLER, PRINTER
 from plugins.files.outputs import MANIFEST_FILE
 from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
+from plugins.shared.network.policy import CALLER_POLICY
 from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.traits import get_traits
 
@@ -452,7 +453,7 @@ def _check_task(table: Table, draft: DraftTask, config: Config, registry: Regist
 
     context = SpecContext(
         roots=dict.fromkeys(config.roots, False),
-        as_caller=True,
+        policy=CALLER_POLICY,
         folders={name: str(root.path) for name, root in config.roots.items()},
         secrets=find_secret_names([table]),
         connections=Secrets(None).list_connections(),

@@ -53,6 +53,7 @@ from node.spec.check import CheckedSpec
 from node.spec.kept_history import dismiss_history
 from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules
+from plugins.shared.network.policy import CALLER_POLICY
 from state import merge
 from state.commands import Command
 from state.facts import BoundNames, PrunedRunsSummary, merge_fields, split_shard_key
@@ -141,10 +142,11 @@ class PrivateNode(LocalNode):
         stack.callback(self._data.close)
         start = await self._found_or_join_mesh()
         self._roots = build_roots(self.config)
-        self._rules = NetworkRules(**msgspec.structs.asdict(self.config.network), is_command=True)
+        self._rules = NetworkRules(**msgspec.structs.asdict(self.config.network), policy=CALLER_POLICY)
 
         self._open_storage(start)
         self.core.scheduler.mesh_id = PRIVATE_MESH_ID
+        self.core.scheduler.is_command = True
         self.core.scheduler.default_attempts = ATTEMPTS
         self.url = ""
         self._runner = await self._start_runner(stack)

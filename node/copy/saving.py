@@ -26,6 +26,7 @@ from node.terminal.failures import CommandError, UsageError
 from node.terminal.output import print_warning
 from plugins.files.outputs import locate_parts
 from plugins.registry import Registry
+from plugins.shared.network.policy import CALLER_POLICY
 from plugins.traits import get_traits
 
 CONNECTION_HINT = (
@@ -45,7 +46,7 @@ async def write_choices(draft: DraftTask, job: CopyJob) -> None:
     from node.local_job import open_job
 
     try:
-        async with open_job(build_trial_job(job.task.data), job.config, {}, "source", is_command=True) as plugins:
+        async with open_job(build_trial_job(job.task.data), job.config, {}, "source", policy=CALLER_POLICY) as plugins:
             choices = await read_stream_choices(plugins)
     except CommandError as error:  # perhaps only the nodes can reach it
         print_warning(f"the API could not be read, so each run will choose its rows and pages: {error}")

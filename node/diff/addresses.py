@@ -39,6 +39,7 @@ from node.targets.scope import enter_target
 from node.terminal.failures import UsageError
 from node.terminal.inputs import confirm_losses
 from plugins.registry import Registry
+from plugins.shared.network.policy import CALLER_POLICY
 from plugins.sql.pool import close_pools
 from state.facts import StreamState
 
@@ -123,7 +124,7 @@ async def open_companion(
         hints={"shards": 4},
     )
 
-    async with open_job(build_trial_job(data), job.config, {}, "", is_command=True) as plugins:
+    async with open_job(build_trial_job(data), job.config, {}, "", policy=CALLER_POLICY) as plugins:
         source = plugins
         if comparison.target:
             source = enter_target(plugins, find_target(await read_targets(plugins), comparison.target))

@@ -30,6 +30,7 @@ from node.terminal.failures import CommandError, UsageError, format_json
 from plugins.capabilities import CONVERSION_TRANSFORM
 from plugins.changes.log import LogSource
 from plugins.registry import Registry
+from plugins.shared.network.policy import CALLER_POLICY
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.sql.connection import SqlOptions, connect_database
 from plugins.sql.database import Database
@@ -238,7 +239,7 @@ class Endpoints:
 
     async def _open_plugins(self, arguments: CopyArguments) -> JobPlugins:
         job = self.build_job(arguments)
-        opening = open_job(build_trial_job(job.task.data), job.config, {}, "", is_command=True)
+        opening = open_job(build_trial_job(job.task.data), job.config, {}, "", policy=CALLER_POLICY)
         return await self._stack.enter_async_context(opening)
 
     async def create_log_source(self, arguments: CopyArguments) -> tuple[LogSource[Any], CollectContext]:

@@ -395,10 +395,10 @@ class SpecChecker:
             problems.add(pointer, "the source of a task with 'sites' runs at the sites", remedy="remove it")
         elif (placement := convert_fields(PlacementSpec, table["placement"], pointer, problems)) is None:
             return True
-        elif self._plugins.context.has_mesh and not self._plugins.context.as_caller:
+        elif not self._plugins.context.runs_here:
             check_placement(placement, pointer, lambda: self._plugins.context, problems)
             table["placement"] = msgspec.to_builtins(placement)
-        else:  # `collect try` and `collect copy` run here
+        else:
             del table["placement"]
         return bool(table.get("placement"))
 

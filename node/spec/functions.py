@@ -94,7 +94,7 @@ def _check_sent_code(
     """Check the option `code`. The nodes need not have the bundle yet, because a plan sends none."""
     if at_sites or context.tenant == UPSTREAM:
         problems.add(pointer, "no code is sent to sites", remedy="remove it, and allow the function at each site")
-    elif context.as_caller or not context.has_mesh:
+    elif context.runs_here:
         problems.add(pointer, "only a node runs code that was sent", remedy="remove it to use the file on this host")
     elif not re.fullmatch(CODE_ID_PATTERN, code_id):
         problems.add(pointer, "is not the id of any code", value=code_id, remedy=SEND_REMEDY)

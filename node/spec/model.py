@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from collect_node.schema.connections import ConnectionInfo
+from plugins.shared.network.policy import NODE_POLICY, ProcessPolicy
 
 DEFAULT_ROOT = "default"
 
@@ -38,12 +39,17 @@ class SpecContext(msgspec.Struct, kw_only=True):
     """The same for each region."""
     outdated_nodes: Sequence[str] = ()
     """Names of the nodes that run the previous protocol, or may return with it; see `gossip.versions`."""
-    as_caller: bool = False
-    """The task runs in `collect copy`, where its SQL steps need no permission."""
+    policy: ProcessPolicy = NODE_POLICY
+    """That of the process which will run the task."""
     tenant: str | None = None
     """The isolated tenant to which roots and secrets were narrowed."""
     connections: Mapping[str, ConnectionInfo] = {}
     """The connections of all tenants, by `make_connection_key`."""
+
+    @property
+    def runs_here(self) -> bool:
+        """Whether the task runs in this process instead of being submitted, as in `collect try` and `collect copy`."""
+        return self.policy.is_temporary or not self.has_mesh
 
 
 def split_path(path: str) -> tuple[str, str]:

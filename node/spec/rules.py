@@ -48,7 +48,7 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     _check_mode(spec, problems)
     _check_deletes(spec, context, problems)
 
-    if spec.limit is not None and not context().as_caller:
+    if spec.limit is not None and not context().policy.is_temporary:
         problems.add("/limit", "only `collect copy` takes a sample", value=spec.limit, remedy="remove it")
     if spec.after and spec.name is None and not problems.has_error_at("/name"):
         problems.add("/name", "a task with 'after' needs a name", remedy='add name = "..."')

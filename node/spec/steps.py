@@ -49,7 +49,7 @@ def explain_forbidden_sql(table: PluginTable, *, isolated: bool, allowed: bool) 
 
 def check_task_of_steps(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
     """Check what is special about a task without a source. `check_steps` checks its steps."""
-    if context.as_caller or not context.has_mesh:
+    if context.runs_here:
         problems.add("/source", "a task of steps alone has no rows to read", remedy="run it with `collect submit`")
     if not spec.steps and not problems.has_error_at("/steps"):
         problems.add("/steps", "a task without a source needs steps", remedy="add [[steps]], or [source] and [sink]")
@@ -133,6 +133,6 @@ def _check_sql_permission(
 ) -> None:
     name = table.get("connection")
     info = plugins.context.connections.get(make_connection_key(spec.tenant, name)) if name else None
-    allowed = plugins.context.as_caller or (info is not None and info.allow_sql)
+    allowed = plugins.context.policy.has_caller_rights or (info is not None and info.allow_sql)
     if reason := explain_forbidden_sql(table, isolated=spec.isolated, allowed=allowed):
         problems.add(pointer, reason)

@@ -32,7 +32,7 @@ class TargetSubject(Subject):
     async def refresh(self, *, catch_up: bool = False) -> None:
         await super().refresh(catch_up=catch_up)
         whole = self.companion.derive_plugins(self.build_task_job())
-        if self.task.is_command:  # it has its own list, and compares all rows whatever the cursor
+        if not self.task.run_policy.shares_target_list:  # a copy also compares all rows whatever the cursor
             self._target = find_target(await read_targets(whole), self.comparison.target)
             return
 

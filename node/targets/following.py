@@ -64,7 +64,7 @@ class FollowedTarget:
         self.target = target
         status = forget_earlier_run(task.facts, status)
         self.status = replace(status, run=job.key.run, attempt_ms=job.load_ms, rows=0, tables={"": ""})
-        if job.is_command:  # a command waits until each target has caught up or has failed again
+        if task.process_host.policy.is_attended:  # the user waits until each target has caught up or has failed again
             self.status = replace(self.status, success_ms=0, error="", fault=None)
         self.attempt: asyncio.Task[None] | None = None
         self.due_at = 0.0
@@ -205,17 +205,17 @@ class FollowingShard:
         self._saved: dict[str, TargetStatus] = {}
         self._followed: dict[str, FollowedTarget] = {}
         self._own_list: dict[str, Target] = {}
-        """That of a command. Other commands may store their lists in the same place."""
+        """Empty with `RunPolicy.shares_target_list`."""
         self._list_error: str = (job.plan and job.plan.snapshot) or ""
 
     async def run(self) -> dict[str, Any]:
-        if self._job.is_command:
+        if not self._job.run_policy.shares_target_list:
             await self._refresh_list()
         await self._sync_store()
         self._control.shielded = True  # the loop passes a request to stop on to the targets
 
         watchers = [asyncio.create_task(self._watch_store())]
-        if self._is_endless and (self._job.is_command or self._job.key.shard.startswith("0-")):
+        if self._is_endless and (not self._job.run_policy.shares_target_list or self._job.key.shard.startswith("0-")):
             watchers.append(asyncio.create_task(self._watch_list()))
         try:
             await self._follow_targets()
@@ -266,8 +266,8 @@ class FollowingShard:
         wanted = self._list_wanted().values()
         if not self._is_endless:
             return any(followed.due_at < math.inf for followed in wanted)
-        is_only_shard = self._job.is_command and self._job.key.shard == "0-g"
-        return not is_only_shard or any(followed.has_begun or not followed.failures for followed in wanted)
+        may_give_up = self._plugins.process_host.policy.is_attended and self._job.key.shard == "0-g"  # the only shard
+        return not may_give_up or any(followed.has_begun or not followed.failures for followed in wanted)
 
     def _start_targets(self) -> None:
         """Start an attempt at each target that is due, or whose entry has changed.
@@ -330,7 +330,7 @@ class FollowingShard:
 
     async def _refresh_list(self) -> None:
         targets, self._list_error, _ = await refresh_list(self._plugins)
-        if self._job.is_command and not (self._list_error and self._own_list):
+        if not self._job.run_policy.shares_target_list and not (self._list_error and self._own_list):
             self._own_list = {target.id: target for target in targets}
 
     async def _watch_list(self) -> None:

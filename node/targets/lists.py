@@ -14,7 +14,6 @@ from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.problems import suggest_closest_word
 from node.spec.targets import ListBuilder, Target, build_list_spec, build_targets, list_login_secrets, render_task
-from plugins.shared.network.net import is_command
 from plugins.shared.records.json_batches import to_json_batch
 
 
@@ -82,7 +81,7 @@ def render_spec(plugins: JobPlugins, target: Target) -> TaskSpec:
     )
 
     host = plugins.process_host
-    if is_command(host.network):
+    if host.policy.has_caller_rights:
         name = next(filter(host.secrets.read_value, list_login_secrets(spec.source)), "")
         if name:
             spec.source["password"] = {"secret": name}

@@ -73,7 +73,8 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
             # The user accepts the new tables and columns, so those that were held back become known ones.
             if names and is_earlier and ACCEPT_NEW_HINT in task.facts.job.hints:
                 names = replace(names.add(BoundNames(names.held_back)), held_back={})
-        if job.is_command and identity.is_command:  # the name of its replication slot depends on this time
+        # The name of its replication slot depends on this time.
+        if job.run_policy.keeps_state_in_sink and identity.is_command:
             past = replace(past, created_ms=(identity.created_ms,))
         past = replace(past, accept_sink=past.accept_sink or generation > identity.generation)
 
@@ -89,7 +90,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         resume=None,
         records=0,
         replaces=False,
-        stream_resets={} if job.is_command else job.stream_resets,
+        stream_resets={} if job.run_policy.keeps_state_in_sink else job.stream_resets,
         arguments=msgspec.to_builtins(state),
     )
     solo = plugins.derive_plugins(replace(plugins.facts.job, key=replace(job.key, kind="solo", shard="0")))
@@ -103,7 +104,7 @@ def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogStat
     """Compare the `state` of this run with the one in the `identity` of the sink."""
     job = scoped.facts.job
     assert job.past is not None
-    is_own = identity.is_command if job.is_command else identity.belongs_to_task(job.past)
+    is_own = identity.is_command if job.run_policy.keeps_state_in_sink else identity.belongs_to_task(job.past)
     stored: LogState | None = msgspec.convert(identity.target_log, LogState | None)
     is_new_run = stored is None or state.load_ms > stored.load_ms  # what the user has asked of a run applies once
     is_asked = is_new_run and _asks_for_refresh(job)
@@ -115,7 +116,7 @@ def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogStat
             past=None,
             table=FoundTable(generation=identity.generation, is_other_copy=not (is_asked or is_edited)),
         )
-    if job.is_command:
+    if not job.run_policy.tracks_edits:
         return _gather_command_facts(scoped, identity, is_asked=is_asked)
 
     is_reset = (state.task_generation, state.reset) != (stored.task_generation, stored.reset)
@@ -151,14 +152,14 @@ def _explain_refusal(facts: JobFacts, reason: StartReason) -> str:
         return "its rows are from another task or `collect copy` with the same name"
     if reason is StartReason.SINK_AHEAD:
         return "its rows are from a later version of this task"
-    if facts.job.is_command:
+    if not facts.job.run_policy.tracks_edits:
         return "its rows were copied with another address or other options"
     moved = f"If the same database has only moved, {facts.suggest_rerun('accept-sink')}"
     return f"its address has changed, so its checkpoint may not apply. {moved}"
 
 
 def _asks_for_refresh(job: Job) -> bool:
-    if job.is_command:
+    if job.run_policy.keeps_state_in_sink:
         return bool(job.stream_resets) or job.target in job.target_resets
     return job.replaces or (job.target in job.targets and job.target in job.target_resets)
 

@@ -17,7 +17,7 @@ def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
     spec = facts.spec
     options = drop_operational_options(facts.source_class, strip_connection_url(spec.source))
     options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
-    if not facts.job.is_command:
+    if facts.job.run_policy.tracks_edits:
         return hash_parts(options)
     # Leave out a table or schema that is the same for all targets, so that the digest does not depend on whether a
     # table is copied alone or with others.

@@ -100,7 +100,7 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
         await require_free_replication_slots(plugins, targets)
 
     shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.facts))
-    if job.is_command:  # other commands may store their lists in the same place
+    if not job.run_policy.shares_target_list:
         digest = hash_list(targets)
         shards = [replace(shard, columns=digest) for shard in shards]
     if list_error:

@@ -36,7 +36,8 @@ async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHis
     """
     job = plugins.facts.job
     history = await read_sink_history(plugins, 0)
-    table = FoundTable(has_failed_refresh=job.is_command and has_failed_refresh(plugins.facts, 0, history))
+    is_abandoned = job.run_policy.keeps_state_in_sink and has_failed_refresh(plugins.facts, 0, history)
+    table = FoundTable(has_failed_refresh=is_abandoned)
     start = decide_start(StartFacts(intent=Intent(refreshes=refreshes), past=None, table=table))
     if start.action is not StartAction.ROLL_BACK:
         return history
@@ -53,7 +54,7 @@ def refuse_weekly_run(facts: JobFacts, before: StreamPlan) -> None:
     """
     spec = facts.spec
     is_full = (merge_stream_rules(spec, before.name).mode or spec.mode) == "full"
-    is_weekly = facts.job.is_command and is_full and before.cursor_field and deletes_rows(spec.sink[0])
+    is_weekly = not facts.job.run_policy.tracks_edits and is_full and before.cursor_field and deletes_rows(spec.sink[0])
     if not (is_weekly and issubclass(facts.source_class, ListsKeys)):
         return
 
@@ -89,7 +90,7 @@ class KnownTable:
         stream = self._stream
 
         # The reload of a task is due until a run has published the table, so a refusal would stop that for good.
-        if start.reason is StartReason.WOULD_DOUBLE and not self._facts.job.is_command:
+        if start.reason is StartReason.WOULD_DOUBLE and not self._facts.job.run_policy.keeps_state_in_sink:
             self._warn(f"it has no key, so it was not reloaded; to replace its rows, {self._facts.suggest_rerun()}")
             start = decide_start(dataclasses.replace(facts, intent=dataclasses.replace(facts.intent, reloads=False)))
             stream = self._read_from(replace(stream, reload=self.before.stream.plan.reload), self.before.stream.cursor)
@@ -125,7 +126,8 @@ class KnownTable:
         has_cursor = "incremental" in (stream.mode, state.plan.mode)
         # The user confirms the edit of a task. A command just comes with other options, which must not drop a history.
         is_edited = stream.generation != state.plan.generation
-        has_other_rules = job.is_command and state.plan.mode != "full" and stream.rules_hash != state.plan.rules_hash
+        compares_rules = not job.run_policy.tracks_edits and state.plan.mode != "full"
+        has_other_rules = compares_rules and stream.rules_hash != state.plan.rules_hash
         is_refreshed_alone = job.target_resets.get(job.target, 0) > state.plan.reset
 
         intent = dataclasses.replace(
@@ -158,13 +160,13 @@ class KnownTable:
         # The cursor of a command belongs to its server, as it does without targets. See `replaced_server` for appends.
         ids = (self.before.database, self.now.database)
         has_other_server = all(ids) and ids[0] != ids[1]
-        if has_other_server and self._facts.job.is_command and self._upserts:
+        if has_other_server and self._facts.job.run_policy.keeps_state_in_sink and self._upserts:
             return "another server answers at its address"
         return ""
 
     def _has_other_address(self) -> bool:
         """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
-        is_edited = self.before.template != self.now.template and not self._facts.job.is_command
+        is_edited = self.before.template != self.now.template and self._facts.job.run_policy.tracks_edits
         return self.before.address != self.now.address and not is_edited
 
     def _is_same_database(self) -> bool:
@@ -175,7 +177,8 @@ class KnownTable:
         """Find the rows about which a command could not ask before it began. Returns "list", "copy" or ""."""
         job = self._facts.job
         identity = self.identity
-        if not (job.is_command and job.past and identity and self.before.stream.published_with_records):
+        has_rows = self.before.stream.published_with_records
+        if not (job.run_policy.inspects_sinks_first and job.past and identity and has_rows):
             return ""
 
         is_refreshed = bool(job.stream_resets)
@@ -234,7 +237,7 @@ class KnownTable:
         remedy = refresh
         if self._upserts:
             remedy = ("to read all its rows again and update them by key, ", facts.suggest_rerun("reload"))
-        if facts.job.is_command:
+        if facts.job.run_policy.inspects_sinks_first:
             return Permanent("its cursor belongs to another address or other options", remedy=remedy, code="connection")
 
         remedy = (*remedy, "; if the same data has only moved, ", facts.suggest_rerun("accept-sink"))

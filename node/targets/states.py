@@ -84,6 +84,6 @@ def encode_table_state(plugins: JobPlugins, state: TargetTableState, *, is_hidde
 
 def _choose_cipher(plugins: JobPlugins) -> CheckpointCipher:
     """The next call of a command may have another checkpoint key, but it has the same mask key."""
-    if plugins.facts.job.is_command and (cipher := create_mask_cipher(plugins)).encrypts:
+    if plugins.facts.job.run_policy.keeps_state_in_sink and (cipher := create_mask_cipher(plugins)).encrypts:
         return cipher
     return plugins.facts.checkpoints

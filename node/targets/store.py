@@ -12,7 +12,6 @@ from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.streams import has_placeholder
 from node.targets.model import ListedTarget, TargetStatus
 from plugins.capabilities import SCOPE_DIGESTS, KeepsScopes, ScopePart, require_capability
-from plugins.shared.network.net import is_command
 from plugins.shared.tables.scopes import hash_scope
 
 _decode_listing = msgspec.json.Decoder(ListedTarget).decode
@@ -51,7 +50,7 @@ class TargetStore:
         """
         facts = self.plugins.facts
         spec = facts.task_spec
-        is_shared = is_command(self.plugins.process_host.network) and has_placeholder(spec.sink[0])
+        is_shared = self.plugins.process_host.policy.is_temporary and has_placeholder(spec.sink[0])
         if not is_shared or facts.captures_changes:
             return facts.job.key.task
         return f"{facts.job.key.task}-{hash_parts(*map(spec.source.get, ('connection', 'url', 'path')))[:8]}"

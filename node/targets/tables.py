@@ -68,7 +68,8 @@ class PlannedTable:
             cursor = find_cursor(job, end) if job.since or not self.plan else None
             stream = replace(stream, cursor=cursor, source_state=job.notes | (self.plan.notes if self.plan else {}))
         names = (job.names or BoundNames()).add(self.plugins.binder.found)
-        names = BoundNames(names.columns if job.is_command else {}, names.bound)  # a mesh has the columns
+        columns = names.columns if job.run_policy.keeps_state_in_sink else {}  # the ledger has them
+        names = BoundNames(columns, names.bound)
         return replace(self.state, stream=stream, rows=rows, names=select_names(names, stream.plan.name) or None)
 
     def build_bookmark(self, end: Checkpoint) -> Bookmark:
@@ -172,7 +173,7 @@ class TablePlanner(planning.RunPlanner):
         if identity is None:
             return stream
         plan = replace(stream.plan, sink_generation=identity.generation - 1)
-        is_foreign = not (identity.belongs_to_task(self._past) or job.is_command)
+        is_foreign = not (identity.belongs_to_task(self._past) or job.run_policy.keeps_state_in_sink)
         if is_foreign and job.replaces and job.mode != "full":
             plan = replace(plan, task_generation=-1)
         return replace(stream, plan=plan)
@@ -221,13 +222,14 @@ class TablePlanner(planning.RunPlanner):
         plan = await self._ask_source(source, plugins) if source.sharded else None
         if plan and not source.declares_fields:
             await bind_sampled_names(plugins, plan.shards, source.schema)
-        _warn_of_settings(plugins, stream, state if job.is_command else None)
+        _warn_of_settings(plugins, stream, state if job.run_policy.keeps_state_in_sink else None)
 
         assert job.past is not None
         # The ids differ if the table continues an interrupted run, whose plan or cursor may not reach the newest rows.
         is_outdated = job.sink_run != job.key.run and (plan or stream.cursor_field)  # a run for newer rows follows
+        reload = 0 if job.run_policy.keeps_state_in_sink else now.stream.plan.reload
         before = StreamState(
-            replace(stream, cursor=None, since=None, reload=0 if job.is_command else now.stream.plan.reload),
+            replace(stream, cursor=None, since=None, reload=reload),
             run="" if is_outdated else self._run,
             published_with_records=job.past.last_run_with_records,
         )
@@ -261,7 +263,7 @@ class TablePlanner(planning.RunPlanner):
 
     def _report_rejected_rows(self, plugins: JobPlugins, stream: StreamPlan) -> int | None:
         """Warn of the rows that earlier calls of a command have rejected, and count them. A mesh keeps the rows."""
-        if not plugins.facts.job.is_command or stream.mode == "full":
+        if not plugins.facts.job.run_policy.keeps_state_in_sink or stream.mode == "full":
             return None
 
         history, _, state = self._stored[stream.name]
@@ -302,7 +304,8 @@ class TablePlanner(planning.RunPlanner):
         # (`digest`).
         begun = identity.run if identity and history.run < identity.run <= run and identity.run.endswith(digest) else ""
         # Each call of a command is a new task. Adopt the identity of the earlier call, so that the sink is not foreign.
-        if identity and identity.is_command and job.is_command and not identity.belongs_to_task(past):
+        adopts_identity = job.run_policy.keeps_state_in_sink
+        if adopts_identity and identity and identity.is_command and not identity.belongs_to_task(past):
             past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
             if self._facts.needs_encryption:  # the key of its positions is gone
                 begun = ""
@@ -336,7 +339,7 @@ def _apply_resets(job: Job) -> Job:
     """A refresh of a target is one of all its tables. A command has no lasting revisions, so it takes its time."""
     reset = max(job.target_resets.get(job.target, 0), job.stream_resets.get("*", 0))
     reload = max(job.target_reloads.get(job.target, 0), job.reload)
-    if not job.is_command:
+    if not job.run_policy.keeps_state_in_sink:
         return replace(job, reload=reload, stream_resets=job.stream_resets | {"*": reset})
     return replace(
         job, generation=0, reload=job.load_ms if reload else 0, stream_resets={"*": job.load_ms} if reset else {}

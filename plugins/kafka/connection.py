@@ -14,7 +14,13 @@ from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from collect_node.plugin.remedies import THE_URL
 from plugins.kafka.options import KafkaOptions, build_client_config
 from plugins.kafka.resolver import attach_brokers
-from plugins.shared.network.net import NetworkRules, explain_certificate_error, get_route, is_command, resolve_host
+from plugins.shared.network.net import (
+    NetworkRules,
+    explain_certificate_error,
+    get_policy,
+    get_route,
+    resolve_host,
+)
 from plugins.shared.options.decoding import find_nearest_name
 
 if TYPE_CHECKING:
@@ -155,7 +161,7 @@ class KafkaConnection:
                 self._admin.poll(0)
                 self.raise_permanent_fault()
                 # A command does not wait for brokers that have refused its first connection.
-                is_impatient = is_command(self._context.network) and not self._has_answered
+                is_impatient = get_policy(self._context.network).is_attended and not self._has_answered
                 if (is_impatient and self._faults.have_all_failed(self._brokers)) or time.monotonic() > deadline:
                     raise self._build_unreachable_error()
             self._has_answered = True

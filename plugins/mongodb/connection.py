@@ -20,8 +20,8 @@ from plugins.shared.network.net import (
     SocketOpener,
     describe_os_error,
     explain_certificate_error,
+    get_policy,
     get_route,
-    is_command,
     resolve_host,
 )
 from plugins.shared.network.tls import create_client_context, join_client_files
@@ -118,7 +118,7 @@ class MongoConnection:
             }
             own = {name: value for name, value in defaults.items() if name not in parsed["options"]}
 
-            if self._route.tunnel is not None or is_command(self._network):
+            if self._route.tunnel is not None or get_policy(self._network).is_attended:
                 await _probe_servers(parsed["nodelist"], self._route.tunnel)
             with _build_route_options(self._route, self._network) as routed:
                 self._client = AsyncMongoClient(self._options.url, password=self._options.password, **own, **routed)

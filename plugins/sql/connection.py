@@ -19,7 +19,7 @@ from collect_node.plugin.options import (
     about,
     report_ignored,
 )
-from plugins.shared.network.net import get_route, is_command, resolve_host
+from plugins.shared.network.net import get_policy, get_route, resolve_host
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.reading.row_security import AllowHiddenRows
 from plugins.shared.tables.names import ALL_SCHEMAS
@@ -191,7 +191,7 @@ async def connect_database(
     """
     options: SqlOptions = context.options
     url = options.parsed_url
-    if is_command(context.network) and not url.connect_timeout:
+    if get_policy(context.network).is_attended and not url.connect_timeout:
         url = replace(url, connect_timeout=COMMAND_CONNECT_TIMEOUT)
     if options.tls == "verify":
         url = replace(url, is_chain_enough=False)
@@ -279,7 +279,7 @@ async def _open_server_in_role(
 
 async def _open_server(settings: ConnectionSettings, network: Network | None) -> Database:
     url = settings.url
-    if url.socket and not is_command(network):
+    if url.socket and not get_policy(network).has_caller_rights:
         raise Permanent(
             f"a node does not use the Unix socket {url.socket}, because it would sign in as its own account; "
             "name a host in the URL instead",

@@ -17,7 +17,7 @@ from collect_node.plugin import CollectError, Permanent, PluginContext, PluginOp
 from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import NEEDS_SECRET, InvalidOption, Secret, about, check_hosts, require_package
 from collect_node.plugin.remedies import THE_URL
-from plugins.shared.network.net import get_route, is_command
+from plugins.shared.network.net import get_policy, get_route
 from plugins.shared.options.credential_names import is_credential
 from plugins.shared.reading import row_security
 from plugins.sqlalchemy.system import SYSTEM
@@ -188,7 +188,8 @@ class DriverConnection:
                     code="permission",
                 )
             url = await self._check_url()
-            is_limited = url.host and not is_command(self._context.network)  # a user may be signing in with a browser
+            # A user may be signing in with a browser.
+            is_limited = url.host and not get_policy(self._context.network).is_attended
             try:
                 async with asyncio.timeout(CONNECT_TIMEOUT if is_limited else None):
                     await self._call(self._open_database, url)
@@ -208,7 +209,7 @@ class DriverConnection:
                 "remove them from the connection, and configure the driver instead",
                 code="options",
             )
-        if is_command(network):
+        if get_policy(network).has_caller_rights:
             return url
 
         # A node confines what the driver may reach.

@@ -25,6 +25,7 @@ from node.spec.connections import make_connection_key
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from plugins.registry import PluginInfo
+from plugins.shared.network.policy import CALLER_POLICY, NODE_POLICY
 from plugins.shared.options.decoding import OptionErrors, build_schema, decode_options
 from plugins.shared.options.reference import describe_tables
 from tests.docs.blocks import ALL_PAGES, DOCS, PLUGIN, read_blocks, read_examples
@@ -145,7 +146,7 @@ def check_task(table: dict[str, object], folders: dict[str, str]) -> None:
         },
         programs=frozenset({"airbyte-cdk", "dbt", "orders", "tap-mysql", "target-csv"})
         | {"meters.py:read#01", "rates.py:read#01", "transforms.py:add_tax#01", "transforms.py:mark_expensive#01"},
-        as_caller="limit" in table,
+        policy=CALLER_POLICY if "limit" in table else NODE_POLICY,
     )
     try:
         SpecChecker(load_project_plugins(ROOT, PLUGIN), facts).check_file(table)

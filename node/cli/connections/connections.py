@@ -44,6 +44,7 @@ from node.terminal.inputs import load_node_config, parse_value
 from node.terminal.output import print_items, print_result, print_warning, print_warnings
 from node.terminal.text_files import read_text_file
 from plugins.files.stores.schemes import get_store_option
+from plugins.shared.network.policy import CALLER_POLICY
 
 Name = Annotated[str, Parameter(name="name", help="The name of the connection, as tasks write it.")]
 Owner = Annotated[str | None, Parameter(help="The tenant that owns the connection.")]
@@ -352,7 +353,7 @@ async def _probe_locally(name: str, *, streams: bool, schema: str) -> Connection
     job = build_probe_job(connection.info, streams=streams, schema=schema)
     config = load_node_config(None)
     async with open_job(
-        job, config, build_connection_variable(connection), f"connection {name}", is_command=True
+        job, config, build_connection_variable(connection), f"connection {name}", policy=CALLER_POLICY
     ) as plugins:
         return await probe_connection(plugins)
 

@@ -17,6 +17,7 @@ from collect_node.plugin.notices import Notices, convert_old_notices, merge_noti
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
+from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
 from state.facts import (
     BoundNames,
     Drops,
@@ -160,11 +161,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
     `dead`, `skipped`, `had_records`: only for a job that publishes: the records that its shards have rejected and
     filtered out, and whether an earlier run has published records.
-    `is_command`: the job belongs to a command such as `collect copy`, which runs it on a private node.
+    `is_command`: how `run_policy` is sent. Read that instead.
     `past`: only for a job that plans or publishes.
     `load_ms`: see `PluginContext.load_time`; 0: when the job starts.
     `schema`: the `Schema` that the plan has inferred, as JSON values.
-    `as_caller`: only for steps: the node is private, so they have the rights and the environment of its user.
+    `as_caller`: unused; it keeps its place in the array.
     `stream`: the stream to which the job is narrowed; see `node.core.protocol.streams`.
     `stream_states`, `stream_resets`: only for a job that plans: what earlier runs have left of each stream, and the
     revision at which the user last refreshed the streams of each name or pattern. A job that captures changes gets
@@ -247,6 +248,11 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     host: str = ""
     target_reloads: dict[str, int] = {}
     has_outdated_nodes: bool = False
+
+    @property
+    def run_policy(self) -> RunPolicy:
+        """That of the job's run. A job that belongs to no run has `TASK_POLICY`, even in a command."""
+        return COPY_POLICY if self.is_command else TASK_POLICY
 
     @property
     def sink_run(self) -> str:

@@ -12,7 +12,7 @@ from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import NO_SINK_NODE, PRIVATE_MESH_ID, Job, JobBundle, JobKey, Jobs
+from node.core.protocol.jobs import NO_SINK_NODE, Job, JobBundle, JobKey, Jobs
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.avoidance import HostAvoidance
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
@@ -573,7 +573,7 @@ class Leasing:
             token=self.scheduler.ensure_claim(group.slot),
             shards=("0",),
             replaces=True,  # only tasks with mode "full" are queued in bulk
-            is_command=self.scheduler.mesh_id == PRIVATE_MESH_ID,
+            is_command=self.scheduler.is_command,
             has_outdated_nodes=bool(self.scheduler.outdated_nodes),
             past=build_initial_past(ledger.submissions[group.submission], self.scheduler.mesh_id),
             checkpoint_key=self._choose_checkpoint_key(ledger.submissions[group.submission])
@@ -623,7 +623,9 @@ class Leasing:
 
         has_targets = run.effective.spec.targets is not None
         nodes = len(self.list_eligible_nodes(task.needs) if has_targets else self.scheduler.ownership.get_live_nodes())
-        job = build_job(task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id)
+        job = build_job(
+            task, run, shard, nodes=nodes, mesh_id=self.scheduler.mesh_id, is_command=self.scheduler.is_command
+        )
         job = msgspec.structs.replace(
             job,
             checkpoint_key=self._choose_checkpoint_key(task.submission, task.desired.checkpoint_key),

@@ -9,7 +9,7 @@ from msgspec import json, structs
 from collect_node.plugin import Range, ShardPlan, ordering
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
-from node.core.protocol.jobs import CONCURRENCY_HINT, PRIVATE_MESH_ID, Job, hash_position
+from node.core.protocol.jobs import CONCURRENCY_HINT, Job, hash_position
 from node.core.protocol.run_notes import EMPTY, FILLED
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
@@ -394,13 +394,13 @@ def list_covered_range_parts(task: LiveTask, generation: int) -> list[tuple[obje
     return [part for _, part in merge.list_covered_ranges(task.facts, generation)]
 
 
-def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
+def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str, is_command: bool) -> Job:
     """Build the job for a shard that is leased now. `nodes`: how many nodes are alive."""
     # The run is published, and only the task's steps remain.
     if run.loaded is not None:
-        return _build_steps_job(task, run, run.loaded, mesh_id)
+        return _build_steps_job(task, run, run.loaded)
 
-    job = _build_task_job(task, run, shard, nodes=nodes, mesh_id=mesh_id)
+    job = _build_task_job(task, run, shard, nodes=nodes, mesh_id=mesh_id, is_command=is_command)
     if limit := task.effective.limits.concurrency:
         share = max(1, limit // max(1, run.shards.open_count))  # the count only falls, so a share stays valid
         job = structs.replace(job, hints={**job.hints, CONCURRENCY_HINT: share})
@@ -454,7 +454,7 @@ def collect_stream_resets(task: LiveTask) -> dict[str, int]:
     return {pattern: request.revision for request in task.desired.requests for pattern in request.streams}
 
 
-def _build_steps_job(task: LiveTask, run: LiveRun, loaded: FinishedLoad, mesh_id: str) -> Job:
+def _build_steps_job(task: LiveTask, run: LiveRun, loaded: FinishedLoad) -> Job:
     """Build the job that runs the task's `[[steps]]`.
 
     Its position is the number of steps that are done. The limits of the task apply only to its load.
@@ -468,7 +468,6 @@ def _build_steps_job(task: LiveTask, run: LiveRun, loaded: FinishedLoad, mesh_id
         resume=run.step.position,
         records=loaded.records,
         origin=loaded.run,
-        as_caller=mesh_id == PRIVATE_MESH_ID,
         pause=task.needs_quorum,
     )
 
@@ -517,7 +516,9 @@ def _may_have_records(state: StreamState | None) -> bool:
     return bool(state.published_with_records) or (not state.published and state.plan.generation > 0)
 
 
-def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str) -> Job:
+def _build_task_job(
+    task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str, is_command: bool
+) -> Job:
     """Build a job that plans, reads or publishes, before it is narrowed to a stream or extended for targets.
 
     Only a job that publishes gets data about all shards. It would be too much to send with each of thousands.
@@ -553,7 +554,7 @@ def _build_task_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: in
         rate=shard.rate,
         dead_budget=max(0, spec.errors.max - _count_committed_letters(run)) if spec.errors.dead_letters else 0,
         past=summarize_earlier_runs(task, run, mesh_id) if covers_whole_run else None,
-        is_command=mesh_id == PRIVATE_MESH_ID,
+        is_command=is_command,
         replaces=_is_replacing_run(task, run),
         is_first_run=_is_first_run(task, run),
         origin=run.origin,

@@ -41,6 +41,9 @@ class SchedulerState:
 
     """
 
+    is_command = False
+    """Set by the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
+
     def __init__(
         self,
         replicator: Replicator,

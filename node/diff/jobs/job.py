@@ -233,7 +233,8 @@ class DiffJob:
         left = {identify_row(difference) for difference in remaining}
         repaired = [difference for difference in confirmed if identify_row(difference) not in left]
         _add_differences(result, repaired, size, repaired=True)
-        if not subject.task.is_command and any(difference.kind == "missing" for difference in repaired):
+        may_have_erased = not subject.task.run_policy.keeps_state_in_sink  # erasing needs a task in a ledger
+        if may_have_erased and any(difference.kind == "missing" for difference in repaired):
             result.notes.append(RESTORED_ROWS)
 
         # A reading lists only some of its differences. If those are repaired or were mostly on their way, look again.

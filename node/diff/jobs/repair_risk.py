@@ -43,7 +43,7 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
 
     if not differences.extra:  # the repair deletes nothing
         return None
-    if task.is_command and identity is not None and identity.keeps_rows:
+    if not task.run_policy.tracks_edits and identity is not None and identity.keeps_rows:
         effect = "the repair would delete rows that the copy keeps although the source no longer has them"
         return Loss(
             effect=effect,
@@ -90,9 +90,9 @@ async def _may_have_foreign_rows(plugins: JobPlugins, index: int, copied_rows: i
 
 def _explain_foreign_copy(facts: JobFacts, task: ComparedTask, identity: TaskIdentity | None) -> str:
     if identity is None or not (identity.created_ms in task.created_ms or identity.request == task.request):
-        if task.is_command:
+        if task.run_policy.keeps_state_in_sink:
             return "the repair would overwrite data that `collect copy` has not copied from this source"
         return "the repair would overwrite data that this task was not the last to write"
-    if task.is_command and identity.transforms != hash_transforms(facts.spec):
+    if not task.run_policy.tracks_edits and identity.transforms != hash_transforms(facts.spec):
         return "the repair would overwrite a copy that was made with other transforms, which may have masked its values"
     return ""

@@ -112,7 +112,7 @@ class StreamRows:
         """Learn from the sink which keys its hashes have. A command has no state, so it needs the bindings too."""
         history = await read_hashed_history(self.plugins, self._index)
         self._published_run = history.run
-        if self._subject.task.is_command and (identity := decode_identity(history.identity)):
+        if self._subject.task.run_policy.keeps_state_in_sink and (identity := decode_identity(history.identity)):
             adopt_bindings(self.plugins, identity.mask_keys, history)
 
     async def open_source(self, stack: contextlib.AsyncExitStack) -> None:

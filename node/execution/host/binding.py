@@ -258,9 +258,8 @@ class NameBinder:
 
     def list_saved_names(self) -> BoundNames | None:
         """Return all names for the checkpoints of a command, whose next call may have no state, or of a target."""
-        return (
-            self._earlier.add(self.found) if (self._job.is_command or self._job.target) and self.needs_sample else None
-        )
+        saves_names = self._job.run_policy.keeps_state_in_sink or self._job.target
+        return self._earlier.add(self.found) if saves_names and self.needs_sample else None
 
     def record_match(self, stream: str, name: str) -> None:
         if not self.is_bound(stream, name):

@@ -106,10 +106,11 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def checkpoints(self) -> CheckpointCipher:
         if not (key := self.job.checkpoint_key):
             return NO_CIPHER
+        keeps_log_in_sink = self.job.run_policy.keeps_state_in_sink and self.follows_log
         return CheckpointCipher(
             key=key,
             encrypts=self.needs_encryption,
-            spares_log=self.job.is_command and self.follows_log and self.source_class.declares_fields,
+            spares_log=keeps_log_in_sink and self.source_class.declares_fields,
             refresh=self.suggest_rerun(stream=self.stream_name),
         )
 

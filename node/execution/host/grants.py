@@ -21,6 +21,7 @@ from plugins.files.stores.schemes import get_store_option
 from plugins.shared.credentials.aws import CallerIdentity, issue_command_keys, issue_role_keys
 from plugins.shared.credentials.commands import SecretCommand
 from plugins.shared.credentials.renewal import Renewable
+from plugins.shared.network.policy import NODE_POLICY, ProcessPolicy
 
 
 class Grant(NamedTuple):
@@ -35,18 +36,18 @@ _DEFAULT_GRANT = Grant()
 
 
 class Grants:
-    """The credentials of one process. `sections`: `[credentials]` of node.toml. `is_command`: see `NetworkRules`."""
+    """The credentials of one process. `sections`: `[credentials]` of node.toml."""
 
-    def __init__(self, sections: Mapping[str, CredentialsConfig], *, is_command: bool = False) -> None:
+    def __init__(self, sections: Mapping[str, CredentialsConfig], *, policy: ProcessPolicy = NODE_POLICY) -> None:
         self._sections = sections
-        self._is_command = is_command
+        self._policy = policy
         self._grants: dict[tuple[str, str, bool], Grant] = {}
 
     def find_grant(self, connection: Connection | None) -> Grant:
         """Return what a plugin with this connection gets. Raises Permanent if it asks for more than is allowed."""
         if connection is not None and connection.spec.credentials:
             return self._require_grant(connection, connection.spec.credentials)
-        if self._is_command and (connection is None or connection.info.granted):
+        if self._policy.has_caller_rights and (connection is None or connection.info.granted):
             return Grant(aws_keys=self._caller_keys)
         return _DEFAULT_GRANT if connection is None else Grant(aws_catalogs=())
 

@@ -66,7 +66,7 @@ class JobNotices:
     def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
         """Note which fields lack a column in a sink, unless an earlier run has done so. See `run_notes`."""
         job = self._facts.job
-        if job.target and job.past and job.past.last_run and job.is_command:
+        if job.target and job.past and job.past.last_run and job.run_policy.keeps_state_in_sink:
             return  # the sink remembers no fields for a target, so a fresh container would name them every night
 
         # Another shard or an earlier attempt may have seen only nulls in a field that has a value here.

@@ -15,6 +15,7 @@ from collect_node.plugin.faults import NO_FAULT, Fault
 from collect_node.schema.cluster import Lock, ResourceUse
 from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import DeadLetter, JobKey
+from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
 from node.problems import Refused
 from node.remote.session_calls import SESSION_CALLS
 from node.security.rotations import RotationRecord
@@ -232,9 +233,9 @@ class ComparedTask(msgspec.Struct, kw_only=True):
     sites: dict[str, str] = {}
 
     @property
-    def is_command(self) -> bool:
-        """Whether it stands for a call of `collect copy`, whose options may have been different."""
-        return self.request is not None
+    def run_policy(self) -> RunPolicy:
+        """That of the runs which have made the copy."""
+        return TASK_POLICY if self.request is None else COPY_POLICY
 
 
 class ReadComparedTask(Call[ComparedTask], name="diff.task"):

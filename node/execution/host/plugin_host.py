@@ -19,7 +19,8 @@ from node.execution.host.secrets import Secrets
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import PluginRegistry
-from plugins.shared.network.net import NetworkRules
+from plugins.shared.network.net import NetworkRules, get_policy
+from plugins.shared.network.policy import ProcessPolicy
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,6 +64,10 @@ class PluginHost:
     grants: Grants = field(default_factory=lambda: Grants({}))
     shared: dict[Hashable, Any] | None = None
     """See `PluginContext`. Only a worker process has it, because it serves a single tenant."""
+
+    @property
+    def policy(self) -> ProcessPolicy:
+        return get_policy(self.network)
 
     def isolate_for(self, job: Job) -> "PluginHost":
         """Return a host limited to what the job's tenant may use. Raises Retryable if the tenant is unknown here."""

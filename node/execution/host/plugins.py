@@ -167,7 +167,7 @@ class JobPlugins:
 
     async def find_sink_owner(self, task: str) -> SinkOwner | None:
         """Ask the mesh for another task of this tenant. None: the task is unknown, or its nodes do not answer."""
-        if self._host.ask is None or self.facts.job.is_command:
+        if self._host.ask is None or self.facts.job.run_policy.keeps_state_in_sink:  # no ledger has the other tasks
             return None
         try:
             return await self._host.ask(FindSinkOwner(self.facts.job.tenant, task))

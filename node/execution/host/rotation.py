@@ -17,7 +17,6 @@ from node.execution.host.plugin_host import PluginHost
 from node.problems import Refused
 from node.security.rotations import KEY_BYTES, RotationFile, RotationRecord, list_rotation_files, pick_newest
 from node.spec.tenant_grants import DEFAULT
-from plugins.shared.network.net import is_command
 from state.storage.cipher import Cipher, Undecryptable
 
 ROTATION_EVENT = "a server has replaced a token"
@@ -55,7 +54,7 @@ class JobRotation:
         self._protect = protect
         self._record: RotationRecord | None = None
 
-        if is_command(host.network):  # its node and data directory do not last
+        if host.policy.is_temporary:
             self._ask_mesh = None
             self._files = list_rotation_files(self._key, None)
         else:

@@ -449,7 +449,7 @@ async def _add_bookmark(
 ) -> InspectedStream:
     facts = plugins.facts
     (sink,) = stream.sinks
-    if call.is_named or not facts.job.is_command:  # it may be a task that `--save` has written
+    if call.is_named or not facts.job.run_policy.keeps_state_in_sink:  # it may be a task that `--save` has written
         draft = await adopt_open_bookmark(plugins, draft, sink.content.history, is_named=call.is_named)
     if draft.aliases:
         draft = replace(draft, source=find_bookmark_key(sink.content.history, draft))

@@ -503,7 +503,7 @@ async def choose_stream(
 
     reset = streams.find_last_reset(job.stream_resets, name)
     has_same_rules = state is not None and state.plan.rules_hash == rules_hash
-    if state and has_same_rules and (job.is_command or state.plan.task_generation == job.generation):
+    if state and has_same_rules and (not job.run_policy.tracks_edits or state.plan.task_generation == job.generation):
         was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
 
     stream = streams.choose_stream_settings(

@@ -86,7 +86,7 @@ async def take_over_copy(plugins: JobPlugins) -> None:
     job = plugins.facts.job
     ask = plugins.process_host.ask
     is_new_task = not job.generation and job.past is not None and not job.past.last_run
-    if ask is None or job.is_command or not is_new_task:
+    if ask is None or job.run_policy.keeps_state_in_sink or not is_new_task:
         return
 
     if plugins.facts.follows_log:
@@ -136,5 +136,5 @@ async def _plan_log_takeover(plugins: JobPlugins) -> TakeOverCopy | None:
 def _can_continue(stream: InspectedStream) -> bool:
     """Without its cursor, only an upsert can keep the rows."""
     sink = stream.sinks[0]
-    is_command = sink.identity is not None and sink.identity.is_command
-    return is_command and stream.saved is not None and (sink.upserts or not stream.saved.is_lost)
+    is_from_command = sink.identity is not None and sink.identity.is_command
+    return is_from_command and stream.saved is not None and (sink.upserts or not stream.saved.is_lost)

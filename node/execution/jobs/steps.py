@@ -61,7 +61,8 @@ class StepRunner:
         spec = plugins.facts.spec
         table = step.database or spec.sink[list_sql_sinks(spec, plugins.facts.registry)[0]]
         connection = plugins.credentials.read_connection(table)
-        allowed = plugins.facts.job.as_caller or (connection is not None and connection.spec.allow_sql)
+        is_granted = connection is not None and connection.spec.allow_sql
+        allowed = is_granted or plugins.process_host.policy.has_caller_rights
         if reason := explain_forbidden_sql(table, isolated=plugins.facts.spec.isolated, allowed=allowed):
             raise Permanent(reason, code="permission")
 
@@ -112,7 +113,7 @@ class StepRunner:
             "COLLECT_RUN": plugins.facts.job.sink_run,
             "COLLECT_RECORDS": str(plugins.facts.job.records),
         }
-        if plugins.facts.job.as_caller:
+        if plugins.process_host.policy.has_caller_rights:
             own = {name: value for name, value in read_original_variables().items() if name not in step.env}
             variables = {name: value for name, value in own.items() if not name.startswith(VARIABLE_PREFIX)} | variables
 

@@ -28,8 +28,9 @@ from plugins.capabilities import ListsKeys, RunsSql, TracksNewestRows, require_c
 
 
 def _may_be_weekly(facts: JobFacts, index: int) -> bool:
-    is_command = facts.job.is_command and not facts.job.target
-    return is_command and facts.sweeps_absent_rows(index) and can_read_copy(facts, index)
+    # Runs with and without a cursor can alternate only if no edit lies between them.
+    may_alternate = not (facts.job.run_policy.tracks_edits or facts.job.target)
+    return may_alternate and facts.sweeps_absent_rows(index) and can_read_copy(facts, index)
 
 
 async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: Source, sink: Sink) -> None:

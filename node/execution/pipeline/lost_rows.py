@@ -117,7 +117,7 @@ class TableReview:
 
         if start.reason is StartReason.COPY_GONE:
             # A task stops. A command copies all rows again, which for a target can only be arranged here.
-            refills = job.is_command and job.target and not self.has_begun
+            refills = job.run_policy.keeps_state_in_sink and job.target and not self.has_begun
             return self._announce(Reread(run=self._run, cause="emptied")) if refills else None
         if start.action is StartAction.REFUSE:
             return self._refuse(highest)
@@ -235,14 +235,16 @@ class TableReview:
         facts = self._facts
         problem = f"published rows are missing: {self._table} lacks its newest rows, as after a restore"
         dismiss = f"{SetOption('expect.dismiss', DISMISS_RESTORED)} once"
-        if highest is None:  # a task is offered --accept-sink
-            return Recovery(refusal=f"{problem}. To accept the gap, {dismiss}" if facts.job.is_command else problem)
+        if highest is None and facts.job.run_policy.inspects_sinks_first:
+            return Recovery(refusal=f"{problem}. To accept the gap, {dismiss}")
+        if highest is None:  # the error offers --accept-sink
+            return Recovery(refusal=problem)
 
         problem += f", and ends at {self._format_value(highest)}"
         value = ordering.unwrap_cursor(highest)
         if len(facts.spec.sink) > 1:  # the other sinks would get the rows twice
             return Recovery(refusal=problem)
-        if facts.job.is_command or facts.job.target:
+        if facts.job.run_policy.keeps_state_in_sink or facts.job.target:
             return Recovery(refusal=problem, remedy=dismiss)
         stream = f" --stream {shlex.quote(facts.stream_name)}" if facts.stream_name else ""
         command = f"collect state set {facts.suggest_rerun().task} {shlex.quote(str(value))}{stream}"

@@ -71,9 +71,9 @@ def may_take_over(facts: JobFacts) -> bool:
 
 
 def _can_take_over(facts: JobFacts) -> bool:
-    """A command has asked before its run. A change stream joins a table, and a scope has only a part of one."""
+    """An inspection has asked before the run. A change stream joins a table, and a scope has only a part of one."""
     job = facts.job
-    return facts.replayable and not (job.is_command or job.site or job.target or facts.follows_log)
+    return facts.replayable and not (job.run_policy.inspects_sinks_first or job.site or job.target or facts.follows_log)
 
 
 def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -> OtherWriter | None:
@@ -83,7 +83,7 @@ def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -
 
     job = facts.job
     upserts = facts.spec.sink[index].get("mode") == "upsert"
-    is_accepted = job.past is not None and job.past.accept_sink and not job.is_command
+    is_accepted = job.past is not None and job.past.accept_sink and not job.run_policy.inspects_sinks_first
     for writer in writers:
         # Version 3.0.0 has stored no tenant. It let an upsert join any table, so a doubt does not stop one.
         if upserts and not writer.tenant:
@@ -153,6 +153,6 @@ def _build_refusal(facts: JobFacts, index: int, writer: OtherWriter, *, is_aband
         text += ", or if that task is gone, remove its copy" if writer.needs_own_table else ", or another write mode"
     else:
         text += ", which replaces or mirrors it; choose another sink"
-        if not facts.job.is_command:
+        if not facts.job.run_policy.inspects_sinks_first:
             text += f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
     return SinkTaken(text, code=code, fault=fault)

@@ -133,7 +133,7 @@ def advance_provenance(before: Provenance, plugins: JobPlugins, index: int, hist
     first_day = count_days(plugins) - DELETED_KEY_DAYS
     deletes = deletes_rows(facts.spec.sink[index])
     return Provenance(
-        name=str(facts.spec.name) if job.is_command else "",
+        name="" if job.run_policy.tracks_edits else str(facts.spec.name),
         generation=history.generation if history.run else job.generation,
         source=source,
         server=findings.server or before.server,
@@ -181,7 +181,7 @@ def suspect_added_rows(before: Provenance, history: SinkHistory, doubt: Doubt) -
 def _describe_source(facts: JobFacts) -> dict[str, str]:
     """Return `Provenance.source`. A task with other transforms is still the same job, but a command may not be."""
     spec = facts.spec
-    if not facts.job.is_command:
+    if facts.job.run_policy.tracks_edits:
         options = drop_operational_options(facts.source_class, spec.source)
         ignored = {"url", *CONNECTION_KEYS, *facts.source_class.stream_filters}
         return {"table": hash_parts({name: value for name, value in options.items() if name not in ignored})}

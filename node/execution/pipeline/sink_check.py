@@ -331,7 +331,7 @@ def _is_foreign(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts, *, ha
 
     # A task that takes over a change stream adopts its identity.
     is_task = not identity.is_command and identity.row_filter is not None
-    return is_task and job.is_command
+    return is_task and job.run_policy.keeps_state_in_sink
 
 
 def _explain_foreign_sink(job: Job, identity: TaskIdentity | None, *, superseded: bool) -> ConflictReason:
@@ -341,7 +341,9 @@ def _explain_foreign_sink(job: Job, identity: TaskIdentity | None, *, superseded
         "or one that was deleted. If that task is still in use, choose another sink"
     )
     # A command without a cursor accepts the rows that its inspection has found, so these have come later.
-    is_overlap = job.is_command and job.mode == "full" and identity is not None and identity.is_command
+    is_overlap = (
+        job.run_policy.inspects_sinks_first and job.mode == "full" and identity is not None and identity.is_command
+    )
     if is_overlap:
         reason = "another copy with the same name has written there meanwhile; repeat the command when it has ended"
 
@@ -475,7 +477,7 @@ async def verify_sink(
     if job.replaces and job.mode == "incremental" and await _has_stale_rows(facts, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
         plugins.notices.warn(describe_stale_rows(facts))
-    if job.is_command and state.history.run and state.history.generation < job.generation:
+    if job.run_policy.keeps_state_in_sink and state.history.run and state.history.generation < job.generation:
         identity = msgspec.structs.replace(identity, before_refresh=await _recall_published_identity(sink, task, state))
 
     if identity != state.identity:
@@ -568,7 +570,7 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkFacts) -> Prove
     identity = sink.identity
     before = identity.provenance if identity else None
     # A task can get a cursor only by an edit, which is checked for losses. A command can have one in any call.
-    may_have_cursor = before or facts.job.is_command or facts.spec.mode == "incremental"
+    may_have_cursor = before or not facts.job.run_policy.tracks_edits or facts.spec.mode == "incremental"
     if not (may_have_cursor and needs_provenance(facts, index)):
         return None
 
@@ -615,7 +617,7 @@ async def _alert_of_other_rows(
 
     # This run appends from its cursor, and is not the one that the sink has published last.
     repeats = job.mode != "full" and not state.deduplicates and history.run != job.sink_run
-    if repeats and not job.is_command and _has_incremental_command(history):
+    if repeats and not job.run_policy.keeps_state_in_sink and _has_incremental_command(history):
         await plugins.notices.raise_alert(
             "the sink has rows from an incremental `collect copy` with another name or region, whose cursor this task "
             "does not continue; if both read the same source, these rows are stored twice"
@@ -811,7 +813,9 @@ def needs_fingerprint(facts: JobFacts, index: int) -> bool:
     A copy that keeps rows needs none, because starting it over is always confirmed. Neither does a stated
     replacement, which is never confirmed. Steps may change the rows.
     """
-    is_replaced = facts.job.is_command and facts.spec.mode == "full" and not facts.keeps_deleted_rows(index)
+    is_replaced = (
+        facts.job.run_policy.inspects_sinks_first and facts.spec.mode == "full" and not facts.keeps_deleted_rows(index)
+    )
     if not is_replaced or facts.spec.sink[index].get("mode") == "replace":
         return False
     return facts.job.past is not None and not (facts.spec.steps or facts.job.target)
@@ -924,7 +928,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
     facts = plugins.facts
     job = facts.job
     mask_keys = tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else ()
-    log = build_log_identity(plugins) if job.is_command and facts.follows_log else None
+    log = build_log_identity(plugins) if job.run_policy.keeps_state_in_sink and facts.follows_log else None
 
     identity = TaskIdentity(
         created_ms=past.created_ms[0],

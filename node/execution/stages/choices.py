@@ -46,6 +46,6 @@ class ChoicesStage(Stage):
             self._has_seen_records = True
             facts = self.plugins.facts
             # A task gets the proposal from `collect try`, and an append that needs a key gets a warning.
-            if facts.job.is_command and not appends_for_lack_of_key(facts):
+            if self.plugins.process_host.policy.is_attended and not appends_for_lack_of_key(facts):
                 self.plugins.notices.add_note(PROPOSED_KEY, propose_key(facts, batch.records))
         return batch

@@ -104,7 +104,7 @@ class NodeConnection(asyncio.Protocol):
     def _apply_setup(self, setup: WorkerSetup) -> None:
         wording.maps = [setup.wording, TASK_WORDING]
         rules = NetworkRules(**setup.network)
-        if not rules.is_command:
+        if not rules.policy.is_attended:
             function_output.is_enabled.set()
         module, _, factory = setup.registry.partition(":")
         roots = FolderRoots({name: Path(folder) for name, folder in setup.roots.items()}, map(Path, setup.private))
@@ -127,7 +127,7 @@ class NodeConnection(asyncio.Protocol):
             programs=Programs(setup.programs),
             functions=setup.programs.functions,
             code=CodeStore(setup.programs.code_folder),
-            grants=Grants(setup.credentials, is_command=rules.is_command),
+            grants=Grants(setup.credentials, policy=rules.policy),
             shared={},
         )
 

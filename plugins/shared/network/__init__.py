@@ -1,6 +1,7 @@
 """How plugins reach other systems.
 
     net              decides which network addresses plugins may connect to
+    policy           whose rights a process has, whether a user waits for it, and whether it lasts
     tunnel           opens connections through an SSH server
     tls              gives the TLS files of a connection to the drivers
     endpoint_errors  says whether the source or the sink has failed

@@ -20,11 +20,14 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+import msgspec
+
 from collect_node.platform.sockets import describe_errno
 from collect_node.plugin import CollectError, Permanent, Retryable, context
 from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.hosts import InvalidHost, normalize_host
 from collect_node.plugin.remedies import Phrase, Remedy
+from plugins.shared.network.policy import NODE_POLICY, ProcessPolicy
 
 if TYPE_CHECKING:
     from yarl import URL
@@ -133,7 +136,7 @@ class NetworkRules:
     without it. `ca_file`: certificates to trust besides those of the system. `max_download`: see
     `PluginContext`. `arguments`: recreates these rules in another process. `route`: set in the rules of a connection.
     `connection_grants`: see `NetworkConfig`.
-    `is_command`: the plugins run inside a command, for its caller. They may use Unix sockets, and give up sooner.
+    `policy`: that of the process. It is a dict if `arguments` was sent from another one.
     """
 
     route = DIRECT
@@ -148,9 +151,9 @@ class NetworkRules:
         ca_file: Path | str | None = None,
         max_download: int = context.MAX_DOWNLOAD,
         connection_grants: bool = True,
-        is_command: bool = False,
+        policy: ProcessPolicy | dict[str, bool] = NODE_POLICY,
     ) -> None:
-        self.is_command = is_command
+        self.policy = msgspec.convert(policy, ProcessPolicy)
         self.allow = tuple(ipaddress.ip_network(network) for network in allow)
         self.deny = tuple(ipaddress.ip_network(network) for network in deny)
         self.proxy = proxy
@@ -165,7 +168,7 @@ class NetworkRules:
             "ca_file": self.ca_file,
             "max_download": max_download,
             "connection_grants": connection_grants,
-            "is_command": is_command,
+            "policy": self.policy,
         }
 
     def get_endpoint_rules(self, host: str | None, port: int) -> "NetworkRules":  # noqa: ARG002 -- for subclasses
@@ -214,7 +217,7 @@ class NetworkRules:
         remedy += " on every node, and restart them"
         if reason in ("private", "loopback") and self.arguments["connection_grants"]:
             remedy += f"; an address from {Phrase('add-connection')} needs neither"
-        if self.is_command and NetworkRules().find_block_reason(address) == METADATA_ADDRESS:
+        if self.policy.has_caller_rights and NetworkRules().find_block_reason(address) == METADATA_ADDRESS:
             reason = METADATA_ADDRESS
             remedy = "a list of targets must not lead there"
         raise Permanent(
@@ -254,8 +257,8 @@ def is_metadata_address(address: str) -> bool:
     return any(ip in network for network, reason in _BLOCKED_NETWORKS if reason == METADATA_ADDRESS)
 
 
-def is_command(network: context.Network | None) -> bool:
-    return isinstance(network, NetworkRules) and network.is_command
+def get_policy(network: context.Network | None) -> ProcessPolicy:
+    return network.policy if isinstance(network, NetworkRules) else NODE_POLICY
 
 
 def get_route(network: context.Network | None) -> Route:

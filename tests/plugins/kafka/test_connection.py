@@ -14,6 +14,7 @@ from collect_node.schema.connections import TlsFiles
 from plugins.kafka.connection import KafkaConnection
 from plugins.kafka.options import KafkaOptions
 from plugins.shared.network.net import NetworkRules, Route
+from plugins.shared.network.policy import CALLER_POLICY, NODE_POLICY, ProcessPolicy
 from tests.plugins.kafka.topics import ScratchTopic
 from tests.support.ports import reserve_ports
 from tests.support.servers import KAFKA_LISTENERS
@@ -31,9 +32,9 @@ def find_port(topic: ScratchTopic, listener: str) -> int:
 
 
 async def read_ends(
-    url: str, password: str | None = None, *, ca: str = "", is_command: bool = False, **context: Any
+    url: str, password: str | None = None, *, ca: str = "", policy: ProcessPolicy = NODE_POLICY, **context: Any
 ) -> list[int]:
-    rules = NetworkRules(allow=["127.0.0.1/32", "::1"], is_command=is_command)
+    rules = NetworkRules(allow=["127.0.0.1/32", "::1"], policy=policy)
     rules.route = Route(tls=TlsFiles(ca=ca) if ca else None)
     options = KafkaOptions(url=url, password=password)
     connection = KafkaConnection(replace(make_context(options), network=rules, **context))
@@ -98,12 +99,12 @@ async def test_a_missing_topic_is_not_created_and_the_nearest_is_named(topic: Sc
 
 async def test_one_broker_of_the_url_is_enough(topic: ScratchTopic) -> None:
     url = topic.url.replace("//", f"//127.0.0.1:{reserve_ports(1)},")
-    assert await read_ends(url, is_command=True) == [2, 1]
+    assert await read_ends(url, policy=CALLER_POLICY) == [2, 1]
 
 
 async def test_a_command_gives_up_on_a_closed_port() -> None:
     with pytest.raises(Retryable, match="Connection refused; check url"):
-        await read_ends(f"kafka://127.0.0.1:{reserve_ports(1)}/orders", is_command=True)
+        await read_ends(f"kafka://127.0.0.1:{reserve_ports(1)}/orders", policy=CALLER_POLICY)
 
 
 async def test_the_rules_refuse_a_broker_of_the_url() -> None:

@@ -1,0 +1,40 @@
+"""What differs between a run of a mesh's task and a run of `collect copy`. See also `ProcessPolicy`.
+
+`Job.run_policy` is one of the two policies below. The engine asks for the one field that it depends on.
+"""
+
+import msgspec
+
+
+class RunPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """What a run can rely on, and what it must find out or store by itself."""
+
+    keeps_state_in_sink: bool
+    """The next run may be a new task with an empty ledger, as in a fresh container.
+
+    So the cursor, the bound names and the count of rejected rows are stored in the sink, and a request such as a
+    refresh ends with its run. Otherwise the ledger has them, and a request stays due until a run has published it.
+    """
+    tracks_edits: bool
+    """The options change only by an edit, which has a revision and was checked for losses.
+
+    Otherwise any run may come with other options, and must compare them with the digests in the sink.
+    """
+    inspects_sinks_first: bool
+    """The sinks are inspected before the run, and the user is asked then about rows that are in the way.
+
+    Otherwise the run itself stops at such rows, and offers to accept the sink or to take it over.
+    """
+    shares_target_list: bool
+    """All shards use the list of targets that the sink stores, and the first shard refreshes it.
+
+    Otherwise each shard reads the list itself, because other copies may store theirs in the same place.
+    """
+
+
+TASK_POLICY = RunPolicy(
+    keeps_state_in_sink=False, tracks_edits=True, inspects_sinks_first=False, shares_target_list=True
+)
+COPY_POLICY = RunPolicy(
+    keeps_state_in_sink=True, tracks_edits=False, inspects_sinks_first=True, shares_target_list=False
+)
