@@ -71,7 +71,8 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     origin: the node that accepted the submit.
     roots: name -> fingerprint, for that node's unshared roots that the specs use.
     checkpoint_key: encrypts the checkpoints in the sinks. It is stored here, so that a backup and a move keep it.
-        Tasks without a name or a transform, which may be millions, have none; see `ReplaceSpec`.
+        Tasks without a name or a transform, which may be millions, have none; see `ReplaceSpec`. Neither has a task
+        of version 3.0.0.
     """
 
     tenant: str

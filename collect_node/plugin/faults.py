@@ -109,7 +109,7 @@ def name_hosts(text: str, hosts: Iterable[str]) -> str:
 
 
 def convert_old_error(text: str | None) -> Fault:
-    """Return the fault of an error of version 3.0.0, whose nodes, stored state and plugins give only a text.
+    """Return the fault of an error of version 3.0.0, whose stored state and plugins give only a text.
 
     The phrases above are frozen. Do not update them when a message changes, and do not add any.
     """

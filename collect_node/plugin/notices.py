@@ -1,7 +1,7 @@
 """The parts of a warning or a schema change that programs act on. They travel beside its text, which is for people.
 
-Reports, the ledger and the API keep their lists of texts, which version 3.1.0 reads. Beside them, the field `notices`
-maps a text to its `Notice`. A text on which no decision depends has no entry.
+Reports, the ledger and the API have lists of texts. Beside them, the field `notices` maps a text to its `Notice`. A
+text on which no decision depends has no entry.
 """
 
 import re
@@ -32,7 +32,8 @@ class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
     - `kind`: a short, stable word, such as "added-column" or "rewind".
     - `table`, `column`: the table and the column that it concerns, if any.
     - `summary`: the part of the text that a site may pass on to the main mesh.
-    - `remedy`: the action that the text offers, such as "reload", if a site passes that on too.
+    - `remedy`: the action that the text offers, such as "reload", if a site passes that on too. A rewind that version
+      3.1.0 has stored has none.
     """
 
     kind: str
@@ -90,7 +91,7 @@ _OLD_FINDINGS = {
 
 
 def convert_old_notices(warnings: Iterable[str], schema_changes: Iterable[str], changed: Iterable[str] = ()) -> Notices:
-    """Return the notices of a report that version 3.1.0 has stored or sent. `changed`: see `Totals.changed`."""
+    """Return the notices of the `Totals` that version 3.1.0 has stored. `changed`: see `Totals.changed`."""
     notices = {text: _convert_old_schema_change(text) for text in schema_changes}
     for text in warnings:
         if rewind := re.match(_OLD_REWIND, text):

@@ -61,7 +61,7 @@ class _AbsentTable(dict[str, Any]):
 
 
 class _AbsentTables(list[PluginTable]):
-    """The same for a list. An ordinary empty list is still encoded, as version 3.1.0 requires."""
+    """The same for a list. An ordinary empty list is still encoded."""
 
 
 NO_SOURCE: PluginTable = _AbsentTable(plugin="task:none")

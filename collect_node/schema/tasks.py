@@ -7,7 +7,7 @@ import msgspec
 from msgspec import Meta
 
 from collect_node.plugin.faults import Fault
-from collect_node.plugin.notices import Notice, convert_old_notices
+from collect_node.plugin.notices import Notice
 from collect_node.schema.losses import Loss
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
@@ -103,18 +103,13 @@ class Run(msgspec.Struct, kw_only=True):
     sink_bytes_per_day: int | None = None
     sink_wait: str | None = None
     fault: Fault | None = None
-    notices: dict[str, Notice] | None = None
+    notices: dict[str, Notice] = {}
     hosts: list[str] = []
     notes: list[str] = []
 
-    def __post_init__(self) -> None:
-        """Complete the answer of a node of version 3.1.0."""
-        if self.notices is None:
-            self.notices = convert_old_notices(self.warnings, self.schema_changes)
-
     def find_notice(self, text: str) -> Notice | None:
         """Return one of the `warnings` or `schema_changes` as a value, if it has a kind."""
-        return (self.notices or {}).get(text)
+        return self.notices.get(text)
 
 
 def is_same_run(first: str, second: str) -> bool:

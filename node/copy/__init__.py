@@ -13,6 +13,7 @@ private_node  a node without any socket, whose only user is this process
 copier        the five steps of a copy: inspect, decide, confirm, run, report
 call          what these steps share: the job, its node and the inspected streams
 safeguards    refusals and warnings about a whole copy
+old_state     continues from the state folder of an earlier version
 reconcile     the known past of each table, from its bookmark and the state folder
 start_facts   describes the tables to `decide_start`
 start_plan    joins its answers into the start of one run, and words their reasons

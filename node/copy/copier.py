@@ -23,16 +23,15 @@ from node.copy.confirmation import WriteConfirmation
 from node.copy.destinations import Destinations
 from node.copy.job import CopyJob, CopyOptions, remove_state
 from node.copy.messages import CopyFailed
+from node.copy.old_state import protect_checkpoints, warn_of_outdated_cursor
 from node.copy.outputs import CopyOutputs, EmptyFileRefused
 from node.copy.overlaps import Overlap, OverlapGuard
 from node.copy.rejections import recount_rejected_rows
 from node.copy.report import ProgressBars
 from node.copy.run_errors import find_error_code, find_fatal_error
 from node.copy.safeguards import (
-    protect_checkpoints,
     refuse_own_tables,
     refuse_unknown_columns,
-    warn_of_outdated_cursor,
 )
 from node.copy.start_plan import CopyStart, plan_after_source_change, plan_copy_start
 from node.copy.starter import RunStarter

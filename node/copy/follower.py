@@ -252,7 +252,7 @@ class Follower(Copier):
         return self._call.job.folder / "node/loaded"
 
     def _needs_own_name(self) -> bool:
-        """Each `topic_prefix` is a copy of its own. One that version 3.0.0 has begun keeps the plain name."""
+        """Each `topic_prefix` is a copy of its own. One whose prefix is unknown keeps the plain name."""
         if (
             not self._call.streams
             or self._call.job.is_named
@@ -265,9 +265,9 @@ class Follower(Copier):
 
     @property
     def _is_prefix_unknown(self) -> bool:
-        """Whether the position in the sink is from version 3.0.0, and may be that of other topics."""
+        """Whether the sink does not say to which topics its position belongs."""
         identity = self._call.streams[0].sinks[0].identity
-        is_old = identity is not None and identity.row_filter is None
+        is_old = identity is not None and identity.is_legacy
         return (
             is_old and not self._call.job.is_named and publishes_changes(self._call.job.task.spec, self._call.registry)
         )

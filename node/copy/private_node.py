@@ -222,7 +222,7 @@ class PrivateNode(LocalNode):
         self._runner.complete_job = lambda job: replace(complete(job), hints={**job.hints, ACCEPT_NEW_HINT: True})
 
     def release_history(self) -> None:
-        """Let the runs of this call remove the rows that version 3.1.0 has kept despite `on_delete`."""
+        """Let the runs of this call remove the rows that were kept despite `on_delete`; see `kept_history`."""
         complete = self._runner.complete_job or (lambda job: job)
         self._runner.complete_job = lambda job: replace(
             complete(job), spec=msgspec.json.encode(dismiss_history(decode_job_spec(job.spec)), order="deterministic")
@@ -265,7 +265,7 @@ class PrivateNode(LocalNode):
         await self._write_submit(self._submission, roots, created_ms)
 
     async def add_checkpoint_key(self) -> bool:
-        """Give a key to a task of version 3.0.0. Its Idempotency-Key follows from the command, so it is no secret.
+        """Give the task a key if it has none. Its Idempotency-Key follows from the command, so it is no secret.
 
         Returns whether the task had none.
         """

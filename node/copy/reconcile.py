@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from collect_node.schema.tasks import TERMINAL
+from node.copy.old_state import adopt_older_cursor
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.stream_state import collect_stream_states
@@ -67,8 +68,8 @@ class FolderState:
         if stored and not (is_refresh_open and stored.generation < local.generation):
             if stored.run == local.run:
                 stream.saved = replace(local, places=stored.places)
-            if sink.identity and sink.identity.row_filter is None and sink.content.history.run > stored.run:
-                # After a downgrade, version 3.0.0 has published runs without moving the bookmark.
+            if sink.identity and sink.identity.is_legacy and sink.content.history.run > stored.run:
+                # After a downgrade, a version without bookmarks has published later runs.
                 is_current = is_own and sink.content.history.run == local.run
                 stream.saved = replace(local, run=stored.run) if is_current else stored.drop_cursor()
                 return False
@@ -79,7 +80,7 @@ class FolderState:
             stream.saved = None if sink.content.has_records else local
             return not (local.run or sink.content.has_records)
         if is_own:
-            stream.saved = _adopt_older_cursor(stream, local) if local.run else local
+            stream.saved = adopt_older_cursor(stream, local) if local.run else local
         return stream.saved is not None
 
     @functools.cached_property
@@ -88,13 +89,6 @@ class FolderState:
         facts = {name: merge.pick_run_fact(run.facts) for name, run in self._reader.facts.runs.items()}
         picked = [(name, fact) for name, fact in facts.items() if fact]
         return [fact.origin or name for name, fact in picked if fact.state not in TERMINAL]
-
-
-def _adopt_older_cursor(stream: InspectedStream, local: SavedState) -> SavedState | None:
-    """Take the cursor of a job of version 3.0.0, which has left no bookmark, unless its sink has gone back since."""
-    history = stream.sinks[0].content.history
-    is_current = history.generation == local.generation and history.run >= local.run
-    return replace(local, run="") if is_current and not history.bookmarks else None
 
 
 def list_accepted_names(streams: Sequence[InspectedStream], *, accepts_all: bool) -> BoundNames:

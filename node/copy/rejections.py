@@ -34,7 +34,7 @@ def recount_rejected_rows(job: CopyJob, streams: Sequence[InspectedStream], read
         reads_all = saved.is_lost or saved.generation != history.generation or (bookmark and bookmark.after is None)
         if reads_all or dismisses_rejected_rows(job.task.spec):
             count = 0
-        elif bookmark is None or bookmark.rejected is None:  # up to version 3.1.0, only the state folder knew
+        elif bookmark is None or bookmark.rejected is None:  # only the state folder knows
             count = local[stream.name]
         else:
             count = bookmark.rejected

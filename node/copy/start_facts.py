@@ -174,7 +174,7 @@ def _is_handed_over(call: CopyCall, sink: InspectedSink) -> bool:
     if identity is None or identity.is_command or not sink.content.has_records:
         return False
 
-    is_current = identity.row_filter is not None  # version 3.0.0 does not tell tasks from commands
+    is_current = not identity.is_legacy
     may_join = call.has_cursors_in_sink and sink.content.is_foreign  # a folder shows its owner's identity
     has_own_cursor = call.is_incremental and identity.run and is_current and not may_join
     continues_bookmarks = sink.content.history.bookmarks and (is_current or not call.is_own(sink))

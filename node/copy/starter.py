@@ -6,11 +6,11 @@ from collections.abc import Sequence
 import msgspec
 
 from collect_node.plugin import Verifiable
-from collect_node.schema.spec import Retry, TaskSpec
+from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import TERMINAL
 from node.copy.call import CopyCall
 from node.copy.job import OPERATIONAL_KEYS
-from node.copy.private_node import ATTEMPTS
+from node.copy.old_state import keep_stored_retry
 from node.copy.reconcile import list_accepted_names
 from node.copy.start_plan import CopyStart
 from node.core.scheduling.bound_names import collect_bound_names
@@ -163,8 +163,6 @@ class RunStarter:
 def _has_other_settings(effective: EffectiveSpec, given: TaskSpec) -> bool:
     """Compare the settings that may differ between two calls with the same state."""
     stored = effective.spec
-    if (stored.retry, given.retry) == (Retry(attempts=ATTEMPTS), Retry()) and not effective.is_continuous:
-        # Version 3.0.0 stored this default. After an edit, an interrupted copy of several tables would start over.
-        given = msgspec.structs.replace(given, retry=stored.retry)
+    given = keep_stored_retry(effective, given)
     keys = ("source", "sink", "transform", "expect", *OPERATIONAL_KEYS)
     return any(getattr(stored, key) != getattr(given, key) for key in keys)

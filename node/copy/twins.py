@@ -31,7 +31,7 @@ def find_twin_name(call: CopyCall) -> str:
 
 def _name_twin(call: CopyCall, other: TaskIdentity) -> str:
     own = str(call.job.task.name)
-    if other.provenance is None:  # version 3.1.0 does not store the name
+    if other.provenance is None:  # so its name is unknown
         return _strip_digest(own) if other.run and not call.is_incremental else ""
     if call.is_incremental:
         return other.provenance.name if _strip_digest(other.provenance.name) == own else ""

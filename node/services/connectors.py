@@ -235,7 +235,7 @@ class ConnectorService(Service):
                         return details
                 except NoAnswer as error:
                     failure = error
-                except Refused:  # an earlier version
+                except Refused:  # another node may answer
                     continue
         if failure is not None:
             raise build_refusal(503, "unanswered", f"{failure}; try again")

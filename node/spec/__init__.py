@@ -25,7 +25,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     targets      turns a list into targets, and a task into that of one target
     target_templates  fills the untrusted values of a target into a source
     target_rules checks a task with `[targets]`
-    kept_history lets a reload remove the rows that version 3.1.0 has kept despite `on_delete`
+    kept_history lets a reload remove the rows that an earlier version has kept despite `on_delete`
     write_modes  decides whether a job may write to a destination that has rows
     steps        checks `[[steps]]`
     dependencies orders tasks by their `after`, and finds cycles

@@ -6,7 +6,7 @@ from collect_node.schema.spec import TaskSpec
 from node.spec.effective import deletes_rows
 
 HISTORY_ID = "rewind-000310"
-"""Dismisses the warning about these rows. It has the only form that a node of that version accepts."""
+"""Dismisses the warning about these rows. Task files may have it, so it must not change."""
 HISTORY_NOTICE = "kept-history"
 """The kind of that warning's notice."""
 HISTORY_EFFECT = "the reload would delete or mark the rows that the source lacks, which earlier versions have kept"

@@ -212,7 +212,7 @@ class PluginChecker:
     ) -> None:
         """Refuse a task whose runs may have only a part of a partition. Otherwise state its mode.
 
-        To the engine such a sink appends. A node of version 3.0.0 does not know the option, and so writes nothing.
+        To the engine such a sink appends.
         """
         plugin = self.registry.find_plugin("sink", str(table.get("plugin")))
         if plugin is None or not table["replace_by"]:

@@ -5,7 +5,7 @@ into their options, and key, mode and transforms are those of the stream. `choos
 the `[streams]` tables and from what the source knows about the stream.
 
 A stream that lacks the key or the cursor field is copied in full, and replaced. If the user has stated `append` or
-`upsert`, it stops instead. Version 3.0.0 has replaced it then too, so a job that already does that goes on, and warns.
+`upsert`, it stops instead. But if its stored plan already replaces it, the job goes on, and warns.
 """
 
 import contextlib
@@ -106,7 +106,7 @@ def extract_destinations(spec: TaskSpec, registry: Registry) -> list[PluginTable
 
 
 def _drop_default_mode(spec: TaskSpec, table: PluginTable, registry: PluginRegistry) -> PluginTable:
-    """Remove an `append` that the sink does anyway. Version 3.0.0 has not stored it, and it must restart nothing."""
+    """Remove an `append` that the sink does anyway. A stored task may lack it, and it must restart nothing."""
     if spec.mode == "incremental" and table.get("mode") == "append":
         with contextlib.suppress(CollectError):  # only other nodes have the plugin
             can_upsert = "upsert" in registry.get_sink_traits(table).modes

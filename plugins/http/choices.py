@@ -17,7 +17,7 @@ import msgspec
 from collect_node.plugin import Permanent
 from plugins.http.advice import format_options, propose_body_options
 from plugins.http.conventions import asks_for_count, asks_for_one_page, list_conventions, looks_full
-from plugins.http.envelope import Envelope, Hint, is_url
+from plugins.http.envelope import Envelope, Hint
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import is_graphql_request
 from plugins.http.lists import choose_records, find_columns, is_empty_envelope
@@ -61,7 +61,6 @@ class Choices:
     Attributes:
         options: The chosen options.
         advice: The options that the task should set for further pages, if they cannot be chosen.
-        has_unusual_link: The link to the next page is relative or inside an object; version 3.1.0 overlooks it.
         endpoint, paging, path: The endpoint, its paginator and the path to its records, with the choices applied.
 
     """
@@ -78,7 +77,6 @@ class Choices:
         self._link_option: str | None = None
         self._caveat = ""
         """The note on a page that looks cut off, although no way to a second one was found."""
-        self.has_unusual_link = False
         self.advice = ""
         self.set_options({})
 
@@ -160,7 +158,6 @@ class Choices:
             if link := envelope.find_link():
                 self._link = link.path
                 self._link_option = link.find_selector(response)
-                self.has_unusual_link = not is_url(link.value) or "next" not in link.path.rpartition(".")[2].lower()
                 return None
 
             hint = envelope.find_promise() or envelope.find_token()
@@ -250,7 +247,7 @@ class Choices:
 
 
 def _stays_one_row(response: HttpResponse, path: Selector) -> bool:
-    """Check for a document that version 3.1.0 has stored as one row, and that does not present itself as a page."""
+    """Check for a document that reads as one row, and does not present itself as a page. Copies keep that form."""
     if not isinstance(response.document, dict) or not is_single_record(response.document):
         return False
     origin = path.find_origin(response.document)

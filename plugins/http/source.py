@@ -7,9 +7,6 @@ The position is `{"done": true}` at the end. Otherwise it names the next page, a
 the time to collect is cut into windows, `from` and `until` in it say which part is still missing. `from` alone is the
 start date in the API's spelling. `as` is the form of the times. `began` is the time at which an incremental run began.
 `chosen` has the options that the run has chosen for each level; see `plugins.http.choices`.
-
-A node of version 3.1.0 that takes over a run would ignore the choices, and end it early without an error. So such a
-position is the pair `[NEEDS_CHOICES, position]`, on which that version fails.
 """
 
 import contextlib
@@ -53,7 +50,6 @@ from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zo
 from plugins.shared.reading.selection import slice_range
 
 DONE: PageState = {"done": True}
-NEEDS_CHOICES = "needs a version after 3.1.0"
 
 
 class TimeWindow(NamedTuple):
@@ -168,8 +164,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
 
     async def collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         position: Position = context.resume
-        resumes_choices = isinstance(position, list)
-        rest = dict(position[1] if resumes_choices else position or {})
+        rest = _decode_position(position)
         if rest.get("done"):
             return
 
@@ -190,8 +185,6 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
                 self._has_unread_pages = batch.end is not DONE
                 if self._has_unread_pages:
                     batch.end = {**batch.end, **self._build_run_state(selection, began)}
-                    if resumes_choices or any(each.options or each.has_unusual_link for each in self._choices):
-                        batch.end = [NEEDS_CHOICES, batch.end]
                 batch.start = position
                 position = batch.end
                 yield batch
@@ -219,7 +212,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         return TimeFilter(context, self.options.formats, server_filters=server_filters, layout=layout)
 
     def _warn_of_cursor_ahead(self, since: Since | None, selection: TimeFilter) -> None:
-        """Warn of a cursor in the future. Up to version 3.1.0, a single row could move it there."""
+        """Warn of a cursor in the future. No run moves it there, but a stored one may be."""
         if since is None:
             return
         limit = (self._client.server_time or self.context.clock()) + MAX_CLOCK_SKEW
@@ -354,3 +347,10 @@ def _format_now_as_cursor(since: Any, now: str, clock: float) -> Any:
     if key is None or key[0] != NUMBER:
         return now
     return int(clock * 1000) if key[1] > 1e11 else int(clock)
+
+
+def _decode_position(position: Position) -> PageState:
+    """Return a copy of a stored position. Version 3.2.0 has stored some as the second item of a pair."""
+    if isinstance(position, list):
+        _, position = position
+    return dict(position or {})

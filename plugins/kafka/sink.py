@@ -149,7 +149,7 @@ class KafkaSink(Sink[KafkaSinkOptions], Verifiable, RoutesChanges):
         self._writer = TransactionalWriter(self._kafka, state, context.run, context.shard, keeps_order=context.changes)
         stored = await self._writer.read_position()
         for _, other in _list_positions(state):
-            self._old_key_topics.update(other.topics if other.old_key_topics is None else other.old_key_topics)
+            self._old_key_topics.update(other.list_old_key_topics())
         if stored.position is None and not (context.replaces or context.shard in ("plan", "letters")):
             self._warn_of_repeats(state)
         return Checkpoint(stored.position, stored.records, stored.max_cursor)

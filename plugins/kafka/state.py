@@ -67,6 +67,9 @@ class StoredPosition(msgspec.Struct, frozen=True, kw_only=True):
     topics: tuple[str, ...] = ()
     old_key_topics: tuple[str, ...] | None = None
 
+    def list_old_key_topics(self) -> tuple[str, ...]:
+        return self.topics if self.old_key_topics is None else self.old_key_topics
+
 
 class _Entry(NamedTuple):
     """The first and the last offset of a key, and the last value. A transaction may have aborted any of them."""

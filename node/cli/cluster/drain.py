@@ -72,7 +72,7 @@ async def _drain_node_and_wait(client: AsyncClient, ref: str) -> None:
 async def _fetch_dependents(client: AsyncClient, node: Node) -> NodeDependents:
     try:
         return await client.list_node_dependents(node.id)
-    except ProblemError:  # the drain itself has succeeded, perhaps on a node of version 3.1.0
+    except ProblemError:  # the drain itself has succeeded
         return NodeDependents(tasks=[], partial=True)
 
 

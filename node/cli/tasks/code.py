@@ -108,7 +108,7 @@ async def _fetch_functions(client: AsyncClient) -> FunctionList:
     try:
         return await client.list_functions()
     except ProblemError as error:
-        if error.problem.status not in (403, 404):  # a viewer, or a node of version 3.1.0
+        if error.problem.status != 403:  # a viewer may not list them
             raise
         return FunctionList()
 

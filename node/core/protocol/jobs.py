@@ -13,7 +13,7 @@ import msgspec
 from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
 from collect_node.plugin.faults import Fault, add_old_fault
-from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
+from collect_node.plugin.notices import Notices, merge_notices
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.access import TenantPolicy
@@ -335,10 +335,6 @@ class JobCounts(msgspec.Struct, array_like=True):
     writes: SinkWrites | None = None
     targets: TargetTotals | None = None
     notices: Notices | None = None
-
-    def __post_init__(self) -> None:
-        if self.notices is None and (self.warnings or self.schema_changes or self.changed):  # from version 3.1.0
-            self.notices = convert_old_notices(self.warnings, self.schema_changes, self.changed)
 
     def add_notices(self, other: "JobCounts") -> None:
         """Add the changed values, the schema changes and the warnings of `other`."""

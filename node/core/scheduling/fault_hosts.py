@@ -1,6 +1,6 @@
 """What a report says about a host: on which one an error arose, and whether a job has worked there.
 
-The steward names the host in each error. That also covers the death of a worker, and a node of an older version.
+The steward names the host in each error. That also covers the death of a worker.
 """
 
 from collections.abc import Callable

@@ -637,7 +637,7 @@ class Leasing:
         self._send_jobs(node, [job])
 
     def _choose_checkpoint_key(self, submission: SubmissionFacts, edit_key: str = "") -> str:
-        """A task of version 3.0.0 has only its Idempotency-Key, which clients choose at random."""
+        """A task without a key of its own uses its Idempotency-Key, which clients choose at random."""
         return submission.checkpoint_key or edit_key or submission.key
 
     def _route_job(self, job: Job, needs: TaskRequirements, node: NodeId, select: SelectNodes = list) -> Job:

@@ -6,7 +6,7 @@ from typing import Any, Literal
 import msgspec
 
 Doubt = Literal["went-back", "no-cursor", "other-source", "added-rows", "uncounted", "emptied", "history"]
-"""`history`: version 3.1.0 has filled the table. It kept deleted rows even with `on_delete`.
+"""`history`: the table has kept deleted rows even with `on_delete`; see `node.spec.kept_history`.
 `emptied`: a run has missed many of the copy's keys in the source, which may be incomplete; see `delete_holds`.
 `added-rows`: somebody has inserted rows before the sink began to record the keys of the job.
 `uncounted`: no count could have shown such rows, because the table was too large, or full runs have filled it.

@@ -500,7 +500,7 @@ def describe_sink_content(facts: JobFacts, index: int, content: SinkContent, *, 
     identity = decode_identity(content.history.identity)
     has_other_transforms = identity is not None and identity.transforms != hash_transforms(facts.spec)
     has_other_filter = has_other_transforms and bool(hash_filter(facts.spec))
-    if identity and identity.row_filter is not None:
+    if identity and not identity.is_legacy:
         has_other_filter = identity.row_filter != hash_filter(facts.spec)
     return InspectedSink(
         table=facts.spec.sink[index],

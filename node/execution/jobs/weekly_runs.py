@@ -91,7 +91,7 @@ async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, pair
 async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run: RunSummary) -> None:
     """After a publication, warn of rows that stay because the sink knows the nightly command as another writer.
 
-    That is so if both have run under version 3.1.0. It may shut the sink down.
+    That is so if both had run before identities had a `provenance`. It may shut the sink down.
     """
     facts = plugins.facts
     has_swept = _may_be_weekly(facts, index) and run.replaces and run.complete

@@ -32,7 +32,7 @@ async def roll_back_refresh(sink: Sink, task: str, history: SinkHistory) -> None
     """Let the published generation go on. The identity is written last, so the next call repeats a partial rollback."""
     failed = decode_identity(history.identity)
     assert failed is not None
-    # Version 3.1.0 has not kept the earlier identity. Assume that the rows are a history, which protects them.
+    # If the earlier identity is unknown, assume that the rows are a history, which protects them.
     assumed = replace(failed, generation=history.generation, keeps_rows=True)
 
     await require_capability(sink, ReopensGenerations).reopen_generation(task)

@@ -30,7 +30,7 @@ from plugins.capabilities import TracksNewestRows
 from plugins.shared.tables.row_marks import RowCheck
 
 DISMISS_RESTORED = "rewind-000000"
-"""In `expect.dismiss`, it lets an append go on in a restored table. Version 3.1.0 decodes only ids of this form."""
+"""In `expect.dismiss`, it lets an append go on in a restored table. Task files may have it."""
 REWOUND_HINT = "rewound"
 """In `Job.hints`: the indexes of the sinks for which the job has gone back."""
 _NODE_KEY_PREFIX = "\n"
@@ -80,7 +80,7 @@ class TableReview:
         pending: What an earlier check has stored, if no published run has read it yet.
         went_back: The sink's own state is older than the last run, so the whole database was restored.
         has_begun: The run may have stored its plan or its rows, so it can no longer begin elsewhere.
-        keeps_marks: The last run has marked its newest rows. Version 3.1.0 has not.
+        keeps_marks: The last run has marked its newest rows.
         has_deleted: An earlier run, such as a weekly one without a cursor, has had `on_delete`.
         is_settled: No run has written since the last publish.
 

@@ -85,7 +85,7 @@ def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -
     upserts = facts.spec.sink[index].get("mode") == "upsert"
     is_accepted = job.past is not None and job.past.accept_sink and not job.run_policy.inspects_sinks_first
     for writer in writers:
-        # Version 3.0.0 has stored no tenant. It let an upsert join any table, so a doubt does not stop one.
+        # A legacy identity has no tenant. An upsert could join any table then, so that alone does not stop one.
         if upserts and not writer.tenant:
             continue
         if writer.has_other_tenant(facts) or ((writer.is_scope or writer.needs_own_table) and not is_accepted):

@@ -162,7 +162,7 @@ def _hides_added_rows(before: Provenance, facts: JobFacts, index: int, history: 
 def infer_provenance(
     facts: JobFacts, index: int, history: SinkHistory, *, had_cursor: bool, is_same_source: bool
 ) -> Provenance:
-    """Build the record of rows that were written without one, as version 3.1.0 does."""
+    """Build the record of rows that were written without one; see `TaskIdentity.provenance`."""
     provenance = Provenance(generation=history.generation, has_cursor=had_cursor)
     if not is_same_source:
         return replace(provenance, doubts={"other-source": build_dismissal_id("other-source")})

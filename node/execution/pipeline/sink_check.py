@@ -98,7 +98,8 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
     `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
     `before_refresh`: the identity of the rows that this run replaces; "" if there were none. See `failed_refresh`.
-    `provenance`: set for an upsert; see the module of that name. Version 3.1.0 drops it.
+    Version 3.1.0 does not store it.
+    `provenance`: set for an upsert; see the module of that name. Version 3.1.0 stores none.
     `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
     `keeps_marks`, `reread`: see `TableReview` and `Reread`. Version 3.1.0 stores neither.
     `time_zones`: see `node.execution.host.time_zones`. Version 3.2.0 does not store it.
@@ -129,6 +130,11 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     keeps_marks: bool = False
     reread: Reread | None = None
     time_zones: ZoneRecord = NO_RECORD
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether version 3.0.0 has stored it. It has no filter, topic prefix or tenant, and may be a command's."""
+        return self.row_filter is None
 
     @property
     def needs_own_table(self) -> bool:
@@ -330,7 +336,7 @@ def _is_foreign(job: Job, spec: TaskSpec, past: TaskPast, sink: SinkFacts, *, ha
         return True
 
     # A task that takes over a change stream adopts its identity.
-    is_task = not identity.is_command and identity.row_filter is not None
+    is_task = not (identity.is_command or identity.is_legacy)
     return is_task and job.run_policy.keeps_state_in_sink
 
 

@@ -1,6 +1,6 @@
 """Cancels one run of a task, which keeps its schedule.
 
-The command is `AbandonRun`, which stewards of version 3.1.0 obey too. `LiveRun.can_cancel` decides when the run ends.
+The command is `AbandonRun`. `LiveRun.can_cancel` decides when the run ends.
 """
 
 from collect_node.schema.tasks import TERMINAL

@@ -144,7 +144,7 @@ class TaskHomes:
         """Say the same of a task that exists."""
         paths: list[LocalPath] = []
         if self.locator.has_separate_hosts() and self.roots.list_root_names(spec):
-            with contextlib.suppress(Refused):  # a replica of version 3.1.0 does not know the call
+            with contextlib.suppress(Refused):  # a warning is no reason to fail the request
                 paths = await self.replicas.read_about(TaskRef(task.id), LocateTaskPaths)
         if not paths:
             return []
@@ -181,12 +181,7 @@ class TaskHomes:
         """Describe the paths that an edit would move; "" if none. Raises Refused as the edit would."""
         if not home.roots:
             return ""
-        try:
-            return await self.replicas.read_about(TaskRef(task.id), lambda ref: DescribeMove(ref, checked.data, home))
-        except Refused as refused:
-            if refused.problem.status != 501:  # a replica of version 3.1.0 moves nothing
-                raise
-        return ""
+        return await self.replicas.read_about(TaskRef(task.id), lambda ref: DescribeMove(ref, checked.data, home))
 
     @handles
     async def _locate_task_paths(self, call: LocateTaskPaths) -> list[LocalPath]:

@@ -86,7 +86,7 @@ class LogReads:
         entries = await self.replicas.read_about(task, lambda task_id: ReadTimeline(task_id, run))
         if full:
             about = await self.reads.fetch_task(task, run)
-            deleted_ms = await self._fetch_deletion_time(about)
+            deleted_ms = await self.replicas.read_about(TaskRef(about.id), ReadDeletionTime)
             errors, current = await self._fetch_problems(about, format_timestamp(deleted_ms))
             lines, warnings = await self._fetch_lines(about, ReadNodeLog(about.id, run, since_ms, deleted_ms))
             entries = merge_logs(entries, lines, errors, [*current, *warnings])
@@ -124,22 +124,12 @@ class LogReads:
             else:
                 lines += [entry for entry in answer if entry.at]
                 warnings += [entry.text for entry in answer if not entry.at]
-                if call.run and any(entry.at and entry.run is None for entry in answer):
-                    warnings.append(f"node {name} has an earlier version, whose lines are shown only without --run")
         for name in self.host.list_down_nodes(only_expected=True):
             warnings.append(f"node {name} is down, so its lines are missing")
 
         if hides_values(msgspec.convert(task.spec, TaskSpec)):
             lines = _withhold_function_output(lines)
         return lines, warnings
-
-    async def _fetch_deletion_time(self, task: Task) -> int:
-        try:
-            return await self.replicas.read_about(TaskRef(task.id), ReadDeletionTime)
-        except Refused as refused:
-            if refused.problem.status == 501:  # the replica has version 3.1.0
-                return 0
-            raise
 
     @handles
     async def _answer_node_log(self, call: ReadNodeLog) -> list[LogEntry]:
@@ -170,9 +160,7 @@ def _is_selected(entry: LogEntry, run: str | None, earliest: str) -> bool:
         return True
     if entry.at < earliest and entry.kind != GAP:  # a gap may begin earlier and end later
         return False
-    if run is None:
-        return True
-    return entry.run == run if entry.run else f"run {run}" in entry.text  # version 3.1.0 names it only there
+    return run is None or entry.run == run
 
 
 def _withhold_function_output(lines: list[LogEntry]) -> list[LogEntry]:

@@ -16,7 +16,7 @@ from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.task import derive_requirements, derive_step_requirements
 from node.core.task_view import TaskReader
-from node.problems import Refused, build_not_found
+from node.problems import build_not_found
 from node.services.tasks.listing import ITEMS_PER_YIELD, MAX_EXAMINED_TASKS, SlotSearch, TaskLists
 from node.services.tasks.local_paths import PathLocator
 from node.spec.functions import DIGEST_MARK
@@ -44,12 +44,7 @@ class DependentTasks:
         if node not in self.locator.core.ownership.members:
             raise build_not_found(f"there is no node with the id {node[:64]!r}")
         search = FindDependents(slots=[], limit=MAX_DEPENDENTS, node=NodeId(node))
-        try:
-            answers, missing = await self.lists.search_mesh(search)
-        except Refused as refused:
-            if refused.problem.status != 501:  # a node of version 3.1.0 does not know the call
-                raise
-            return NodeDependents(tasks=[], partial=True)
+        answers, missing = await self.lists.search_mesh(search)
         tasks = sorted((task for answer in answers for task in answer.tasks), key=lambda task: task.name or task.id)
         return NodeDependents(tasks=tasks, partial=bool(missing) or any(answer.partial for answer in answers))
 

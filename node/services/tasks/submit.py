@@ -669,7 +669,7 @@ def strip_range(spec: TaskSpec) -> dict[str, Any]:
     """Return the spec for comparison: the same name with another range or project is the same task."""
     fields: dict[str, Any] = msgspec.to_builtins(spec)
     fields.pop("project", None)
-    fields["retry"] = {"attempts": DEFAULT_ATTEMPTS} | fields.get("retry", {})  # version 3.0.0 did not store this value
+    fields["retry"] = {"attempts": DEFAULT_ATTEMPTS} | fields.get("retry", {})  # a stored task may lack this default
     if spec.range is not None:
         fields["range"] = spec.range.field
     if "source" not in fields:  # a task of steps alone follows its connections too

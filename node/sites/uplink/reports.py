@@ -194,7 +194,7 @@ def list_rewinds(task: Task, earlier: Sequence[str]) -> Sequence[str]:
 
 
 def _format_rewind(task: Task, rewind: Notice) -> str:
-    action = rewind.remedy or FULL_REFRESH  # version 3.1.0 stores none
+    action = rewind.remedy or FULL_REFRESH
     rerun = Rerun(action, str(task.name), at_site=True).narrow(rewind.table)
     return f"{rewind.summary}; to copy all rows again, {rerun}"
 

@@ -75,11 +75,9 @@ PRIMARY_KEYS = {
 }
 _SHARD_COLUMNS = "shard, position, records, published"
 BOOKMARKS_KEY = {"run": "", "shard": "bookmarks"}
-"""The row of `POSITIONS` whose `high` is `SinkHistory.bookmarks`. It has no position, so version 3.0.0 ignores it."""
+"""The row of `POSITIONS` whose `high` is `SinkHistory.bookmarks`. It has no position."""
 MARKS_RUN = "newest"
-"""Takes the place of a run in the rows of `POSITIONS` whose `high` has marks; see `newest_rows`. Without a position,
-they are ignored by version 3.1.0.
-"""
+"""Takes the place of a run in the rows of `POSITIONS` whose `high` has marks; see `newest_rows`."""
 SHARD_COLUMN = "_collect_shard"
 """The column of a staging table that names the shard of each row."""
 STAGED, MOVING, PUBLISHED = range(3)

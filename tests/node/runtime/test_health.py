@@ -215,24 +215,28 @@ def test_other_key_conflicts_are_logged_and_no_more(conditions: StopConditions, 
     assert stopped == []
 
 
-def test_a_node_of_version_3_0_and_this_one_do_not_share_a_mesh(tmp_path: Path, stopped: list[int]) -> None:
+@pytest.mark.parametrize(("version", "protocol"), [("3.0.0", 4), ("3.1.0", 5)])
+def test_a_node_before_version_3_2_and_this_one_do_not_share_a_mesh(
+    tmp_path: Path, stopped: list[int], version: str, protocol: int
+) -> None:
     harness = CoreHarness()
-    old = Meta(name="b", version="3.0.0", protocol=4, oldest=4, ready=True)
+    old = Meta(name="b", version=version, protocol=protocol, oldest=protocol, ready=True)
     harness.set_members(make_member("a"), replace(make_member("b"), meta=old))
     conditions = StopConditions(harness.core, tmp_path)
 
     assert not conditions.should_stop(joining=False), "only the newcomer stops"
     assert conditions.should_stop(joining=True)
-    assert "b (collect-node 3.0.0) speaks protocols 4 to 4" in (conditions.failure or "")
+    assert f"b (collect-node {version}) speaks protocols {protocol} to {protocol}" in (conditions.failure or "")
     assert len(stopped) == 1
 
 
-async def test_a_directory_of_version_3_0_does_not_let_that_version_join(tmp_path: Path) -> None:
-    """Version 3.0.0 stops when it joins a member whose oldest protocol is above 4."""
+@pytest.mark.parametrize(("version", "protocol"), [("3.0.0", 4), ("3.1.0", 5)])
+async def test_an_old_directory_does_not_let_its_version_join(tmp_path: Path, version: str, protocol: int) -> None:
+    """That version stops when it joins a member whose oldest protocol is above its own, which is also its format."""
     (tmp_path / ".a").mkdir()
-    (tmp_path / ".a/format").write_text("format = 4\nversion = 3.0.0\n")
+    (tmp_path / ".a/format").write_text(f"format = {protocol}\nversion = {version}\n")
     async with open_host(CoreHarness(), tmp_path) as host:
-        assert host.health.build_gossip_meta().oldest > 4
+        assert host.health.build_gossip_meta().oldest > protocol
 
 
 @pytest.fixture

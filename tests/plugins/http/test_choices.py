@@ -490,16 +490,16 @@ async def test_an_api_behind_a_cache_is_no_file(api: FakeApi) -> None:
 
 
 @pytest.mark.parametrize("paging", ["cursor", "page, total", "relative link", "link object", "link", "Link"])
-async def test_the_previous_version_cannot_resume_what_it_would_cut_off(api: FakeApi, paging: str) -> None:
-    api.handler = Server(PAGINGS[paging], count=45).answer
+async def test_a_position_that_version_3_2_has_stored_as_a_pair_is_resumed(api: FakeApi, paging: str) -> None:
+    server = Server(PAGINGS[paging], count=45)
+    api.handler = server.answer
     first, *_ = await api.collect_batches(records="results")
-    second, *_ = await api.collect_batches(records="results", resume=first.end)
-    for position in (first.end, second.end):
-        if paging.lower() == "link":
-            assert "url" in dict(position)
-        else:
-            with pytest.raises(ValueError, match="dictionary"):
-                dict(position)  # the first thing that version 3.1.0 does with it
+    assert isinstance(first.end, dict), "that version reads this form too"
+
+    pair = ["needs a version after 3.1.0", first.end]
+    later = await api.collect_batches(records="results", resume=pair)
+    assert later[0].start == pair
+    assert list_rows([first, *later]) == server.rows
 
 
 async def test_a_parameter_in_the_address_waits_for_its_value(api: FakeApi) -> None:

@@ -1,4 +1,4 @@
-"""Rewording a notice changes no decision, and nodes of version 3.1.0 exchange notices with this version."""
+"""Rewording a notice changes no decision, and the texts that version 3.1.0 has stored get their notices."""
 
 import codecs
 from pathlib import Path
@@ -17,7 +17,7 @@ from collect_node.plugin.notices import (
     read_schema_change,
 )
 from collect_node.schema.tasks import Run
-from node.core.protocol.jobs import JobCounts, JobReport
+from node.core.protocol.jobs import JobReport
 from node.error_summary import normalize_error
 from node.execution.host.notices import JobNotices
 from node.services.alerts.symptoms import _list_findings
@@ -71,7 +71,7 @@ async def test_a_site_still_finds_a_reworded_rewind(tmp_path: Path) -> None:
     planned = await task.run_job("plan", mode="incremental", cursor=9, since=Since("n", 9, False))
 
     totals = Totals().add(msgspec.msgpack.decode(msgspec.msgpack.encode(planned.counts), type=Totals))
-    run = Run(id="run", state="succeeded", warnings=list(totals.warnings), notices=totals.notices)
+    run = Run(id="run", state="succeeded", warnings=list(totals.warnings), notices=totals.notices or {})
     (rewind,) = _find_rewinds(run)
     assert rewind.summary.startswith("the source went back")
 
@@ -101,12 +101,11 @@ OLD_TOTALS = [
     (f"{OLD_REWIND}; to copy all rows again, run it", "it was not read from one snapshot"),
     *(None, None, None),
 ]
-"""The array that version 3.1.0 stores as `Totals`, and sends as `JobCounts`."""
+"""The array that version 3.1.0 stores as `Totals`."""
 
 
-@pytest.mark.parametrize("form", [Totals, JobCounts])
-def test_the_texts_of_version_3_1_get_their_notices_when_they_are_decoded(form: type[Totals | JobCounts]) -> None:
-    decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(OLD_TOTALS), type=form)
+def test_the_texts_of_version_3_1_get_their_notices_when_they_are_decoded() -> None:
+    decoded = msgspec.msgpack.decode(msgspec.msgpack.encode(OLD_TOTALS), type=Totals)
     assert list((decoded.notices or {}).values()) == [
         Notice(ADDED_COLUMN, "a_copy:", "x"),
         Notice(SCHEMA_CHANGE, "b"),
@@ -115,8 +114,7 @@ def test_the_texts_of_version_3_1_get_their_notices_when_they_are_decoded(form: 
     ]
 
 
-def test_version_3_1_finds_its_fields_at_their_places() -> None:
-    """It ignores the rest of the array."""
+def test_the_fields_of_version_3_1_keep_their_places() -> None:
     totals = msgspec.convert(OLD_TOTALS, Totals)
     sent = msgspec.msgpack.decode(msgspec.msgpack.encode(totals))
     assert sent[: len(OLD_TOTALS)] == msgspec.msgpack.decode(msgspec.msgpack.encode(OLD_TOTALS))
