@@ -18,18 +18,13 @@ waiting.py       answers when a run has ended
 report.py        says where the time of a run went
 streams.py       describes the streams of one task, and lists those of all tasks
 targets.py       lists the targets of a task, and erases one
-target_commands.py  refuses the actions that do not go together with targets
 timeline.py      lists what has happened to a task
 log_reads.py     adds the log lines of all nodes to that
 log_expiry.py    removes the logs of deleted tasks and pruned runs
-control.py       changes tasks
-control_options.py  the arguments of these changes
-cancelling.py    cancels one run of a task
 editing.py       says what a new spec would do
 losses.py        decides what a change would destroy
 backfill.py      finds the gaps between the ranges of a task
 task_text.py     converts a task between JSON and TOML
-site_commands.py turns actions on a task with `sites` into commands for them
 site_summaries.py  adds the state of its sites to such a task
 assigned.py      at a site: creates and changes the tasks that the main mesh has assigned
 diffs.py         starts a comparison of source and sink, and reads its result
@@ -44,6 +39,25 @@ letter_causes.py groups dead letters by their cause
 replicas.py      finds a task, and chooses the replica that answers
 store.py         reads and writes tasks on a replica
 
-Any node takes any request. A route sends a call through `replicas`, and the call's handler, in the same file, answers
-it on a replica from `store`.
+What a user can ask of a task that exists:
+
+control_states.py      pause, resume, cancel or delete it
+control_runs.py        run, refresh, reload, backfill or retry it
+control_cancel_run.py  cancel one run
+control_edits.py       change its spec
+control_cursors.py     move or forget its cursor
+control_letters.py     replay or discard its dead letters
+control_sites.py       do these at its sites
+control_targets.py     do these for its targets; refuses what does not go together with them
+
+These files turn an action into commands, and write nothing. The way of a request to them is:
+
+control.py          the routes for one task
+control_many.py     the routes for all tasks that match a filter
+control_options.py  the arguments of all actions
+control_losses.py   asks what an action would destroy
+control_changer.py  on a replica: checks the action, and writes its commands
+
+Any node takes any request. A route sends a call through `replicas`, and the call's handler, usually in the same file,
+answers it on a replica from `store`.
 """

@@ -7,7 +7,7 @@ from node.calls import ChangeAssignedTask, CreateAssignedTask, ListAssignedTasks
 from node.problems import build_not_found, build_refusal
 from node.replication_slots import SourceReleases
 from node.service import ServiceHost
-from node.services.tasks.control import ControlTask
+from node.services.tasks.control_changer import ControlTask
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.listing import TaskLists, TaskSelector
 from node.services.tasks.read import ReadErrors

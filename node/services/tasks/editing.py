@@ -15,19 +15,19 @@ from node.api.request import decode_task, read_body
 from node.api.response import JSON, TOML
 from node.api.route import post
 from node.problems import build_refusal
-from node.services.tasks.control import (
+from node.services.tasks.control import Reload
+from node.services.tasks.control_edits import (
     FIXED_NAME_AND_TENANT,
     MOVE_WARNING,
     RELOAD_WARNING,
-    LossQueries,
-    Reload,
     explain_start_over,
     list_stream_warnings,
+    require_same_kind,
     should_start_over,
 )
+from node.services.tasks.control_losses import LossQueries
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.replicas import PathTask, ReadTask, Replicas
-from node.services.tasks.site_commands import require_same_kind
 from node.services.tasks.submit import TaskSubmits, refuse_invalid_spec
 from node.spec import streams
 from node.spec.credentials import list_credential_warnings

@@ -23,9 +23,9 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import build_tenant_roots
 from node.problems import build_refusal
 from node.runtime.calls import NoAnswer, Rpc
+from node.services.tasks.control_sites import build_site_refusal
 from node.services.tasks.read import ReadPlacement, TaskPlacement
 from node.services.tasks.replicas import CALL_TIMEOUT, READ_TASK, PathTask, Replicas
-from node.services.tasks.site_commands import build_site_refusal
 from node.spec.streams import fill_stream_name, has_placeholder, narrow_spec
 from plugins.no_source import NO_ROWS
 from plugins.registry import Registry

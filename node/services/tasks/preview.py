@@ -23,10 +23,10 @@ from node.execution.jobs.trial import STREAM_HINT, TABLES_HINT, TRIAL_TIMEOUT, S
 from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.tasks.control import explain_start_over, should_start_over
+from node.services.tasks.control_edits import explain_start_over, should_start_over
+from node.services.tasks.control_sites import build_site_refusal
 from node.services.tasks.read import ReadCoverage
 from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
-from node.services.tasks.site_commands import build_site_refusal
 from node.services.tasks.submit import TASK_FILE, Force, TaskSubmits, build_name_taken_error, needs_no_run, strip_range
 from node.spec.check import CheckedSpec
 from node.spec.effective import compute_lower_bound, find_ranges_to_collect

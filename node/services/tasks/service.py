@@ -15,7 +15,10 @@ from node.service import Metric, Service, ServiceHost
 from node.services.tasks.assigned import AssignedTaskCalls
 from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.code_usage import CodeUsage
-from node.services.tasks.control import LossQueries, TaskChanger, TaskControls
+from node.services.tasks.control import TaskControls
+from node.services.tasks.control_changer import TaskChanger
+from node.services.tasks.control_losses import LossQueries
+from node.services.tasks.control_many import BulkControls
 from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.diffs import TaskDiffs
 from node.services.tasks.editing import TaskEdits
@@ -103,7 +106,8 @@ class TaskService(Service):
             TaskPreviews(host, replicas, self.submits),
             TaskTexts(),
             RunReports(host.core, replicas),
-            TaskControls(replicas, self.submits, self.lists, releases, host.rpc.call_local, losses),
+            TaskControls(replicas, self.submits, releases, host.rpc.call_local, losses),
+            BulkControls(replicas, self.lists, releases, host.rpc.call_local, losses),
             inspections,
             releases,
             AssignedTaskCalls(host, replicas, self.submits, self.lists),

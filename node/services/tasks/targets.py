@@ -23,13 +23,13 @@ from node.problems import Refused, build_refusal, require_confirmation
 from node.runtime.calls import NoAnswer
 from node.runtime.task_logs import format_target_prefix
 from node.service import ServiceHost
-from node.services.tasks.control import ControlTask
+from node.services.tasks.control_changer import ControlTask
 from node.services.tasks.control_options import ControlOptions
+from node.services.tasks.control_targets import CheckTargets
 from node.services.tasks.listing import PageCursor, parse_offset
 from node.services.tasks.read import TaskCall
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore
-from node.services.tasks.target_commands import CheckTargets
 from node.spec.model import RequestBody
 from node.targets.calls import EraseTargetJob, ListTargetsJob
 from sharding.ownership import NO_TOKEN

@@ -17,8 +17,8 @@ from node.api.response import respond_task
 from node.api.route import get
 from node.api.signature import Param
 from node.problems import Refused
+from node.services.tasks.control_sites import build_site_refusal
 from node.services.tasks.replicas import READ_TASK, PathTask, ReadTask, Replicas, TaskRef
-from node.services.tasks.site_commands import build_site_refusal
 from node.spec.endpoints import add_endpoints
 
 MAX_TIMEOUT = 3600

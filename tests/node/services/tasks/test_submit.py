@@ -12,7 +12,7 @@ from collect_node.schema.tasks import Task
 from node.core import user_facts
 from node.problems import Refused
 from node.service import ServiceHost
-from node.services.tasks.control import ControlTask
+from node.services.tasks.control_changer import ControlTask
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.read import TaskPlacement, explain_task
 from node.services.tasks.replicas import ReadTask
