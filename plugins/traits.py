@@ -19,7 +19,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
         has_dialect: It does so through a dialect of `plugins.sql`, and so has `SqlOptions`.
         has_foreign_driver: It passes its URL to a third party's driver, which no network rule confines.
         has_schemas: Its tables are in schemas, whatever its URL.
-        has_slot: It reads a log through a replication slot, which may be temporary.
+        has_replication_slot: It reads a log through a replication slot, which may be temporary.
         has_safe_errors: Its errors about the server or a schema never quote a record.
         discovers_views: `discover` also returns views, which `list_streams` leaves out.
         stores_documents: The sink takes typed values, but has no columns whose types it would infer.
