@@ -12,6 +12,7 @@ from node.copy.job import CopyJob, CopyOptions, configure_node, remove_state
 from node.copy.messages import CopyFailed
 from node.copy.private_node import PrivateNode
 from node.core.change_view import collect_mirror_counts, find_change_position
+from node.core.protocol.jobs import FailedReport
 from node.core.protocol.streams import list_proven_plans
 from node.core.scheduling.stream_state import collect_stream_states
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
@@ -119,11 +120,11 @@ class CopyCall:
             report = await self.node.inspect_task(call)
             if report.state == "done":
                 break
-            is_server_busy = report.retryable and report.code.startswith(("http-", "busy"))
-            if attempt == INSPECT_ATTEMPTS or not is_server_busy:
+            if report.state != "failed" or attempt == INSPECT_ATTEMPTS or not _is_server_busy(report):
                 raise CopyFailed(report.error, report.code, fault=report.fault)
             await asyncio.sleep(min(report.after or attempt / 2, 60))
 
+        assert report.state == "done"  # the last attempt raises otherwise
         inspection = InspectJob.read_result(report)
         self.result.warnings += inspection.warnings
         streams = inspection.streams
@@ -169,3 +170,7 @@ class CopyCall:
     def saved_log(self) -> SavedLog | None:
         """The state that an earlier call of a change stream has left in the sink."""
         return self.streams[0].sinks[0].log
+
+
+def _is_server_busy(report: FailedReport) -> bool:
+    return report.retryable and report.code.startswith(("http-", "busy"))

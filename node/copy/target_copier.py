@@ -9,7 +9,7 @@ from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, Task
 from node.copy.copier import Copier
 from node.copy.messages import CopyFailed, format_message
-from node.core.protocol.jobs import JobReport
+from node.core.protocol.jobs import DoneReport
 from node.execution.host.job_calls import JobCall
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.logins.passwords import describe_password_sources
@@ -55,7 +55,7 @@ class TargetCopier(Copier):
         inspection = InspectTargetsJob(targets=self._call.options.targets, count=call.count)
         return InspectTargetsJob.read_result(await self._ask_sink(inspection, "inspect-targets")).streams
 
-    async def _ask_sink(self, call: JobCall[object], kind: str) -> JobReport:
+    async def _ask_sink(self, call: JobCall[object], kind: str) -> DoneReport:
         if (report := await self._call.node.run_call(call, kind)).state != "done":
             raise CopyFailed(report.error, report.code, fault=report.fault)
         return report

@@ -20,6 +20,7 @@ from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import BundleReport, JobReport
 from node.core.protocol.leases import LeaseToken
 from node.core.protocol.messages import ReplicaMessage
+from node.core.protocol.wire import unpack_report
 from node.core.quorum.permit import RunPermits
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from node.core.quorum.request import LeaseResult
@@ -279,7 +280,7 @@ class Core:
                 self.executor.update_rates(rates, token)
             case messages.Reports(reports, credit):
                 self.steward.handle_credit(sender, Credit(*credit))
-                self.steward.handle_reports(sender, reports)
+                self.steward.handle_reports(sender, list(map(unpack_report, reports)))
             case messages.BundleSucceeded():
                 self.steward.handle_bundle_success(sender, message)
             case messages.HeldJobs(keys, failing):

@@ -20,14 +20,14 @@ from node.copy.arguments import CopyArguments, build_task, resolve_address
 from node.copy.job import CopyJob, prepare_jobs
 from node.copy.messages import ARGUMENT_WORDING, format_message
 from node.core import user_facts
-from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey
+from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey, JobReport
 from node.core.scheduling.past import hash_request
 from node.diff.jobs.job import DiffJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import classify_error
-from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream
+from node.execution.jobs.planning import RunPlanner, StreamFailure, collects_several_streams, narrow_to_only_stream
 from node.execution.jobs.trial import build_trial_job
 from node.local_job import open_job
 from node.problems import build_refusal
@@ -155,7 +155,7 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
     spec = job.task.spec
     async with open_companion(job, comparison, rate) as build_plugins:
 
-        async def run_job(shard: ShardPlan | None) -> dict[str, Any]:
+        async def run_job(shard: ShardPlan | None) -> JobReport:
             own = build_plugins(shard)
             return await DiffJob(
                 own,
@@ -163,7 +163,9 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
                 lambda error, step: classify_error(error, step, own.credentials.secret_values).message,
             ).run()
 
-        parts = [(shard.key, (await run_job(shard))["position"]) for shard in (await run_job(None))["plans"]]
+        planned = await run_job(None)
+        assert planned.state == "planned"  # an error is raised
+        parts = [(shard.key, (await run_job(shard)).position) for shard in planned.plans]
     streams = sum_results(parts, keys=True)
     return DiffResult(
         task=spec.name or "", name=spec.source.get("table"), state=choose_state(streams), quick=comparison.quick,
@@ -176,7 +178,7 @@ async def _choose_streams(plugins: JobPlugins) -> dict[str, StreamState]:
     """Decide the keys and the destinations of the streams as a copy does. None stops for its write mode."""
     async with plugins.open_source() as source:
         if collects_several_streams(plugins.facts, source):
-            plans = await RunPlanner(plugins, JobControl(), lambda error, _: {"error": str(error)}).choose_streams(
+            plans = await RunPlanner(plugins, JobControl(), lambda error, _: StreamFailure(str(error))).choose_streams(
                 source, replaced=set(await source.list_streams())
             )
         else:

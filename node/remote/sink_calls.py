@@ -86,7 +86,7 @@ class RefusedRecord(msgspec.Struct, array_like=True):
 
 
 class SinkFailure(msgspec.Struct):
-    """The fields are those of `JobReport`. `table`: that of a `TableError`."""
+    """The fields are those of `FailedReport`. `table`: that of a `TableError`."""
 
     error: str
     code: str

@@ -220,9 +220,8 @@ class SessionService(Service):
         self._close(session)
         error = report.error or ("" if report.state == "done" else "the job that writes to the sink was stopped")
         fault = None if session.owner else report.fault  # a site learns nothing about the sinks of the main mesh
-        return SessionOutput(
-            data, has_ended=True, error=error, code=report.code, retryable=report.retryable, fault=fault
-        )
+        retryable = report.state != "failed" or report.retryable
+        return SessionOutput(data, has_ended=True, error=error, code=report.code, retryable=retryable, fault=fault)
 
     def _accept_input(self, call: ExchangeSession) -> _Session:
         """Queue the data of a call for the job, and return its session. Raises Refused."""

@@ -8,23 +8,30 @@ import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plugin.faults import Fault
-from node.core.protocol.jobs import JobCounts, JobReport
+from node.core.protocol.jobs import (
+    DoneReport,
+    FailedReport,
+    JobCounts,
+    JobReport,
+    ProgressReport,
+    ReportT,
+    StoppedReport,
+)
 from node.core.scheduling.retries import MAX_OUTAGE_BACKOFF
 from node.core.scheduling.timing import compute_retry_delay
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import JobRun, build_failure_fields, build_report
+from node.execution.jobs.job import JobRun, build_failure_report
 from node.spec.targets import Target
 from node.targets.logs import enter_log
 from node.targets.model import ListedTarget, TargetStatus
-from node.targets.moves import DEFAULT_ATTEMPTS, MOVE_MEMORY, describe_local_failure, forget_earlier_run, should_move
+from node.targets.moves import DEFAULT_ATTEMPTS, MOVE_MEMORY, add_local_failure, forget_earlier_run, should_move
 from node.targets.planning import TARGETS_PER_SHARD, refresh_list
 from node.targets.replication_slots import SYNC_INTERVAL
 from node.targets.scope import enter_target
@@ -45,7 +52,7 @@ class _LogJob(JobRun):
 
     enter: Callable[[], Awaitable[JobPlugins]]
 
-    async def _dispatch_job(self) -> dict[str, Any]:
+    async def _dispatch_job(self) -> JobReport:
         if (plugins := await self.control.wait_interruptibly(self.enter)) is None:
             return self._describe_early_stop()
         self.plugins = plugins
@@ -105,7 +112,7 @@ class FollowedTarget:
             self._job.enter = lambda: enter_log(task, target, scoped)
             await self._job.run()
         except Exception as error:  # noqa: BLE001 -- the other targets continue
-            self._on_report(build_report(task.facts.job, **build_failure_fields(error, "", task)))
+            self._on_report(build_failure_report(error, "", task))
         finally:
             self._job = self.attempt = None
             self.loading_until = 0
@@ -146,7 +153,7 @@ class FollowedTarget:
             if self._is_endless and not is_loading:
                 self.failures = self._conflicts = 0
 
-    def _record_failure(self, report: JobReport) -> None:
+    def _record_failure(self, report: FailedReport) -> None:
         """Note a failed attempt, and schedule the next one if there is any.
 
         A run without an end retries any error, because no later run does, and the source keeps its log.
@@ -208,7 +215,7 @@ class FollowingShard:
         """Empty with `RunPolicy.shares_target_list`."""
         self._list_error: str = (job.plan and job.plan.snapshot) or ""
 
-    async def run(self) -> dict[str, Any]:
+    async def run(self) -> JobReport:
         if not self._job.run_policy.shares_target_list:
             await self._refresh_list()
         await self._sync_store()
@@ -228,8 +235,8 @@ class FollowingShard:
 
         await self._sync_store()
         if self._control.stop_reason:
-            return {"state": "stopped", **self._build_fields(), **describe_local_failure(self._list_moving())}
-        return {"state": "done", **self._build_fields(), **describe_local_failure(self._list_failing())}
+            return add_local_failure(self._build_report(StoppedReport), self._list_moving())
+        return add_local_failure(self._build_report(DoneReport), self._list_failing())
 
     async def _follow_targets(self) -> None:
         reported_at = -math.inf
@@ -241,8 +248,7 @@ class FollowingShard:
                 self._control.request_stop(StopReason.DRAIN)
             if self._now() - reported_at >= self._plugins.process_host.cadence.report_seconds:
                 reported_at = self._now()
-                fields = self._build_fields() | describe_local_failure(self._list_failing())
-                self._emit(replace(build_report(self._job, "progress"), **fields))
+                self._emit(add_local_failure(self._build_report(ProgressReport), self._list_failing()))
 
     def _list_attempts(self) -> list[asyncio.Task[None]]:
         return [followed.attempt for followed in self._followed.values() if followed.attempt]
@@ -340,7 +346,7 @@ class FollowingShard:
             try:
                 await self._refresh_list()
             except Exception as error:  # noqa: BLE001 -- the stored list stays
-                self._list_error = build_failure_fields(error, "", self._plugins)["error"]
+                self._list_error = build_failure_report(error, "", self._plugins).error
             await asyncio.sleep(LIST_INTERVAL)
 
     def _sum_totals(self) -> Totals:
@@ -349,9 +355,10 @@ class FollowingShard:
             totals = totals.add(followed.totals)
         return totals
 
-    def _build_fields(self) -> dict[str, Any]:
+    def _build_report(self, report_type: type[ReportT]) -> ReportT:
         """The position only tells the steward that the shard makes progress."""
         statuses = self._saved | {name: followed.status for name, followed in self._list_wanted().items()}
         totals = replace(self._sum_totals(), targets=count_targets(self._listed, statuses, self._list_error))
         position = max([1, *(status.success_ms for status in statuses.values())])
-        return {"counts": JobCounts(*msgspec.structs.astuple(totals)), "position": position, "reached": position}
+        counts = JobCounts(*msgspec.structs.astuple(totals))
+        return report_type(**self._job.report_header, counts=counts, position=position, reached=position)

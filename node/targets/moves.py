@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from collect_node.plugin.faults import Fault
+from node.core.protocol.jobs import ReportT
 from node.execution.host.facts import JobFacts
 from node.targets.model import TargetStatus
 
@@ -35,9 +35,9 @@ def forget_earlier_run(facts: JobFacts, status: TargetStatus) -> TargetStatus:
     return replace(status, moves=0, has_given_up=False)
 
 
-def describe_local_failure(statuses: Iterable[TargetStatus]) -> dict[str, str | Fault]:
-    """Return the fields of a report for the first failure that may lie with the host, if there is one."""
+def add_local_failure(report: ReportT, statuses: Iterable[TargetStatus]) -> ReportT:
+    """Give the report the first failure that may lie with the host, if there is one."""
     for status in statuses:
         if status.fault is not None and status.fault.may_be_local:
-            return {"error": status.error, "fault": status.fault}
-    return {}
+            return replace(report, error=status.error, fault=status.fault)
+    return report

@@ -4,15 +4,15 @@ import asyncio
 import itertools
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
 
 from msgspec.structs import replace
 
 from collect_node.plugin import ShardPlan
 from collect_node.plugin.faults import Fault
+from node.core.protocol.jobs import PlannedReport
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import build_failure_fields
+from node.execution.jobs.job import build_failure_report
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.targets import ROW_LABEL, Target, require_few_logs
 from node.targets.lists import find_target, read_targets
@@ -48,15 +48,12 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str, Fault | 
     except Exception as error:
         if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
             raise
-        failure = build_failure_fields(error, "", plugins)
+        failure = build_failure_report(error, "", plugins)
         job = plugins.facts.job
-        if (
-            failure["fault"].may_be_local
-            and job.key.kind == "plan"
-            and job.attempt <= count_allowed_moves(plugins.facts)
-        ):
+        may_be_local = failure.fault is not None and failure.fault.may_be_local
+        if may_be_local and job.key.kind == "plan" and job.attempt <= count_allowed_moves(plugins.facts):
             raise
-        return previous, failure["error"], failure["fault"]
+        return previous, failure.error, failure.fault
 
     targets = list(_separate_digests(targets, stored))
     entries = {name: replace(listed, is_missing=True) for name, listed in stored.items()}
@@ -85,8 +82,8 @@ def _separate_digests(targets: Sequence[Target], stored: Iterable[str]) -> Itera
         yield target if name == target.id else Target(name, error=_SAME_DIGEST)
 
 
-async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
-    """Return the fields of the report. The `snapshot` of the first shard is the error of the list, if it has one."""
+async def plan_targets(plugins: JobPlugins) -> PlannedReport:
+    """Divide the targets into shards. The `snapshot` of the first shard is the error of the list, if it has one."""
     job = plugins.facts.job
     targets, list_error, fault = await refresh_list(plugins)
     if plugins.facts.spec.source.get("idle_timeout") == "never":  # no other run would follow the other targets
@@ -107,7 +104,7 @@ async def plan_targets(plugins: JobPlugins) -> dict[str, Any]:
         plugins.notices.warn(f"the run uses the previous list of targets: {list_error}")
         shards[0] = replace(shards[0], snapshot=list_error)
     counts = plugins.notices.pending.select_warnings()
-    return {"state": "planned", "plans": tuple(shards), "counts": counts, "error": list_error, "fault": fault}
+    return PlannedReport(**job.report_header, plans=tuple(shards), counts=counts, error=list_error, fault=fault)
 
 
 def hash_list(targets: Iterable[Target]) -> str:

@@ -9,7 +9,7 @@ from collect_node.plurals import format_count
 from node.execution.host.change_rules import format_owner
 from node.execution.host.job_calls import ReplicationSlotsJob, TargetReplicationSlot
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import build_failure_fields
+from node.execution.jobs.job import build_failure_report
 from node.spec.targets import Target
 from node.targets.logs import format_release, read_identity
 from node.targets.model import ListedTarget, TargetStatus
@@ -94,7 +94,7 @@ async def _handle_slot(task: JobPlugins, listed: ListedTarget, call: Replication
             else:
                 slot.size = await log.measure_slot(owner, "")
     except (CollectError, OSError, TimeoutError) as error:
-        reason = build_failure_fields(error, "", plugins)["error"]
+        reason = build_failure_report(error, "", plugins).error
         statements = format_release(task.facts, owner)
         slot.problem = (
             f"the target {slot.target} may still have a replication slot ({reason}), which can fill its disk; "

@@ -8,7 +8,6 @@ import dataclasses
 import functools
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -16,10 +15,14 @@ from msgspec.structs import replace
 from collect_node.plugin import Checkpoint, Retryable, Verifiable
 from collect_node.plugin.ordering import advance_cursor
 from node.core.protocol.jobs import (
+    DoneReport,
+    FailedReport,
     FixedPlan,
     Job,
     JobCounts,
     JobReport,
+    ProgressReport,
+    StoppedReport,
     explain_missing_cursor,
     explain_unusable_run,
     hash_position,
@@ -27,7 +30,7 @@ from node.core.protocol.jobs import (
 from node.core.scheduling.retries import is_outage
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import JobRun, build_failure_fields, build_report
+from node.execution.jobs.job import JobRun, build_failure_report, build_unstarted_report
 from node.execution.jobs.planning import agree_on_plan
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
@@ -89,14 +92,14 @@ class _TargetJob(JobRun):
     is_overdue = False
     """It has missed `TargetRun.first_row_deadline`."""
 
-    async def _dispatch_job(self) -> dict[str, Any]:
+    async def _dispatch_job(self) -> JobReport:
         if self.call is None:
             return await super()._dispatch_job()
         try:
             await self.control.wait_interruptibly(self.call)
         finally:
             self._step = self.name_step()
-        return self._describe_early_stop() if self.control.stop_reason else {"state": "done"}
+        return self._describe_early_stop() if self.control.stop_reason else DoneReport(**self.job.report_header)
 
     def _defer_sinks(self) -> DeferredSinks | None:
         if self.table is not None:
@@ -111,14 +114,14 @@ class _TargetJob(JobRun):
     async def _take_over_copy(self, codes: Sequence[str]) -> None:
         """A target finds the cursor of a command by itself."""
 
-    def _describe_early_stop(self) -> dict[str, Any]:
+    def _describe_early_stop(self) -> StoppedReport | FailedReport:
         has_own_timeout = self.plugins.facts.spec.limits.timeout and not self.is_overdue
         if self.control.stop_reason is not StopReason.TIMEOUT or has_own_timeout:
             return super()._describe_early_stop()
         error = f"delivered nothing for {STALL_TIMEOUT:g} s; to wait longer, set limits.timeout"
         if self.is_overdue:
             error = "still delivers nothing, and the next run is due; to wait longer, run this target alone"
-        return {"state": "failed", "code": "timeout", "error": error, "retryable": False}
+        return FailedReport(**self.job.report_header, code="timeout", error=error, retryable=False)
 
 
 class _JobEnded(Exception):
@@ -152,7 +155,7 @@ class TargetRun:
         self._timeout = task.facts.spec.limits.timeout
         self._deadline = self.started_at + (self._timeout or STALL_TIMEOUT)
         self._job: _TargetJob | None = None
-        self._report = build_report(task.facts.job, "progress")
+        self._report: JobReport = ProgressReport(**task.facts.job.report_header)
         self._stop_reason: StopReason | None = None
         self._has_ended = False
 
@@ -172,7 +175,7 @@ class TargetRun:
         except _JobEnded as ended:
             self.failures.append(ended.report)
         except Exception as error:  # noqa: BLE001 -- the other targets continue
-            self.failures.append(build_report(self._task.facts.job, **build_failure_fields(error, "", self._task)))
+            self.failures.append(build_failure_report(error, "", self._task))
         finally:
             self._has_ended = True
 
@@ -194,7 +197,9 @@ class TargetRun:
             for state in planner.finished:
                 self._record_table(plugins, state)
         for stream in planner.failed:
-            failure = build_report(plugins.facts.job, "failed", error=stream.error, fault=stream.fault, retryable=False)
+            failure = FailedReport(
+                **plugins.facts.job.report_header, error=stream.error, fault=stream.fault, retryable=False
+            )
             self._record_failure(stream.name, failure)
 
         for table in planner.tables:
@@ -279,7 +284,7 @@ class TargetRun:
         blocker = explain_unusable_run(totals.read or rows, rows, totals.drops, min_records=whole.min_records)
         blocker = blocker or explain_missing_cursor(whole.since, end.max_cursor, rows)
         if blocker:
-            raise _JobEnded(build_report(whole, "failed", error=blocker, code="nothing-usable", retryable=False))
+            raise _JobEnded(FailedReport(**whole.report_header, error=blocker, code="nothing-usable", retryable=False))
 
         dead = totals.dead or any(_may_have_letters(table.plugins, report.initial_records) for report in reports)
         job = replace(
@@ -310,7 +315,7 @@ class TargetRun:
     async def _run_job(self, job: _TargetJob) -> JobReport:
         """Run a job, and add its counts to `totals`. Raises _JobEnded unless it succeeds."""
         if self._stop_reason is not None:
-            raise _JobEnded(build_report(job.job, "stopped"))
+            raise _JobEnded(build_unstarted_report(job.job))
         self._job = job
         await job.run()
         self._job = None

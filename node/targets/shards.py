@@ -11,7 +11,6 @@ import random
 from collections import deque
 from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -20,14 +19,22 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import MANUAL
-from node.core.protocol.jobs import CONCURRENCY_HINT, JobCounts, JobReport
+from node.core.protocol.jobs import (
+    CONCURRENCY_HINT,
+    DoneReport,
+    FailedReport,
+    JobCounts,
+    JobReport,
+    ProgressReport,
+    ReportT,
+    StoppedReport,
+)
 from node.core.scheduling.timing import compute_retry_delay
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import build_report
 from node.spec.schedule import find_next_instant
 from node.targets.model import ListedTarget, TargetStatus
-from node.targets.moves import DEFAULT_ATTEMPTS, describe_local_failure, forget_earlier_run, should_move
+from node.targets.moves import DEFAULT_ATTEMPTS, add_local_failure, forget_earlier_run, should_move
 from node.targets.planning import TARGETS_PER_SHARD, hash_list
 from node.targets.runs import TargetRun
 from node.targets.store import TargetStore
@@ -72,8 +79,8 @@ class TargetShard:
         self._totals = Totals()
         self._ended = 0
 
-    async def run(self) -> dict[str, Any]:
-        """Run the targets until all have ended or the job must stop. Returns the fields of its last report."""
+    async def run(self) -> JobReport:
+        """Run the targets until all have ended or the job must stop. Returns its last report."""
         await self._queue_targets()
         self._control.shielded = True  # the loop passes a request to stop on to the targets
         saving = asyncio.create_task(self._save_statuses())
@@ -86,7 +93,7 @@ class TargetShard:
                     saving.result()
                     saving = asyncio.create_task(self._save_statuses())
                     reported_at = self._now()
-                    self._emit(build_report(self._job, "progress", **self._build_fields(None)))
+                    self._emit(self._build_report(ProgressReport, None))
         finally:
             while self._running:
                 await self._await_targets(StopReason.STOP)
@@ -95,11 +102,11 @@ class TargetShard:
         await self._save_statuses()
         # The plan passes an error in reading the list of targets as the `snapshot` of its first shard.
         list_error = (self._job.plan and self._job.plan.snapshot) or ""
-        fields = self._build_fields(count_targets(self._listed, self._statuses, list_error))
+        targets = count_targets(self._listed, self._statuses, list_error)
         if self._moving or self._queue or self._retries:
-            return {"state": "stopped", **fields, **describe_local_failure(self._moving)}
+            return add_local_failure(self._build_report(StoppedReport, targets), self._moving)
         given_up = (status for status in self._statuses.values() if status.has_given_up)
-        return {"state": "done", **fields, **describe_local_failure(given_up)}
+        return add_local_failure(self._build_report(DoneReport, targets), given_up)
 
     async def _read_range(self) -> list[tuple[ListedTarget, TargetStatus]]:
         """Read the targets of this shard. A command checks that the stored list is still the one that it planned."""
@@ -206,7 +213,7 @@ class TargetShard:
         if should_move(self._plugins.facts, status) and not is_superseded:
             status = replace(status, moves=status.moves + 1)
             self._moving.append(status)
-        elif not any(self._schedule_retry(run, failure) for failure in run.failures):
+        elif not any(self._schedule_retry(run, failure) for failure in run.failures if failure.state == "failed"):
             status = replace(status, has_given_up=bool(run.failures))
             self._count_end(status)
 
@@ -214,7 +221,7 @@ class TargetShard:
         if not is_superseded:  # the status of the newer run stays
             self._unsaved[name] = status
 
-    def _schedule_retry(self, run: TargetRun, failure: JobReport) -> bool:
+    def _schedule_retry(self, run: TargetRun, failure: FailedReport) -> bool:
         """Queue another attempt if the failure allows it. A source that only asks to wait uses up no attempt."""
         retry = self._plugins.facts.spec.retry
         name = run.target.id
@@ -248,13 +255,14 @@ class TargetShard:
             self._unsaved = {}
             await self._store.write_statuses(unsaved)
 
-    def _build_fields(self, targets: TargetTotals | None) -> dict[str, Any]:
+    def _build_report(self, report_type: type[ReportT], targets: TargetTotals | None) -> ReportT:
         """`written` includes the targets of earlier attempts at the shard."""
         warnings = self._warnings.format_lines()
         read = self._totals.read + sum(run.totals.read + run.progress.read for run in self._running.values())
         written = self._totals.written + sum(run.status.rows + run.progress.written for run in self._running.values())
         totals = replace(self._totals, read=read, written=written, warnings=warnings, targets=targets)
-        return {"counts": JobCounts(*msgspec.structs.astuple(totals)), "initial_records": 0, "reached": self._ended}
+        counts = JobCounts(*msgspec.structs.astuple(totals))
+        return report_type(**self._job.report_header, counts=counts, initial_records=0, reached=self._ended)
 
 
 def count_targets(

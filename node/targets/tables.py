@@ -20,7 +20,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs import planning
-from node.execution.jobs.job import build_failure_fields
+from node.execution.jobs.job import describe_stream_failure
 from node.execution.jobs.source_identity import may_reveal_values
 from node.execution.jobs.stream_starts import plan_stream_start
 from node.execution.pipeline.bookmarks import (
@@ -84,7 +84,7 @@ class TablePlanner(planning.RunPlanner):
     """
 
     def __init__(self, task: JobFacts, plugins: JobPlugins, *, may_continue: bool) -> None:
-        super().__init__(plugins, JobControl(), functools.partial(build_failure_fields, plugins=plugins))
+        super().__init__(plugins, JobControl(), functools.partial(describe_stream_failure, plugins=plugins))
         assert task.job.past is not None
         self._past = task.job.past
         self._run = f"{task.job.sink_run} {self._past.created_ms[0]}"

@@ -13,6 +13,7 @@ from typing import Any
 
 from collect_node.plugin import ShardPlan
 from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey, JobReport, Jobs
+from node.core.protocol.wire import ReportState, WireReport, unpack_report
 from sharding.ownership import Token
 from tests.sim import secrecy
 from tests.sim.clock import Clock
@@ -258,16 +259,17 @@ class ModelRunner:
 
     # ---- reports
 
-    def _build_report(self, job: Job, state: str, **fields: Any) -> JobReport:
+    def _build_report(self, job: Job, state: ReportState, **fields: Any) -> JobReport:
         counts = self.counts[job.key]
         copy = JobCounts(counts.read, counts.written, counts.skipped, counts.dead, counts.bytes)
-        return JobReport(
+        wire = WireReport(
             key=job.key, state=state, token=job.token, counts=copy, initial_records=self.opened.get(job.key),
             seconds=0.1,
             **fields,
         )  # fmt: skip
+        return unpack_report(wire)
 
-    def _end_job(self, job: Job, state: str, **fields: Any) -> None:
+    def _end_job(self, job: Job, state: ReportState, **fields: Any) -> None:
         report = self._build_report(job, state, **fields)
         for table in (self.jobs, self.specs, self.stopping, self.counts, self.opened):
             table.pop(job.key, None)

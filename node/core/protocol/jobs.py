@@ -6,7 +6,7 @@ single shard. Jobs and reports are plain data, because they travel between nodes
 
 import zlib
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, ClassVar, Literal, TypedDict, TypeVar
 
 import msgspec
 
@@ -137,6 +137,14 @@ def hash_position(position: Any) -> int:
     return zlib.crc32(msgspec.json.encode(plain, order="deterministic"))
 
 
+class ReportHeader(TypedDict):
+    """The fields by which a report names its job."""
+
+    key: JobKey
+    token: Token
+    attempt: int
+
+
 class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """Everything that an executor needs to run the job. It looks nothing up in a ledger.
 
@@ -261,6 +269,10 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         """
         return self.origin or self.key.run
 
+    @property
+    def report_header(self) -> ReportHeader:
+        return {"key": self.key, "token": self.token, "attempt": self.attempt}
+
 
 class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """Solo jobs of one submission that differ only in key and spec. None of them has limits or secrets.
@@ -371,64 +383,117 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
     hidden: list[str] | None = None
 
 
-class JobReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """An executor's report on a job. `state`:
+class BaseReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """What every report of an executor says. Use `JobReport` as the type, and test its `state` to get the rest.
 
-    "progress"  after a commit, or after a second: position, counts, dead letters that are not stored yet
-    "done"      a shard, solo or publish job has finished: position, counts, max_cursor, letters
-    "planned"   `plans` holds the shards, `since` the cursor from which they start, `notes` the source state; schema
-    "failed"    error, code, fault, retryable, after; position, counts
-    "stopped"   the executor was told to stop, or had to interrupt the job; position is what the sink holds
+    Attributes:
+        seconds: How long the job has run. Only a last report has it.
+        position: The last one that the sink has committed.
+        reached: How far the source was read, committed or not.
+        counts: The totals of this attempt.
+        initial_records: The records that the sink already held when this attempt opened it; None if the sink does not
+            know. If it is set, the shard's total is `initial_records + counts.written`.
+        max_cursor: The largest value of the incremental field that this shard has committed.
+        letters: The dead letters that are not stored yet.
+        error: Why the job has failed, or why its worker has died. In a task with targets, a report of any state may
+            have the error of one target, or of their list. `code` and `fault` belong to it.
 
-    `position` is always one that the sink has committed. `counts` are totals of this attempt.
-    `initial_records`: records that the sink already held when this attempt opened it; None if the sink does not know.
-    If it is set, the shard's total is `initial_records + counts.written`.
-    `max_cursor`: the largest value of the incremental field that this shard has committed.
-    `reached`: how far the source was read, committed or not.
-    `after`: seconds that the source asks to wait before the next attempt.
-    `give_up_after`: the source is not broken, it only asks to wait. The shard is tried again until it has made no
-    progress for that many seconds.
-    `lost_shards`: finished shards that must run again, because a sink has lost their records.
-    `sink_generation`: set if a sink disagrees with the mesh about the past: the newest generation in that sink.
-    `published`: the job that planned has also run the only shard and published the run. The report has the position
-    and the counts of that shard. A steward that ignores this leases both jobs, and they find nothing left to do.
-    `result`: only of a job that belongs to no run: its result, as JSON values.
-    `blamed`: the job has failed because its task hung or crashed a worker process that served no other task.
     """
 
     key: JobKey
-    state: str
     token: Token
+    attempt: int = 1
+    seconds: float = 0.0
     position: Any = None
+    reached: Any = None
     counts: JobCounts = msgspec.field(default_factory=JobCounts)
     initial_records: int | None = None
     max_cursor: Any = None
-    plans: tuple[ShardPlan, ...] = ()
-    since: Since | None = None
     letters: tuple[DeadLetter, ...] = ()
-    error: str = ""
-    code: str = ""
-    retryable: bool = True
-    after: float | None = None
-    seconds: float = 0.0
-    attempt: int = 1
-    give_up_after: float | None = None
-    reached: Any = None
-    notes: dict[str, Any] = {}
     spent: StageTimes = ()
     streams: dict[str, StreamProfile] = {}
-    lost_shards: tuple[str, ...] = ()
-    sink_generation: int | None = None
-    blamed: bool = False
-    schema: Any = None
-    stream_plans: tuple[StreamPlan, ...] = ()
-    published: bool = False
-    result: Any = None
+    error: str = ""
+    code: str = ""
     fault: Fault | None = None
 
     def __post_init__(self) -> None:
         if self.error and self.fault is None:
             add_old_fault(self, self.error, self.code)
+
+
+class ProgressReport(BaseReport, frozen=True, kw_only=True, tag=True):
+    """The job is running. It reports after a commit, or after a second. Any other report is its last."""
+
+    state: ClassVar[Literal["progress"]] = "progress"
+
+
+class DoneReport(BaseReport, frozen=True, kw_only=True, tag=True):
+    """The job has finished. `result`: that of a job that belongs to no run, as JSON values."""
+
+    state: ClassVar[Literal["done"]] = "done"
+
+    result: Any = None
+
+
+class PlannedReport(BaseReport, frozen=True, kw_only=True, tag=True):
+    """The job has planned its run.
+
+    Attributes:
+        plans: The shards.
+        since: The cursor from which they start.
+        notes: The source state for later runs.
+        schema: See `Job.schema`.
+        published: The job has also run the only shard and published the run. The report has the position and the
+            counts of that shard. A steward that ignores this leases both jobs, and they find nothing left to do.
+
+    """
+
+    state: ClassVar[Literal["planned"]] = "planned"
+
+    plans: tuple[ShardPlan, ...] = ()
+    since: Since | None = None
+    notes: dict[str, Any] = {}
+    schema: Any = None
+    stream_plans: tuple[StreamPlan, ...] = ()
+    published: bool = False
+
+
+class FailedReport(BaseReport, frozen=True, kw_only=True, tag=True):
+    """The job has failed with its `error`.
+
+    Attributes:
+        after: The seconds that the source asks to wait before the next attempt.
+        give_up_after: The source is not broken, it only asks to wait. The shard is tried again until it has made no
+            progress for that many seconds.
+        lost_shards: Finished shards that must run again, because a sink has lost their records.
+        sink_generation: Set if a sink disagrees with the mesh about earlier runs: the newest generation in that sink.
+        blamed: The task has hung or crashed a worker process that served no other task.
+
+    """
+
+    state: ClassVar[Literal["failed"]] = "failed"
+
+    retryable: bool = True
+    after: float | None = None
+    give_up_after: float | None = None
+    lost_shards: tuple[str, ...] = ()
+    sink_generation: int | None = None
+    blamed: bool = False
+
+
+class StoppedReport(BaseReport, frozen=True, kw_only=True, tag=True):
+    """The executor was told to stop the job, or had to interrupt it. `position` is what the sink holds."""
+
+    state: ClassVar[Literal["stopped"]] = "stopped"
+
+
+JobReport = ProgressReport | DoneReport | PlannedReport | FailedReport | StoppedReport
+ReportT = TypeVar("ReportT", bound=BaseReport)
+
+
+def convert_report(report: BaseReport, report_type: type[ReportT]) -> ReportT:
+    """Return a report of another state, with the fields that all states have."""
+    return report_type(**{name: getattr(report, name) for name in BaseReport.__struct_fields__})
 
 
 class BundleReport(msgspec.Struct, frozen=True):

@@ -10,8 +10,9 @@ from typing import Annotated, Any, get_args
 import msgspec
 
 from collect_node.plugin.nesting import NestedTooDeeply, check_packed_depth
-from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey, JobReport
+from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest, VoterStatuses
+from node.core.protocol.wire import WireReport
 from sharding.slots import REGION_PATTERN
 from state.replication.messages import (
     ArchivedRows,
@@ -121,7 +122,7 @@ class Reports(ReplicaMessage, frozen=True, array_like=True):
     take now. Answer: Acknowledged, for final reports.
     """
 
-    reports: list[JobReport]
+    reports: list[WireReport]
     credit: tuple[int, int]
 
 

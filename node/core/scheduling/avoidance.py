@@ -79,7 +79,7 @@ class HostAvoidance:
             node = find_failed_node(fault, run.effective.spec, shard.node, shard.sink_nodes)
             if fault.host not in ("", self._scheduler.get_node_name(node)):
                 return  # a target still has the error of the host from which its shard has moved
-            shard.mark_node_failed(node, retryable=report.retryable)
+            shard.mark_node_failed(node, retryable=report.state != "failed" or report.retryable)
             self._record_failure(run, node, report, fault)
         elif has_worked(report, shard.position):
             self._record_success(run, shard, shard.node, report.key.kind)
@@ -94,7 +94,8 @@ class HostAvoidance:
         if earlier and report.state == "progress":
             return  # a running job repeats its fault in every report
 
-        error = report.error or next((plan.error for plan in report.stream_plans if plan.fault == fault), fault.code)
+        stream_plans = report.stream_plans if report.state == "planned" else ()
+        error = report.error or next((plan.error for plan in stream_plans if plan.fault == fault), fault.code)
         failure = HostFailure(
             node=node,
             kind=report.key.kind,

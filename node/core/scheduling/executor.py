@@ -28,7 +28,8 @@ import msgspec
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
-from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobKey, JobReport, Jobs
+from node.core.protocol.jobs import BundleReport, DoneReport, Job, JobBundle, JobKey, JobReport, Jobs, StoppedReport
+from node.core.protocol.wire import pack_report
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.endpoints import FailingEndpoints
 from state.replication.messages import Send
@@ -285,7 +286,7 @@ class Executor:
     def _split_report(self, key: JobKey) -> None:
         """Give a member that has succeeded a final report of its own."""
         success, owner, due = self._unacked_successes.pop(key)
-        report = JobReport(key=key, state="done", token=success.token, counts=success.counts)
+        report = DoneReport(key=key, token=success.token, counts=success.counts)
         self._unacked_reports[key] = (report, owner, due)
 
     def update_rates(self, rates: list[tuple[JobKey, float]], token: tuple[int, str, int]) -> None:
@@ -323,8 +324,7 @@ class Executor:
     def _stop_job(self, key: JobKey, lease: _JobLease, *, drain: bool) -> None:
         lease.stopping = True
         if self.permits.is_job_waiting(key):  # it has not started, so the runner will not report its end
-            job = lease.job
-            report = JobReport(key=key, state="stopped", token=job.token, position=job.resume, attempt=job.attempt)
+            report = StoppedReport(**lease.job.report_header, position=lease.job.resume)
             self.handle_report(report, lease.at)
         else:
             self._effects.append(StopJob(key, drain))
@@ -336,19 +336,20 @@ class Executor:
         if (report.token, report.attempt) != (lease.token, lease.job.attempt):
             report = msgspec.structs.replace(report, token=lease.token, attempt=lease.job.attempt)
         report = lease.filter_position(report)
-        if report.fault or report.stream_plans or self.failing_endpoints:
+        stream_plans = report.stream_plans if report.state == "planned" else ()
+        if report.fault or stream_plans or self.failing_endpoints:
             self._record_endpoints(lease, report, now)
 
         if report.counts.written > lease.written:
             self.written += report.counts.written - lease.written
             lease.written = report.counts.written
-        for stream in report.stream_plans:
+        for stream in stream_plans:
             if stream.copied:
                 self.written += stream.copied.written
 
         # A source that only asks to wait has not failed.
         has_failed = report.state == "failed" and report.give_up_after is None
-        if has_failed or any(stream.error for stream in report.stream_plans):
+        if has_failed or any(stream.error for stream in stream_plans):
             self._forget_old_failures(now)
             self._failures_by_minute[int(now // 60)] += 1
 
@@ -390,7 +391,7 @@ class Executor:
         for counts, keys in report.done:
             # These members have got leases of their own in the meantime.
             for key in [key for key in keys if key not in members]:
-                self.handle_report(JobReport(key=key, state="done", token=bundle.first.token, counts=counts), now)
+                self.handle_report(DoneReport(key=key, token=bundle.first.token, counts=counts), now)
             if bundled_keys := [key for key in keys if key in members]:
                 members.difference_update(bundled_keys)
                 self._short_jobs -= len(bundled_keys)
@@ -515,7 +516,7 @@ class Executor:
         if self._outbox:
             share = self.compute_credit_share()
             for owner, reports in self._outbox.items():
-                self._effects.append(Send(owner, messages.Reports(reports, share)))
+                self._effects.append(Send(owner, messages.Reports(list(map(pack_report, reports)), share)))
             self._credit_due.difference_update(self._outbox)
             self._outbox.clear()
         effects = self._effects

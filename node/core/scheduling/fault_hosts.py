@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
-from node.core.protocol.jobs import NO_SINK_NODE, JobReport
+from node.core.protocol.jobs import NO_SINK_NODE, FailedReport, JobReport, PlannedReport
 
 
 def find_remote_sink(fault: Fault, spec: TaskSpec, sink_nodes: tuple[str, ...]) -> int | None:
@@ -31,7 +31,9 @@ def find_failed_node(fault: Fault, spec: TaskSpec, node: NodeId, sink_nodes: tup
 
 def get_local_fault(report: JobReport) -> Fault | None:
     """Return the first fault of the job, or of a stream that it has planned, whose cause may lie with the host."""
-    faults = (report.fault, *(stream.fault for stream in report.stream_plans))
+    faults = [report.fault]
+    if report.state == "planned":
+        faults += [stream.fault for stream in report.stream_plans]
     return next((fault for fault in faults if fault and fault.may_be_local), None)
 
 
@@ -42,7 +44,7 @@ def has_worked(report: JobReport, position: object) -> bool:
     return report.state in ("done", "planned")
 
 
-def name_hosts(report: JobReport, find_host: Callable[[Fault], str]) -> JobReport:
+def name_hosts(report: FailedReport | PlannedReport, find_host: Callable[[Fault], str]) -> JobReport:
     """Return the report with `Fault.host` set for its own error, and for those of its streams."""
 
     def name_host(fault: Fault) -> Fault:

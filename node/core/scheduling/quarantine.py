@@ -1,6 +1,6 @@
 """Pauses a task that keeps hanging or crashing its worker process.
 
-An executor blames a task only if the task had the worker to itself (`JobReport.blamed`). The steward counts these
+An executor blames a task only if the task had the worker to itself (`FailedReport.blamed`). The steward counts these
 reports, whichever node sends them. The count is part of the run's fact, so it survives a change of steward, and the
 next run inherits it from a run that has failed. A node that dies or is frozen sends no report, so it never counts.
 

@@ -16,7 +16,15 @@ from gossip.identity import NodeId
 from node.core.forecast import streams
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol import messages
-from node.core.protocol.jobs import JobCounts, JobReport, hash_position
+from node.core.protocol.jobs import (
+    DoneReport,
+    FailedReport,
+    JobCounts,
+    JobReport,
+    PlannedReport,
+    convert_report,
+    hash_position,
+)
 from node.core.scheduling.dead_letters import (
     build_letter_facts,
     chunk_letters,
@@ -159,9 +167,10 @@ class ResultRecorder:
         if report.attempt < shard.attempt and (report.state == "failed" or get_local_fault(report)):
             return  # a repeated report of an attempt that is already counted
 
-        if report.state == "failed" or report.stream_plans:
+        stream_plans = report.stream_plans if report.state == "planned" else ()
+        if report.state in ("failed", "planned"):
             report = name_hosts(report, partial(self._find_host, run, shard, sender))
-        if shard.node == sender and (run.host_failures or report.fault or report.stream_plans):
+        if shard.node == sender and (run.host_failures or report.fault or stream_plans):
             self._leasing.avoidance.record_report(live_task, run, shard, report)
             if report.state == "planned":
                 report = self._reject_plan_of_bad_host(live_task, shard, report)
@@ -172,7 +181,7 @@ class ResultRecorder:
     def _find_host(self, run: LiveRun, shard: LiveShard, sender: NodeId, fault: Fault) -> str:
         return self.scheduler.get_node_name(find_failed_node(fault, run.effective.spec, sender, shard.sink_nodes))
 
-    def _reject_plan_of_bad_host(self, task: LiveTask, shard: LiveShard, report: JobReport) -> JobReport:
+    def _reject_plan_of_bad_host(self, task: LiveTask, shard: LiveShard, report: PlannedReport) -> JobReport:
         """Turn a plan into a failure if a stream has failed in it that another node may be able to plan.
 
         The plan of the last node or attempt is accepted, so that the other streams still run.
@@ -180,17 +189,12 @@ class ResultRecorder:
         stream = next((plan for plan in report.stream_plans if plan.fault and plan.fault.may_be_local), None)
         if stream is None or stream.fault is None:
             return report
-        failed = JobReport(
-            key=report.key,
-            state="failed",
-            token=report.token,
-            error=stream.error,
-            code=stream.fault.code,
-            fault=stream.fault,
+        failed = FailedReport(
+            key=report.key, token=report.token, error=stream.error, code=stream.fault.code, fault=stream.fault
         )
         return failed if self._assess_failure(task, shard, failed).can_try_new_node() else report
 
-    def _assess_failure(self, task: LiveTask, shard: LiveShard, report: JobReport) -> FailedAttempt:
+    def _assess_failure(self, task: LiveTask, shard: LiveShard, report: FailedReport) -> FailedAttempt:
         fault = get_local_fault(report)
         alternatives = self._leasing.list_alternative_nodes(task, shard, fault) if fault else []
         return FailedAttempt(self.scheduler, task, shard, report, alternatives)
@@ -212,7 +216,7 @@ class ResultRecorder:
                 if group.needs is not None:
                     self.scheduler.bundled_at[group.needs.plugins] = self.scheduler.now
         for key in others.values():
-            self.handle_report(sender, JobReport(key=key, state="done", token=token, counts=counts))
+            self.handle_report(sender, DoneReport(key=key, token=token, counts=counts))
 
     def _record_bulk_success(self, group: BulkGroup, indices: list[int], counts: JobCounts) -> None:
         group.mark_tasks_succeeded(indices, counts)
@@ -350,7 +354,7 @@ class ResultRecorder:
 
     # ---- steps of a run
 
-    def _store_plan(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
+    def _store_plan(self, task: LiveTask, run: LiveRun, report: PlannedReport) -> None:
         """Write the plan to the ledger. The run then waits until that write is durable."""
         if run.phase != "plan":
             return
@@ -405,7 +409,7 @@ class ResultRecorder:
 
         shard.state = "leased"
         shard.node = run.step.node
-        self._apply_report(task, run, shard, msgspec.structs.replace(report, state="done"))
+        self._apply_report(task, run, shard, convert_report(report, DoneReport))
         if run.step.key == "publish":
             self._handle_shard_success(task, run, run.step)
 
@@ -470,7 +474,7 @@ class ResultRecorder:
         else:
             self.finish_run(task, run, _pick_success_state(task, run))
 
-    def _rerun_lost_shards(self, task: LiveTask, run: LiveRun, report: JobReport) -> None:
+    def _rerun_lost_shards(self, task: LiveTask, run: LiveRun, report: FailedReport) -> None:
         if run.repeats >= MAX_REPEATS:
             remedy = f"repair it, then use {Phrase('retry')}"
             error = f"a sink keeps losing the rows of this run ({report.error}); {remedy}"
@@ -482,7 +486,7 @@ class ResultRecorder:
         )
         self._advance_run(task, run)
 
-    def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
+    def _handle_failure(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: FailedReport) -> None:
         """Retry the failed job later if its policy allows that, or else end it as failed."""
         shard.error = report.error
         shard.code = report.code

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from collect_node.schema.spec import Retry
 from gossip.identity import NodeId
-from node.core.protocol.jobs import JobReport
+from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.run_start import iter_positions
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.state import SchedulerState
@@ -61,7 +61,7 @@ class FailedAttempt:
         scheduler: SchedulerState,
         task: LiveTask,
         shard: LiveShard,
-        report: JobReport,
+        report: FailedReport,
         alternatives: Sequence[NodeId],
     ) -> None:
         self._scheduler = scheduler

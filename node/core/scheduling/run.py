@@ -8,7 +8,7 @@ from collect_node.plugin import Since
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.notices import Notices
 from node.core.forecast.streams import trim_profiles
-from node.core.protocol.jobs import JobKey, JobReport, explain_missing_cursor, explain_unusable_run
+from node.core.protocol.jobs import JobKey, PlannedReport, explain_missing_cursor, explain_unusable_run
 from node.core.scheduling.shards import LEASED_STATES, OPEN_STATES, LiveShard, ShardSet
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.timing import ThroughputMeter
@@ -88,7 +88,7 @@ class LiveRun:
     repeats: int = 0
     """How often this steward has repeated shards that a sink had lost."""
     sink_generation: int | None = None
-    published_plan: JobReport | None = None
+    published_plan: PlannedReport | None = None
     """The report of a plan that has published the run, until that plan is durable."""
     schema: Any = None
     """The types that the plan has inferred."""

@@ -21,7 +21,7 @@ from collect_node.plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REP
 from collect_node.plurals import format_count
 from collect_node.schema.diff import RowDifference, StreamDiff
 from collect_node.schema.losses import Loss
-from node.core.protocol.jobs import JobCounts, JobReport
+from node.core.protocol.jobs import DoneReport, JobCounts, JobReport, PlannedReport, ProgressReport
 from node.diff.jobs.recheck import RowChecker, count_kinds, identify_row
 from node.diff.jobs.repair_risk import find_repair_loss, require_current_state
 from node.diff.jobs.sides import StreamRows
@@ -32,13 +32,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_record
 from node.extensions import load_extension
 from node.spec import streams
-from node.spec.companions import (
-    FINDINGS,
-    explain_incomparable,
-    format_part,
-    parse_part,
-    read_comparison,
-)
+from node.spec.companions import FINDINGS, explain_incomparable, format_part, parse_part, read_comparison
 from plugins.shared.tables.names import matches_name
 from state.facts import make_shard_key, split_shard_key
 
@@ -76,12 +70,12 @@ class DiffJob:
         """The plugin that has failed, for error messages."""
         return self._rows.step if self._rows else ""
 
-    async def run(self) -> dict[str, Any]:
-        """Return the fields of the job's last report."""
+    async def run(self) -> JobReport:
+        """Return the job's last report."""
         if self._job.key.kind == "plan":
-            return {"state": "planned", "plans": await self._plan_shards()}
+            return PlannedReport(**self._job.report_header, plans=await self._plan_shards())
         if self._job.plan is None:
-            return {"state": "done"}
+            return DoneReport(**self._job.report_header)
 
         name, part = split_shard_key(self._job.key.shard)
         index, site = parse_part(part)
@@ -106,7 +100,7 @@ class DiffJob:
         changed = {text: (findings[notice.kind], "", False) for text, notice in notices.items()}
         counts = JobCounts(read=self._read, changed=changed, notices=notices or None)
         position = mask_record(msgspec.to_builtins(result), self._plugins.credentials.secret_values)
-        return {"state": "done", "position": position, "counts": counts}
+        return DoneReport(**self._job.report_header, position=position, counts=counts)
 
     def _create_subject(self, stream: str | None) -> Subject:
         is_target = read_comparison(self._plugins.facts.spec).target
@@ -117,10 +111,8 @@ class DiffJob:
         if self._is_counting:
             self._read += count
         if self._job.plan is not None and time.monotonic() - self._reported_at >= 1:
-            job = self._job
             self._reported_at = time.monotonic()
-            counts = JobCounts(read=self._read)
-            self._emit(JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, counts=counts))
+            self._emit(ProgressReport(**self._job.report_header, counts=JobCounts(read=self._read)))
 
     @contextlib.asynccontextmanager
     async def _reach_site(self, subject: Subject, site: str) -> AsyncIterator[Subject]:

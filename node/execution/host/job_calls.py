@@ -11,7 +11,7 @@ import msgspec
 from collect_node.plugin import Erasure
 from collect_node.plugin.changes import SlotSize
 from node.calls import R_co
-from node.core.protocol.jobs import Job, JobReport
+from node.core.protocol.jobs import DoneReport, Job
 
 
 class JobCall(msgspec.Struct, Generic[R_co]):
@@ -26,8 +26,8 @@ class JobCall(msgspec.Struct, Generic[R_co]):
         return msgspec.convert(job.arguments, cls)
 
     @classmethod
-    def read_result(cls, report: JobReport) -> R_co:
-        """Decode the result in a report of the state "done"."""
+    def read_result(cls, report: DoneReport) -> R_co:
+        """Decode the result of the job."""
         (result_type,) = get_args(vars(cls)["__orig_bases__"][0])
         return cast("R_co", msgspec.convert(report.result, result_type))
 

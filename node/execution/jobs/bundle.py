@@ -24,14 +24,14 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, PositionMoved, RecordError, RecordsRefused, Verifiable
-from node.core.protocol.jobs import JobBundle, JobCounts, JobKey, JobReport
+from node.core.protocol.jobs import DoneReport, JobBundle, JobCounts, JobKey, JobReport, StoppedReport
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.fallbacks import report_unexpected_error
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
-from node.execution.jobs.job import build_failure_fields
+from node.execution.jobs.job import build_failure_report
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.execution.stages.assembly import can_skip_stages
 from node.spec.effective import SpecShape
@@ -143,7 +143,7 @@ class BundleRun:
             if not await self._collect_member(key.task, stream, options):
                 return None
             if control.stop_reason is StopReason.STOP:
-                return self._build_final_report(key, state="stopped")
+                return self._complete_report(StoppedReport(**self.plugins.facts.job.report_header), key)
             records = len(self._committed.records)
             await self._publish_member(key.task, records)
         except asyncio.CancelledError:
@@ -154,10 +154,10 @@ class BundleRun:
             raise
         except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
             step = f"sink {self.plugins.facts.spec.sink[0]['plugin']}"
-            return self._build_final_report(key, **build_failure_fields(error, step, self.plugins))
+            return self._complete_report(build_failure_report(error, step, self.plugins), key)
 
         if control.stop_reason is not None:
-            return self._build_final_report(key, state="done")
+            return self._complete_report(DoneReport(**self.plugins.facts.job.report_header), key)
         self._done[records, self._committed.bytes].append(key)
         self.current = None
         control.shielded = False
@@ -220,15 +220,11 @@ class BundleRun:
         finally:
             await sink.shutdown()
 
-    def _build_final_report(self, key: JobKey, **fields: Any) -> JobReport:
+    def _complete_report(self, report: JobReport, key: JobKey) -> JobReport:
+        """Make a report on the bundle's first job that of the member `key`, with what the member has committed."""
         batch = self._committed
-        return JobReport(
-            key=key,
-            token=self.plugins.facts.job.token,
-            position=batch.end,
-            counts=JobCounts(len(batch.records), len(batch.records), bytes=batch.bytes),
-            **fields,
-        )
+        counts = JobCounts(len(batch.records), len(batch.records), bytes=batch.bytes)
+        return replace(report, key=key, position=batch.end, counts=counts)
 
 
 async def _read_single_batch(stream: AsyncIterator[Batch]) -> Batch | None:

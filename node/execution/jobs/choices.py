@@ -15,7 +15,7 @@ from collect_node.schema.spec import PluginTable
 from node.core.protocol.jobs import BookmarkDraft
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_stream
+from node.execution.jobs.planning import RunPlanner, StreamFailure, collects_several_streams, narrow_to_stream
 from node.execution.jobs.source_identity import draft_bookmarks
 from node.execution.pipeline.bookmarks import find_bookmark_key
 from plugins.capabilities import ChoosesOptions, require_capability
@@ -34,7 +34,7 @@ async def read_stream_choices(plugins: JobPlugins) -> dict[str, dict[str, Any]]:
     streams = [plugins]
     async with plugins.open_source() as source:
         if collects_several_streams(plugins.facts, source):
-            planner = RunPlanner(plugins, JobControl(), lambda error, _: {"error": str(error)})
+            planner = RunPlanner(plugins, JobControl(), lambda error, _: StreamFailure(str(error)))
             plans = await planner.choose_streams(source)
             streams = [narrow_to_stream(plugins, plan) for plan in plans if not plan.status]
     return {stream.facts.stream_name: await _read_choices(stream) for stream in streams}

@@ -33,7 +33,13 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
 from node.execution.jobs.choices import adopt_open_bookmark
 from node.execution.jobs.omissions import list_omission_warnings
-from node.execution.jobs.planning import RunPlanner, collects_several_streams, narrow_to_only_stream, narrow_to_stream
+from node.execution.jobs.planning import (
+    RunPlanner,
+    StreamFailure,
+    collects_several_streams,
+    narrow_to_only_stream,
+    narrow_to_stream,
+)
 from node.execution.jobs.saved_logs import SavedLog, read_saved_log
 from node.execution.jobs.small_runs import find_group_sink
 from node.execution.jobs.source_identity import can_keep_bookmarks, draft_bookmarks
@@ -384,7 +390,7 @@ class TaskInspector:
         if isinstance(source, EndpointSource):
             source.earlier_plans = self._call.earlier_plans
         planner = RunPlanner(
-            plugins, JobControl(), lambda error, _: {"error": str(error), "fault": getattr(error, "fault", None)}
+            plugins, JobControl(), lambda error, _: StreamFailure(str(error), getattr(error, "fault", None))
         )
         chosen = await planner.choose_streams(
             source, set(self._call.replaced), has_bound_names=bool(self._call.earlier_plans)

@@ -6,7 +6,7 @@ records, "erase" deletes records from a sink, "release" drops a replication slot
 "log-retention" asks how long a server keeps its log, "inspect" describes the destinations, and "omissions" finds what
 they lack. "serve" runs a sink for a job on another node, and "backlog" counts the unread records of a log of messages.
 These belong to no run; see `job_calls`. A feature adds a kind as the extension `job:KIND`: a class that takes the
-plugins and the control, names its `step` for errors, and returns its last state from `run`.
+plugins and the control, names its `step` for errors, and whose `run` returns whether it has finished.
 The extension `call:KIND` is a function that takes the plugins, asks the sink, and returns a result.
 `classify_error` turns any exception into a code, a message without secrets, and whether to try again.
 """
@@ -16,7 +16,6 @@ import contextlib
 import errno
 import functools
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any
 
 import msgspec
 
@@ -40,10 +39,14 @@ from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
     CONNECTION_TEST,
+    DoneReport,
+    FailedReport,
     FixedPlan,
     Job,
     JobCounts,
     JobReport,
+    PlannedReport,
+    StoppedReport,
     hash_position,
 )
 from node.execution.checks.checklist import check_finished_run
@@ -59,7 +62,13 @@ from node.execution.jobs.backlog import BacklogJob, measure_backlog
 from node.execution.jobs.inspection import TaskInspector
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.omissions import OmissionsJob, find_differences
-from node.execution.jobs.planning import PlanInterrupted, RunPlanner, agree_on_plan, narrow_to_only_stream
+from node.execution.jobs.planning import (
+    PlanInterrupted,
+    RunPlanner,
+    StreamFailure,
+    agree_on_plan,
+    narrow_to_only_stream,
+)
 from node.execution.jobs.restoring import take_over_copy
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
 from node.execution.jobs.steps import StepRunner
@@ -133,7 +142,7 @@ class JobRun:
 
         try:
             try:
-                fields = await self._dispatch_job()
+                report = await self._dispatch_job()
             except SinkConflict as conflict:
                 await self._take_over_copy([conflict.code])
                 raise
@@ -143,25 +152,24 @@ class JobRun:
         except asyncio.CancelledError:
             if not self.control.absorb_cancellation():
                 raise
-            fields = self._describe_early_stop()
+            report = self._describe_early_stop()
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # noqa: BLE001 -- a plugin may raise anything, even SystemExit
-            fields = self._describe_error(error)
+            report = self._describe_error(error)
         finally:
             self.control.close()
             await self._close_plugins()
 
         if self._pipeline is not None:
-            fields = {**self._pipeline.progress.build_final_fields(), **fields}
-        seconds = self._host.monotonic() - self._started
+            report = msgspec.structs.replace(report, **self._pipeline.progress.build_final_fields())
+        report = msgspec.structs.replace(report, seconds=self._host.monotonic() - self._started)
         job = self.job
         from_start = job.key.kind == "solo" and job.resume is None and not job.letters
         self.ran_without_waiting = (
-            from_start and fields["state"] == "done" and not waited and not self._host.turn.is_over()
+            from_start and report.state == "done" and not waited and not self._host.turn.is_over()
         )
 
-        report = JobReport(key=job.key, token=job.token, attempt=job.attempt, seconds=seconds, **fields)
         try:
             self._emit(report)
         except UNENCODABLE as error:  # without a last report the run would never end
@@ -179,13 +187,14 @@ class JobRun:
         elif self._pipeline is not None:
             self._pipeline.on_tick(now)
 
-    async def _dispatch_job(self) -> dict[str, Any]:
-        """Do the work of the job's kind, and return the fields of its last report."""
+    async def _dispatch_job(self) -> JobReport:
+        """Do the work of the job's kind, and return its last report."""
         # A companion is the internal task that compares another task with its source (`collect diff`).
         if is_companion(self.plugins.facts.spec) and f"job:{self.job.key.kind}" not in list_extensions():
             return await self._compare_task()
         if self.plugins.facts.spec.targets and self.job.key.kind in ("plan", "shard", "publish", "warm"):
-            return {**await load_extension("targets:job")(self.plugins, self.control, self._emit)}
+            report: JobReport = await load_extension("targets:job")(self.plugins, self.control, self._emit)
+            return report
 
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
@@ -199,48 +208,48 @@ class JobRun:
                 await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
                 counts = self.plugins.notices.pending.select_warnings()
                 counts.writes = self.plugins.notices.sum_writes()
-                return {"state": "done", "counts": counts}
+                return DoneReport(**self.job.report_header, counts=counts)
             case "steps":
                 return await self._run_steps()
             case "warm":
                 await self.control.wait_interruptibly(self._warm_plugins)
-                return {"state": "done"}
+                return DoneReport(**self.job.report_header)
             case _:
                 return await self._dispatch_call()
 
-    async def _dispatch_call(self) -> dict[str, Any]:
+    async def _dispatch_call(self) -> JobReport:
         """Do the work of a job that belongs to no run, or whose kind a feature has added."""
         match self.job.key.kind:
             case "try" if self.job.key.shard in (CONNECTION_TEST, probe.LIST):
                 self._step = f"connection {probe.get_probed_table(self.plugins.facts.spec).get('connection', 'test')}"
-                return _describe_result(await probe.probe_connection(self.plugins))
+                return self._describe_result(await probe.probe_connection(self.plugins))
             case "try":
                 self._step = f"source {self.plugins.facts.source}"
-                return _describe_result(await read_short_sample(self.plugins))
+                return self._describe_result(await read_short_sample(self.plugins))
             case "inspect":
                 inspector = TaskInspector(self.plugins)
                 try:
-                    return _describe_result(await inspector.inspect())
+                    return self._describe_result(await inspector.inspect())
                 finally:
                     self._step = inspector.step
             case "omissions":
-                return _describe_result(await find_differences(self.plugins, OmissionsJob.from_job(self.job)))
+                return self._describe_result(await find_differences(self.plugins, OmissionsJob.from_job(self.job)))
             case "backlog":
                 self._step = f"source {self.plugins.facts.source}"
-                return _describe_result(await measure_backlog(self.plugins, BacklogJob.from_job(self.job)))
+                return self._describe_result(await measure_backlog(self.plugins, BacklogJob.from_job(self.job)))
             case "serve":
                 return await self._serve_sink()
             case "erase":
-                return _describe_result(await self._erase_records(EraseJob.from_job(self.job)))
+                return self._describe_result(await self._erase_records(EraseJob.from_job(self.job)))
             case "release" | "measure" | "log-retention":
-                return _describe_result(await self._handle_replication_slot())
+                return self._describe_result(await self._handle_replication_slot())
             case kind if f"job:{kind}" in list_extensions():
                 job = load_extension(f"job:{kind}")(self.plugins, self.control)
                 self._step = job.step
-                return {"state": await job.run()}
+                return self._describe_end(has_finished=await job.run())
             case kind if f"call:{kind}" in list_extensions():
                 self._step = f"sink {self.plugins.facts.spec.sink[0]['plugin']}"
-                return _describe_result(await load_extension(f"call:{kind}")(self.plugins))
+                return self._describe_result(await load_extension(f"call:{kind}")(self.plugins))
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
 
@@ -253,7 +262,7 @@ class JobRun:
             with contextlib.suppress(Permanent, Refused):
                 await take_over_copy(self.plugins)
 
-    async def _compare_task(self) -> dict[str, Any]:
+    async def _compare_task(self) -> JobReport:
         job = load_extension("diff:job")(
             self.plugins,
             self._emit,
@@ -266,20 +275,20 @@ class JobRun:
         finally:
             self._step = job.step
 
-    async def _serve_sink(self) -> dict[str, Any]:
+    async def _serve_sink(self) -> JobReport:
         from node.execution.jobs.sink_server import SinkServer
 
-        describe_error = functools.partial(build_failure_fields, step="", plugins=self.plugins)
+        describe_error = functools.partial(build_failure_report, step="", plugins=self.plugins)
         await SinkServer(self.plugins, self.control, describe_error).serve_requests()
-        return {"state": "stopped" if self.control.stop_reason else "done"}
+        return self._describe_end(has_finished=not self.control.stop_reason)
 
-    async def _run_steps(self) -> dict[str, Any]:
+    async def _run_steps(self) -> JobReport:
         steps = StepRunner(self.plugins, self._emit)
         try:
             finished = await self.control.wait_interruptibly(steps.run_steps)
         finally:
             self._step = steps.label
-        return {"state": "done"} if finished else self._describe_early_stop()
+        return DoneReport(**self.job.report_header) if finished else self._describe_early_stop()
 
     async def _adopt_source_key(self) -> None:
         """Give the sinks the key of a source whose runs have no plan, if they need one."""
@@ -323,8 +332,8 @@ class JobRun:
             records = int(await erasable.erase_records(call.erasure))
             return EraseResult(records, await erasable.find_remains(call.erasure) if call.erasure.values else [])
 
-    async def _plan_shards(self) -> dict[str, Any]:
-        describe_error = functools.partial(build_failure_fields, plugins=self.plugins)
+    async def _plan_shards(self) -> JobReport:
+        describe_error = functools.partial(describe_stream_failure, plugins=self.plugins)
         planner = RunPlanner(self.plugins, self.control, describe_error)
         try:
             plan = await planner.plan_run()
@@ -334,25 +343,28 @@ class JobRun:
             self._step = planner.step
 
         await self._take_over_copy([stream.fault.code for stream in plan.streams if stream.fault])
-        counts = planner.published.get("counts", JobCounts())
+        counts = planner.published["counts"] if planner.published else JobCounts()
         pending = self.plugins.notices.pending.select_warnings()
         warnings = merge_schema_changes(pending.warnings, counts.warnings)
         notices = merge_notices(pending.notices, counts.notices, warnings, counts.schema_changes, counts.changed)
-        return {
-            "state": "planned",
-            "plans": plan.shards,
-            "since": plan.since,
-            "notes": plan.notes,
-            "schema": plan.schema,
-            "stream_plans": plan.streams,
-            "streams": planner.profiles,
-            **planner.published,
-            "counts": msgspec.structs.replace(
-                counts, warnings=warnings, notices=notices, names=self.plugins.binder.found or None
-            ),
-        }
+        counts = msgspec.structs.replace(
+            counts, warnings=warnings, notices=notices, names=self.plugins.binder.found or None
+        )
 
-    async def _run_shard(self, *, publish: bool) -> dict[str, Any]:
+        report = PlannedReport(
+            **self.job.report_header,
+            plans=plan.shards,
+            since=plan.since,
+            notes=plan.notes,
+            schema=plan.schema,
+            stream_plans=plan.streams,
+            streams=planner.profiles,
+        )
+        if planner.published:
+            report = msgspec.structs.replace(report, **planner.published, published=True)
+        return msgspec.structs.replace(report, counts=counts)
+
+    async def _run_shard(self, *, publish: bool) -> JobReport:
         # This is an incremental solo job at a site, which writes to a buffer. A replay (`letters`) uses no cursor.
         if publish and self.job.since is not None and not self.job.letters and self.plugins.facts.writes_to_buffer:
             await self._agree_on_cursor()
@@ -382,7 +394,7 @@ class JobRun:
                 return self._describe_early_stop()
             self.control.shielded = True  # do not stop half-way through publishing
             await self._publish_run(("0",), msgspec.structs.replace(progress.counts, written=progress.records))
-        return {"state": "done"}
+        return DoneReport(**self.job.report_header)
 
     def _defer_sinks(self) -> DeferredSinks | None:
         if self.job.attempt == 1 and not self.job.origin and may_commit_at_once(self.plugins.facts):
@@ -469,34 +481,45 @@ class JobRun:
             return {"0": hash_position(self._pipeline.progress.position)}
         return dict(zip(self.job.shards, self.job.positions, strict=False))  # an older steward sends none
 
-    def _describe_early_stop(self) -> dict[str, Any]:
-        """Return the fields of the final report of a job that was asked to stop early."""
+    def _describe_result(self, result: object) -> DoneReport:
+        """Return the last report of a job that belongs to no run."""
+        return DoneReport(**self.job.report_header, result=msgspec.to_builtins(result))
+
+    def _describe_end(self, *, has_finished: bool) -> DoneReport | StoppedReport:
+        """Return the last report of a job that has served a session."""
+        return DoneReport(**self.job.report_header) if has_finished else StoppedReport(**self.job.report_header)
+
+    def _describe_early_stop(self) -> StoppedReport | FailedReport:
+        """Return the last report of a job that was asked to stop early."""
         if self.control.stop_reason is not StopReason.TIMEOUT:
-            return {"state": "stopped"}
+            return StoppedReport(**self.job.report_header)
         limit = self.plugins.facts.spec.limits.timeout
         message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
         # This limit may be shorter than the timeout of a connection whose packets are dropped.
         has_read = self._pipeline is not None and self._pipeline.progress.has_read_records
         fault = Fault(code="timeout", may_be_local=not has_read)
-        return {"state": "failed", "code": "timeout", "error": message, "fault": fault}
+        return FailedReport(**self.job.report_header, code="timeout", error=message, fault=fault)
 
-    def _describe_error(self, error: BaseException) -> dict[str, Any]:
+    def _describe_error(self, error: BaseException) -> FailedReport:
         step = self._step or (self._pipeline.step if self._pipeline is not None else "")
-        fields = build_failure_fields(error, step, self.plugins)
+        report = build_failure_report(error, step, self.plugins)
         if self._pipeline is None:
-            return fields
+            return report
 
         progress = self._pipeline.progress
         # The job has rejected too many records. Report the uncommitted ones too, so that the user can see the reasons.
-        if fields["code"] == "dead-letters":
+        if report.code == "dead-letters":
             progress.keep_uncommitted_letters()
-        if fields["code"] in ("credentials", NOT_ADMITTED) and self.plugins.facts.captures_changes:
+        if report.code in ("credentials", NOT_ADMITTED) and self.plugins.facts.captures_changes:
             # A password is changed in the database first, and in the connection a moment later.
-            fields["retryable"] |= progress.has_read_records or self.job.attempt > 1
+            retryable = report.retryable or progress.has_read_records or self.job.attempt > 1
+            report = msgspec.structs.replace(report, retryable=retryable)
         has_position = progress.position is not None
-        if has_position and fields["retryable"] and self.plugins.facts.spec.source.get("temporary_slot"):
-            fields["error"] += f"; {_REPLICATION_SLOT_LOST}; to avoid that, {KEEP_SLOT}"
-        return fields
+        if has_position and report.retryable and self.plugins.facts.spec.source.get("temporary_slot"):
+            report = msgspec.structs.replace(
+                report, error=f"{report.error}; {_REPLICATION_SLOT_LOST}; to avoid that, {KEEP_SLOT}"
+            )
+        return report
 
     async def _close_plugins(self) -> None:
         writes = self.plugins.notices.sum_writes()
@@ -528,13 +551,8 @@ def _summarize_run(
     return summary
 
 
-def _describe_result(result: object) -> dict[str, Any]:
-    """Return the fields of the final report of a job that belongs to no run."""
-    return {"state": "done", "result": msgspec.to_builtins(result)}
-
-
-def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -> dict[str, Any]:
-    """Return the fields of the final report of a job that raised `error`. Also log an unexpected error."""
+def build_failure_report(error: BaseException, step: str, plugins: JobPlugins) -> FailedReport:
+    """Return the last report of a job that raised `error`. Also log an unexpected error."""
     # The error names the side that is down. That may differ from `step`, as when a source asks a sink for a count.
     if isinstance(error, EndpointUnavailable) and not plugins.facts.spec.has_only_steps:
         endpoint = plugins.facts.spec.source if error.role == "source" else plugins.facts.spec.sink[0]
@@ -566,30 +584,41 @@ def build_failure_fields(error: BaseException, step: str, plugins: JobPlugins) -
     )
 
     retryable = failure.retryable or is_renewed or is_outdated
-    return {
-        "state": "failed",
-        "code": code,
-        "error": message,
-        "fault": fault.mask(plugins.notices.mask_text),
-        "retryable": retryable,
-        "after": failure.after,
-        "give_up_after": failure.give_up_after,
-        "lost_shards": tuple(error.shards) if isinstance(error, ShardsLost) else (),
-        "sink_generation": error.generation if isinstance(error, SinkConflict) else None,
-    }
+    return FailedReport(
+        **plugins.facts.job.report_header,
+        code=code,
+        error=message,
+        fault=fault.mask(plugins.notices.mask_text),
+        retryable=retryable,
+        after=failure.after,
+        give_up_after=failure.give_up_after,
+        lost_shards=tuple(error.shards) if isinstance(error, ShardsLost) else (),
+        sink_generation=error.generation if isinstance(error, SinkConflict) else None,
+    )
 
 
-def build_report(job: Job, state: str, **fields: Any) -> JobReport:
-    """Build a report of a job that has committed nothing in this attempt."""
-    return JobReport(key=job.key, state=state, token=job.token, attempt=job.attempt, position=job.resume, **fields)
+def describe_stream_failure(error: BaseException, step: str, plugins: JobPlugins) -> StreamFailure:
+    """Describe the error of one stream as that of a whole job would be."""
+    report = build_failure_report(error, step, plugins)
+    return StreamFailure(report.error, report.fault, report.retryable)
 
 
-def build_refusal_report(job: Job, error: BaseException, secrets: Sequence[str] = ()) -> JobReport:
+def build_unstarted_report(job: Job) -> StoppedReport:
+    """Build the final report of a job that was stopped before it began."""
+    return StoppedReport(**job.report_header, position=job.resume)
+
+
+def build_refusal_report(job: Job, error: BaseException, secrets: Sequence[str] = ()) -> FailedReport:
     """Build the final report of a job that could not start."""
     failure = classify_error(error, "", secrets)
     fault = Fault(code=failure.code, may_be_local=may_be_local(error))
-    return build_report(
-        job, "failed", error=failure.message, code=failure.code, retryable=failure.retryable, fault=fault
+    return FailedReport(
+        **job.report_header,
+        position=job.resume,
+        error=failure.message,
+        code=failure.code,
+        retryable=failure.retryable,
+        fault=fault,
     )
 
 

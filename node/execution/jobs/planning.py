@@ -6,7 +6,7 @@ planning fails is marked as failed in the plan, and the others run.
 
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
-from typing import Any
+from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +24,7 @@ from collect_node.plugin import (
     Source,
     Verifiable,
 )
+from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import Phrase
 from node.core.protocol.jobs import FixedPlan
 from node.core.protocol.streams import narrow_job
@@ -50,6 +51,7 @@ from node.execution.jobs.weekly_runs import compare_with_nightly_cursor
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.owner_names import insert_owner_name
+from node.execution.pipeline.progress import FinalProgress
 from node.execution.pipeline.sink_check import SinkConflict, verify_sink
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
@@ -79,8 +81,17 @@ MIXED_FOLDER_WARNING = (
 )
 GONE_REMEDY = "If it is gone for good, set skip = true for it"
 
-DescribeError = Callable[[BaseException, str], dict[str, Any]]
-"""Returns the fields of the report on an error in a step."""
+
+class StreamFailure(NamedTuple):
+    """Why a stream cannot be planned."""
+
+    error: str
+    fault: Fault | None = None
+    retryable: bool = False
+
+
+DescribeError = Callable[[BaseException, str], StreamFailure]
+"""Describes an error in a step."""
 
 
 class PlanInterrupted(BaseException):
@@ -98,8 +109,8 @@ class RunPlanner:
         self._source_step = self.step = f"source {plugins.facts.source}"
         self._temporary: list[Exception] = []
         """The temporary errors of the streams since the last one that was planned."""
-        self.published: dict[str, Any] = {}
-        """More fields for the report, if the run was small enough to be published at once."""
+        self.published: FinalProgress | None = None
+        """The progress of the only shard, if the run was small enough to be published at once."""
         self.profiles: dict[str, StreamProfile] = {}
         """Those of the streams that this job has copied."""
         self._server_id: str | None = None
@@ -303,14 +314,12 @@ class RunPlanner:
         """Return the plan of a stream that cannot run. Raises the error if the whole plan should be tried again."""
         await insert_owner_name(self._plugins, error)
         failure = self._describe_error(error, self.step)
-        if failure.get("retryable"):
+        if failure.retryable:
             self._temporary.append(error)
             if self._facts.job.attempt <= PATIENT_ATTEMPTS or len(self._temporary) >= MAX_FAILURES_IN_A_ROW:
                 raise error
         generation = error.generation if isinstance(error, SinkConflict) else stream.sink_generation
-        return replace(
-            stream, status="failed", error=failure["error"], fault=failure.get("fault"), sink_generation=generation
-        )
+        return replace(stream, status="failed", error=failure.error, fault=failure.fault, sink_generation=generation)
 
     async def _plan_shards(self, source: Source, plugins: JobPlugins) -> FixedPlan:
         """Plan the shards of one stream, check its sinks, and return the plan that counts."""

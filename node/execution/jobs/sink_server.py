@@ -25,20 +25,13 @@ from collect_node.plugin import (
     TableError,
 )
 from collect_node.plugin.faults import FULL_REFRESH
-from node.core.protocol.jobs import JobCounts
+from node.core.protocol.jobs import FailedReport, JobCounts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.pipeline.owner_names import insert_owner_name
 from node.remote import sink_calls
-from node.remote.sink_calls import (
-    RefusedRecord,
-    SentBatch,
-    SinkFailure,
-    SinkReply,
-    SinkRequest,
-    encode_value,
-)
+from node.remote.sink_calls import RefusedRecord, SentBatch, SinkFailure, SinkReply, SinkRequest, encode_value
 from node.remote.streams import FrameReader, SessionEnd
 from plugins.shared.encoding.batches import decode_builtins
 
@@ -49,11 +42,11 @@ _COMMITS = ("commit", "flush", "publish")
 class SinkServer:
     """The job that runs a sink on this node for a job on another node.
 
-    `describe_error` returns the fields of a job report for an error.
+    `describe_error` returns the report on an error.
     """
 
     def __init__(
-        self, plugins: JobPlugins, control: JobControl, describe_error: Callable[[Exception], dict[str, Any]]
+        self, plugins: JobPlugins, control: JobControl, describe_error: Callable[[Exception], FailedReport]
     ) -> None:
         self._plugins = plugins
         self._control = control
@@ -94,11 +87,9 @@ class SinkServer:
         except Exception as error:  # noqa: BLE001 -- the caller reports it
             await insert_owner_name(self._plugins, error)
             table = error.table if isinstance(error, TableError) else ""
-            reply = SinkReply(
-                failure=msgspec.convert(
-                    {**self._describe_error(self._narrow_remedy(error)), "table": table}, SinkFailure
-                )
-            )
+            report = self._describe_error(self._narrow_remedy(error))
+            failure = msgspec.convert(report, SinkFailure, from_attributes=True)
+            reply = SinkReply(failure=msgspec.structs.replace(failure, table=table))
 
         reply.needs_commit = self._sink is not None and self._is_open and bool(self._sink.needs_commit)
         reply.notices = self._plugins.notices.take_notices()

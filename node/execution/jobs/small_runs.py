@@ -45,7 +45,7 @@ from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, get_draft
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
-from node.execution.pipeline.progress import ShardProgress
+from node.execution.pipeline.progress import FinalProgress, ShardProgress
 from node.execution.pipeline.provenance import sweeps_by_keys
 from node.execution.pipeline.sink_check import (
     accepts_history,
@@ -159,15 +159,15 @@ def is_small_source(facts: JobFacts, source: Source) -> bool:
     return is_small and not (facts.spec.limits.shards or facts.stream_name) and may_run_in_plan(facts)
 
 
-async def publish_plan(plugins: JobPlugins, plan: FixedPlan, control: JobControl) -> dict[str, Any]:
-    """Run and commit a plan of one shard. Returns the fields of the report; none if the sink has declined."""
+async def publish_plan(plugins: JobPlugins, plan: FixedPlan, control: JobControl) -> FinalProgress | None:
+    """Run and commit a plan of one shard. Returns None if the sink has declined."""
     encoded = plugins.facts.checkpoints.encrypt(msgspec.to_builtins(plan))
 
     async def offer_commit(commit: RunCommit) -> bool:
         return await queue_commit(plugins.facts, dataclasses.replace(commit, build_plan=lambda: encoded))
 
     progress = await run_planned_shard(derive_shard(plugins, plan), control, offer_commit)
-    return {**progress.build_final_fields(), "published": True} if progress else {}
+    return progress.build_final_fields() if progress else None
 
 
 def derive_shard(plugins: JobPlugins, plan: FixedPlan) -> JobPlugins:

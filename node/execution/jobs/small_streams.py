@@ -185,7 +185,7 @@ class _CopiedStream:
 
 
 class SmallStreamCopier:
-    """Copies the small ones among `streams`. `plans`: of those that are published. `profiles`: see `JobReport`."""
+    """Copies the small ones among `streams`. `plans`: of those that are published. `profiles`: see `BaseReport`."""
 
     def __init__(self, streams: Sequence[JobPlugins], hints: Mapping[str, Any], fix_plan: FixPlan) -> None:
         self._streams = {stream.facts.stream_name: stream for stream in streams}

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from collect_node.plugin import Permanent, Retryable, Sink, Verifiable
 from collect_node.plugin.time_zones import UTC, normalize_zone
 from collect_node.schema.spec import StepSpec
-from node.core.protocol.jobs import JobReport
+from node.core.protocol.jobs import JobReport, ProgressReport
 from node.error_summary import OUTPUT_SEPARATOR
 from node.execution.host.environment import read_original_variables
 from node.execution.host.plugins import JobPlugins
@@ -43,9 +43,7 @@ class StepRunner:
             self.label = f"step {self.done + 1} ({step.program or 'sql'}) failed"
             if not self._plugins.facts.spec.has_only_steps:
                 self.label = f"the rows are published, but {self.label}"
-            self._emit(
-                JobReport(key=job.key, state="progress", token=job.token, attempt=job.attempt, position=self.done)
-            )
+            self._emit(ProgressReport(**job.report_header, position=self.done))
             try:
                 if step.program is None:
                     await self._run_sql(step)

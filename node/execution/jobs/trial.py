@@ -40,6 +40,7 @@ from node.execution.host.records import close_stream
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
 from node.execution.jobs.planning import (
     RunPlanner,
+    StreamFailure,
     collects_several_streams,
     find_unmatched_patterns,
     narrow_to_only_stream,
@@ -217,7 +218,9 @@ async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins
         return [narrowed]
 
     chosen = await RunPlanner(
-        plugins, JobControl(), lambda error, _: {"error": mask_secrets(str(error), plugins.credentials.secret_values)}
+        plugins,
+        JobControl(),
+        lambda error, _: StreamFailure(mask_secrets(str(error), plugins.credentials.secret_values)),
     ).choose_streams(source)
     result.streams = list(map(describe_stream_plan, chosen))
 

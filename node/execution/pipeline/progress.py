@@ -5,7 +5,7 @@ committed batches only, and so does everything in the last report. The next atte
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypedDict
 
 import msgspec
 
@@ -13,7 +13,14 @@ from collect_node.plugin import Batch, Checkpoint, Dropped, Permanent, Position,
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.ordering import is_text_cursor, resume_maximum
 from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_name, update_profile
-from node.core.protocol.jobs import DeadLetter, JobCounts, JobReport, explain_missing_cursor, explain_unusable_run
+from node.core.protocol.jobs import (
+    DeadLetter,
+    JobCounts,
+    JobReport,
+    ProgressReport,
+    explain_missing_cursor,
+    explain_unusable_run,
+)
 from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters, add_digests
 from node.execution.host.plugin_calls import StoreDeadLetters
 from node.execution.host.plugin_host import Cadence
@@ -24,15 +31,7 @@ from node.execution.pipeline.future_times import select_present_values
 from node.execution.pipeline.sink_check import explain_lost_commits
 from node.execution.pipeline.sinks import is_same_position
 from node.problems import Refused
-from state.facts import (
-    STAGES,
-    Drops,
-    Fields,
-    StageTimes,
-    StreamProfile,
-    merge_drop_counts,
-    merge_fields,
-)
+from state.facts import STAGES, Drops, Fields, StageTimes, StreamProfile, merge_drop_counts, merge_fields
 
 _LEDGER_TIMEOUT = 600.0
 """Seconds for which a shard tries again if no replica stores its dead letters."""
@@ -43,6 +42,18 @@ MAX_EXAMPLE_LENGTH = 100
 def _name_target(letter: DeadLetter, target: str) -> DeadLetter:
     digest = hash_parts(letter.stream, letter.shard, letter.digest or letter.position)
     return msgspec.structs.replace(letter, shard=target, digest=digest)
+
+
+class FinalProgress(TypedDict):
+    """The fields of a job's last report that its pipeline knows; see `BaseReport`."""
+
+    position: Any
+    initial_records: int | None
+    spent: StageTimes
+    streams: dict[str, StreamProfile]
+    max_cursor: Any
+    letters: tuple[DeadLetter, ...]
+    counts: JobCounts
 
 
 class ShardProgress:
@@ -269,7 +280,7 @@ class ShardProgress:
         self._reported_at = now
         self._emit_report(self._flush_letters())
 
-    def build_final_fields(self) -> dict[str, Any]:
+    def build_final_fields(self) -> FinalProgress:
         """Return the progress fields of the job's final report."""
         return {
             "position": self.position,
@@ -318,11 +329,8 @@ class ShardProgress:
 
     def _emit_report(self, letters: tuple[DeadLetter, ...]) -> None:
         self._emit(
-            JobReport(
-                key=self._job.key,
-                state="progress",
-                token=self._job.token,
-                attempt=self._job.attempt,
+            ProgressReport(
+                **self._job.report_header,
                 position=self.position,
                 counts=self._complete_counts(self._live),
                 initial_records=self._initial_records,

@@ -33,7 +33,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.bundle import BundleProgress, BundleQueue, BundleRun, can_skip_pipeline
-from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report, build_report
+from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report, build_unstarted_report
 from node.execution.workers.watchdog import MemoryLimits
 from node.execution.workers.worker_pool import WorkerPool
 from node.execution.workers.worker_process import Worker, WorkerOwner
@@ -302,7 +302,7 @@ class Runner:
     async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
         job = self._attach_tenant_policy(self.complete_job(entry.job) if self.complete_job else entry.job)
         if entry.stop_reason is not None:
-            self._on_job_report(build_report(job, "stopped"))
+            self._on_job_report(build_unstarted_report(job))
             return
 
         try:

@@ -31,9 +31,18 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from node.core.protocol.jobs import WORKER_DIED, Job, JobKey, JobReport
+from node.core.protocol.jobs import (
+    WORKER_DIED,
+    FailedReport,
+    Job,
+    JobKey,
+    JobReport,
+    ProgressReport,
+    StoppedReport,
+    convert_report,
+)
 from node.execution.jobs.bundle import BundleProgress
-from node.execution.jobs.job import build_refusal_report, build_report
+from node.execution.jobs.job import build_refusal_report, build_unstarted_report
 from node.execution.workers.watchdog import (
     MAX_STEP,
     KillReason,
@@ -134,7 +143,7 @@ class WorkerPool:
         self._queues.setdefault(queue_key, _Queue(_get_loop_time())).jobs[job.key] = job, timeout
         self._dispatch_jobs()
         if job.key.kind == "warm" and self._dequeue_job(job.key):  # it is not worth interrupting other jobs
-            self._owner.emit(build_report(job, "stopped"))
+            self._owner.emit(build_unstarted_report(job))
 
     def choose_worker(self, tenant: str, scopes: Scopes = ()) -> Worker | None:
         """Return the worker for the tenant's next bundle, or None if it must wait. Raises OSError if none can start."""
@@ -165,7 +174,7 @@ class WorkerPool:
     def stop_job(self, key: JobKey, *, drain: bool) -> None:
         """Stop the job. Its worker is killed if it ignores that. Unknown keys are ignored."""
         if job := self._dequeue_job(key):
-            self._owner.emit(build_report(job, "stopped"))
+            self._owner.emit(build_unstarted_report(job))
         for worker in self._workers:
             if key in worker.jobs:
                 worker.stop_job(key, drain=drain)
@@ -461,8 +470,11 @@ class WorkerPool:
         for index, last in enumerate(jobs.values()):
             # One crash counts as one failure of the task, so only its first job fails. The others are simply leased
             # again.
-            state = "failed" if cannot_start or (fails and not index) else "stopped"
-            self.on_report(_build_crash_report(last, state, verdict.reason, blamed=blamed and not index))
+            stopped = _build_crash_report(last, verdict.reason)
+            if cannot_start or (fails and not index):
+                self.on_report(replace(convert_report(stopped, FailedReport), blamed=blamed))
+            else:
+                self.on_report(stopped)
 
         self._workers.remove(worker)
         self._dispatch_jobs()
@@ -495,17 +507,15 @@ def _is_worker_replaceable(worker: Worker, *, urgent: bool, is_brief: bool) -> b
     return (is_brief or idle > LINGER or turn > TIME_SLICE) if urgent else idle > LINGER_IF_SERVED
 
 
-def _build_crash_report(last: JobReport, state: str, reason: str, *, blamed: bool) -> JobReport:
+def _build_crash_report(last: ProgressReport, reason: str) -> StoppedReport:
     """Build the final report of a job whose worker has died."""
     counts = last.counts
     # The next attempt reads and counts uncommitted records again.
     committed = min(counts.read, counts.written + counts.skipped + counts.dead)
     return replace(
-        last,
-        state=state,
+        convert_report(last, StoppedReport),
         counts=replace(counts, read=committed),
         letters=(),
         error=f"the worker process died ({reason})",
         code=WORKER_DIED,
-        blamed=blamed,
     )

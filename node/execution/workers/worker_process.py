@@ -16,12 +16,11 @@ import psutil
 from collect_node.platform.loops import connect_socket
 from collect_node.platform.processes import ChildProcess
 from node.calls import Ask
-from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport
+from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport, ProgressReport
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_calls import CheckRunReading
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.jobs.bundle import BundleProgress
-from node.execution.jobs.job import build_report
 from node.execution.workers.spawning import spawn_worker
 from node.execution.workers.watchdog import Activity, KillReason, Scopes, Watchdog, get_task_id
 from node.execution.workers.worker_protocol import (
@@ -102,7 +101,7 @@ class Worker(asyncio.Protocol):
         self._calls = TaskSet()
 
         self.watchdog = Watchdog()
-        self.jobs: dict[JobKey, JobReport] = {}
+        self.jobs: dict[JobKey, ProgressReport] = {}
         self.bundles: dict[int, set[JobKey]] = {}
         """Bundle number -> its members that are not yet done and have not left."""
         self.held_runs: dict[tuple[str, str], float] = {}
@@ -155,7 +154,7 @@ class Worker(asyncio.Protocol):
     def start_job(self, job: Job, timeout: float | None) -> None:
         if timeout is not None:
             self.watchdog.limit_job(job.key, timeout)
-        self.jobs[job.key] = build_report(job, "progress")
+        self.jobs[job.key] = ProgressReport(**job.report_header, position=job.resume)
         self.send(StartJob(job))
 
     def stop_job(self, key: JobKey, *, drain: bool) -> None:

@@ -109,7 +109,7 @@ class DeliveryReceiver:
         self._pacer = Pacer(facts.job.site)
         self.step = f"sink {facts.spec.sink[0]['plugin']}"
 
-    async def run(self) -> str:
+    async def run(self) -> bool:
         """Serve the session until it ends. Raises the errors of the sink, and Permanent for what a site may not do."""
         try:
             with contextlib.suppress(_SessionEnded), self._pacer.take_part():
@@ -127,7 +127,7 @@ class DeliveryReceiver:
         finally:
             await self._close_run()
             await self._session.flush()
-        return "done"
+        return True
 
     async def _handle_message(self, message: wire.Begin | wire.Write | wire.Commit | wire.Publish) -> None:
         if isinstance(message, wire.Begin):

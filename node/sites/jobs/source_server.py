@@ -63,8 +63,8 @@ class SourceServer:
         self._rows: StreamRows | None = None
         self._reading: AsyncGenerator[EncodedBatch, None] | None = None
 
-    async def run(self) -> str:
-        """Answer requests until the caller is gone or the job must stop."""
+    async def run(self) -> bool:
+        """Answer requests until the caller is gone or the job must stop. Returns False in the latter case."""
         ask = self._plugins.process_host.ask
         assert ask is not None
         reader = FrameReader[calls.SourceRequest](calls.SourceRequest, MAX_FRAME_BYTES, is_trusted=False)
@@ -76,7 +76,7 @@ class SourceServer:
                     session.send(replace(reply, task=self._describe_task()))
             finally:
                 await self._end_reading()
-        return "stopped" if self._control.stop_reason else "done"
+        return not self._control.stop_reason
 
     async def _answer_request(self, request: calls.SourceRequest) -> calls.SourceReply:
         match request:

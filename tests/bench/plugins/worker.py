@@ -12,6 +12,7 @@ import msgspec
 from collect_node.plugin import Batch, CollectContext, PluginContext, PluginOptions, Record, Source
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.protocol.wire import WireReport, pack_report
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -109,11 +110,11 @@ class InProcessWorker:
         key = JobKey(run.task, "2026-01-01T00:00:00Z", kind, shard)
         return JobPlugins(Job(key=key, tenant="default", spec=run.spec, token=(1, "node", 1), **fields), self._host)
 
-    async def _run_job(self, run: "TaskRun", kind: str, shard: str = "", **fields: Any) -> JobReport:
+    async def _run_job(self, run: "TaskRun", kind: str, shard: str = "", **fields: Any) -> WireReport:
         reports: list[JobReport] = []
         await JobRun(self._load_plugins(run, kind, shard, **fields), self._host, reports.append).run()
         assert reports[-1].state in ("planned", "done"), reports[-1].error
-        return reports[-1]
+        return pack_report(reports[-1])
 
     async def close(self) -> None:
         await self._web.close()

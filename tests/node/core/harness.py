@@ -18,8 +18,9 @@ from node.core import user_facts
 from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
 from node.core.protocol.effects import Notice, RunJobs, SavePromises, SetRate, StopJob
-from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey, JobReport
+from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.messages import NodeFacts
+from node.core.protocol.wire import WireReport, unpack_report
 from node.core.task_view import TaskReader
 from node.core.user_facts import SubmitOrigin
 from sharding.ids import parse_task_id
@@ -176,14 +177,14 @@ class CoreHarness:
 
     # ---- the runner
 
-    def end_job(self, job: Job, state: str = "done", *, written: int = 0, **fields: Any) -> None:
+    def end_job(self, job: Job, state: Any = "done", *, written: int = 0, **fields: Any) -> None:
         """Report the end of a job, or its progress, as the runner would."""
         if state != "progress":
             self.jobs.pop(job.key, None)
         fields.setdefault("seconds", 0.01)
         fields.setdefault("counts", JobCounts(written, written))
         self.core.handle_runner_reports(
-            [JobReport(key=job.key, state=state, token=job.token, **fields)], self.now, self.wall
+            [unpack_report(WireReport(key=job.key, state=state, token=job.token, **fields))], self.now, self.wall
         )
         self.flush()
 

@@ -9,7 +9,8 @@ import msgspec
 import pytest
 
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.wire import WireReport, pack_report
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import Cadence, PluginHost
@@ -49,11 +50,11 @@ def job(
 
 
 class JobHarness:
-    """Runs jobs in this process, and records their reports and logs."""
+    """Runs jobs in this process, and records their logs, and their reports as a steward receives them."""
 
     def __init__(self, folder: Path) -> None:
         self.clock = ManualClock()
-        self.reports: list[JobReport] = []
+        self.reports: list[WireReport] = []
         self.logs: list[tuple[str, dict[str, Any]]] = []
         self.environment: dict[str, str] = {}
         self.folder = folder
@@ -74,9 +75,9 @@ class JobHarness:
 
     def make_job_run(self, job: Job) -> JobRun:
         host = self.make_host()
-        return JobRun(JobPlugins(job, host), host, self.reports.append)
+        return JobRun(JobPlugins(job, host), host, lambda report: self.reports.append(pack_report(report)))
 
-    async def run(self, job: Job) -> JobReport:
+    async def run(self, job: Job) -> WireReport:
         await self.make_job_run(job).run()
         return self.reports[-1]
 

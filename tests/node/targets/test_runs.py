@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey, JobReport, TaskPast
+from node.core.protocol.wire import WireReport, pack_report
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import JobPlugins
@@ -127,11 +128,11 @@ class Shops:
         (plan,) = (await self.run_job(job)).plans
         return replace(job, key=replace(job.key, kind="shard", shard=plan.key), plan=plan)
 
-    async def run_job(self, job: Job) -> JobReport:
+    async def run_job(self, job: Job) -> WireReport:
         reports = list[JobReport]()
         await JobRun(JobPlugins(job, self.host), self.host, reports.append).run()
         assert reports[-1].state != "failed", (reports[-1].error, self.bench.logs)
-        return reports[-1]
+        return pack_report(reports[-1])
 
     async def run(self, *failing: str, **fields: Any) -> TargetTotals:
         targets = (await self.run_job(await self.plan(**fields))).counts.targets

@@ -8,7 +8,19 @@ import pytest
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
-from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey, JobReport
+from node.core.protocol.jobs import (
+    BundleReport,
+    FailedReport,
+    Job,
+    JobBundle,
+    JobCounts,
+    JobKey,
+    JobReport,
+    PlannedReport,
+    ProgressReport,
+    StoppedReport,
+)
+from node.core.protocol.wire import ReportState, WireReport, unpack_report
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.executor import HOLDING_INTERVAL, MAX_SHORT_JOBS, RESEND_INTERVAL, Credit, Executor
 from sharding.ids import TaskId
@@ -35,10 +47,12 @@ class ExecutorHarness:
         return self.executor.flush()[0]
 
     def report_state(
-        self, job: Job, state: str, now: float = 0.0, *, seconds: float = 0.0
+        self, job: Job, state: ReportState, now: float = 0.0, *, seconds: float = 0.0
     ) -> list[tuple[NodeId, JobReport]]:
         """Report as the runner does. Returns the reports that are sent, with their receivers."""
-        self.executor.handle_report(JobReport(key=job.key, state=state, token=(0, "", 0), seconds=seconds), now)
+        self.executor.handle_report(
+            unpack_report(WireReport(key=job.key, state=state, token=(0, "", 0), seconds=seconds)), now
+        )
         return self.flush_reports()
 
     def flush_reports(self) -> list[tuple[NodeId, JobReport]]:
@@ -46,7 +60,7 @@ class ExecutorHarness:
         out = [(ME, report) for report in own]
         for effect in effects:
             if isinstance(effect, Send) and isinstance(effect.message, messages.Reports):
-                out += [(effect.to, report) for report in effect.message.reports]
+                out += [(effect.to, unpack_report(report)) for report in effect.message.reports]
         return out
 
     def tick(self, now: float) -> list[tuple[NodeId, JobReport]]:
@@ -68,11 +82,11 @@ def test_each_written_row_is_counted_once() -> None:
     executor = bench.executor
     shard, plan, solo = (bench.make_job(kind=kind) for kind in ("shard", "plan", "solo"))
     executor.accept_jobs(OLD, [shard, plan], 0.0)
-    for state, written in (("progress", 3), ("progress", 7), ("failed", 0)):
+    for report_type, written in ((ProgressReport, 3), (ProgressReport, 7), (FailedReport, 0)):
         counts = JobCounts(written=written)
-        executor.handle_report(JobReport(key=shard.key, state=state, token=shard.token, counts=counts), 0.0)
+        executor.handle_report(report_type(key=shard.key, token=shard.token, counts=counts), 0.0)
     tables = (StreamPlan("small", copied=Totals(written=20)), StreamPlan("large"))
-    executor.handle_report(JobReport(key=plan.key, state="planned", token=plan.token, stream_plans=tables), 0.0)
+    executor.handle_report(PlannedReport(key=plan.key, token=plan.token, stream_plans=tables), 0.0)
     bundle = JobBundle(solo, dict.fromkeys((solo.key, bench.make_job(kind="solo").key), solo.spec))
     executor.accept_jobs(OLD, bundle, 0.0)
     executor.handle_bundle_report(BundleReport(bundle, [(JobCounts(written=100), [*bundle.specs])], 0.0, last=True), 0)
@@ -101,11 +115,9 @@ def test_a_job_is_never_sent_back_to_the_position_of_another_execution(
     bench = ExecutorHarness()
     job = bench.make_job("t")
     bench.lease_job(job)
-    bench.executor.handle_report(JobReport(key=job.key, state="progress", token=job.token, position=9), 0.0)
+    bench.executor.handle_report(ProgressReport(key=job.key, token=job.token, position=9), 0.0)
     bench.lease_job(msgspec.structs.replace(bench.make_job("t", epoch=2), resume=resume), NEW)
-    bench.executor.handle_report(
-        JobReport(key=job.key, state="stopped", token=job.token, position=12, initial_records=held), 0.0
-    )
+    bench.executor.handle_report(StoppedReport(key=job.key, token=job.token, position=12, initial_records=held), 0.0)
     assert [report.position for _, report in bench.flush_reports()] == [expected]
 
 

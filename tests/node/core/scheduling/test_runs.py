@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from node.core.protocol.jobs import DeadLetter, Job, JobCounts, JobReport
+from node.core.protocol.jobs import DeadLetter, DoneReport, FailedReport, Job, JobCounts
 from node.core.task_view import TaskReader
 from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN
@@ -53,7 +53,7 @@ def test_a_run_whose_end_is_not_written_yet_still_runs(harness: CoreHarness) -> 
     harness.end_job(harness.only_job("shard"))
     harness.advance()
     job = harness.only_job("publish")
-    end = JobReport(key=job.key, state="done", token=job.token, counts=JobCounts(1, 1))
+    end = DoneReport(key=job.key, token=job.token, counts=JobCounts(1, 1))
     harness.core.steward.handle_reports(harness.name, [end])
     at = parse_task_id(task)
     assert at is not None
@@ -150,7 +150,7 @@ def test_a_repeated_failure_report_counts_once(harness: CoreHarness) -> None:
     harness.end_job(harness.only_job("shard"), "failed", error="down", code="io")
     harness.advance(0.5)
     again = harness.only_job("shard")
-    stale = JobReport(key=again.key, state="failed", token=again.token, error="down", code="io", attempt=1)
+    stale = FailedReport(key=again.key, token=again.token, error="down", code="io", attempt=1)
     harness.core.steward.handle_reports(harness.name, [stale])
     harness.flush()
     harness.end_job(again, "failed", error="down", code="io")

@@ -10,7 +10,8 @@ import pytest
 
 from collect_node import plugin
 from collect_node.plugin import Batch, Checkpoint, CollectContext, Retryable, RunSummary, SinkContext
-from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobKey, JobReport
+from node.core.protocol.jobs import BundleReport, DoneReport, Job, JobBundle, JobKey, JobReport
+from node.core.protocol.wire import pack_report
 from node.execution.host import loop
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
@@ -102,7 +103,7 @@ class BundleHarness:
             for counts, keys in report.done:
                 for key in keys:
                     self.together += key.task
-                    self._on_report(JobReport(key=key, state="done", token=TOKEN, counts=counts))
+                    self._on_report(DoneReport(key=key, token=TOKEN, counts=counts))
         elif report.state != "progress":
             assert self.ends.setdefault(report.key.task, report) is report
 
@@ -126,7 +127,7 @@ class BundleHarness:
                 end.counts,
                 end.letters,
                 end.error,
-                end.after,
+                pack_report(end).after,
                 end.state == "done" or end.position,
             )
             for task, end in self.ends.items()

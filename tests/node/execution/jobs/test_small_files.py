@@ -12,6 +12,7 @@ import pytest
 
 from collect_node.plugin import Retryable
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from node.core.protocol.wire import WireReport, pack_report
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -34,7 +35,7 @@ def fill_tables(folder: Path, value: int) -> None:
             db.executescript(f"DROP TABLE IF EXISTS {name}; CREATE TABLE {name} AS SELECT {value} AS id")
 
 
-async def plan_run(folder: Path, plugin: str, run: str, log: Callable[..., None] = lambda *_, **__: None) -> JobReport:
+async def plan_run(folder: Path, plugin: str, run: str, log: Callable[..., None] = lambda *_, **__: None) -> WireReport:
     host = PluginHost(
         registry=Registry.from_entry_points(),
         roots=FolderRoots({"default": folder}),
@@ -53,7 +54,7 @@ async def plan_run(folder: Path, plugin: str, run: str, log: Callable[..., None]
     )
     reports: list[JobReport] = []
     await JobRun(JobPlugins(plan, host), host, reports.append).run()
-    return reports[-1]
+    return pack_report(reports[-1])
 
 
 def read_copies(folder: Path, plugin: str) -> list[int]:

@@ -14,6 +14,7 @@ from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Schem
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.protocol.wire import WireReport, pack_report
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import Cadence, PluginHost
 from node.execution.host.plugins import JobPlugins
@@ -86,11 +87,11 @@ class RealTask:
             ask=ask,
         )
 
-    async def run_shard(self, **fields: Any) -> JobReport:
+    async def run_shard(self, **fields: Any) -> WireReport:
         """Continue the shard where its sink is, until the source has no more."""
         return await self.run_job("shard", mode="incremental", **fields)
 
-    async def run_solo(self) -> JobReport:
+    async def run_solo(self) -> WireReport:
         """Collect and publish a full run."""
         planned = await self.run_job("plan", replaces=True)
         [plan] = planned.plans
@@ -101,9 +102,9 @@ class RealTask:
         job = Job(key=key, tenant="default", spec=self._spec, token=(1, "node", 1), **fields)
         return JobPlugins(job, self._host)
 
-    async def run_job(self, kind: Any, **fields: Any) -> JobReport:
+    async def run_job(self, kind: Any, **fields: Any) -> WireReport:
         reports: list[JobReport] = []
         await JobRun(self.build_plugins(kind, **fields), self._host, reports.append).run()
         return msgspec.structs.replace(
-            reports[-1], letters=tuple(letter for report in reports for letter in report.letters)
+            pack_report(reports[-1]), letters=tuple(letter for report in reports for letter in report.letters)
         )

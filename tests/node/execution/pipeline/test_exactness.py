@@ -19,6 +19,7 @@ import pytest
 from collect_node.plugin import Batch, Checkpoint, ShardPlan
 from collect_node.schema.spec import Limits, TaskSpec
 from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.protocol.wire import WireReport, pack_report
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import Cadence, PluginHost
@@ -98,7 +99,7 @@ class CsvCopyHarness:
         key = JobKey("task", "run", kind, plan.key if plan else "")
         return Job(key=key, tenant="default", token=(1, "n", 1), plan=plan, spec=msgspec.json.encode(spec), **fields)
 
-    async def run(self, job: Job) -> JobReport:
+    async def run(self, job: Job) -> WireReport:
         registry = Registry()
         registry.add("source", "csv", CsvSource)
         registry.add("sink", "jsonl", CrashingSink)
@@ -117,7 +118,7 @@ class CsvCopyHarness:
         reports: list[JobReport] = []
         await JobRun(JobPlugins(job, host), host, reports.append).run()
         self.reports += reports
-        return reports[-1]
+        return pack_report(reports[-1])
 
     async def plan_shards(self, shards: int) -> tuple[ShardPlan, ...]:
         return (await self.run(self.make_job("plan", hints={"shards": shards}))).plans

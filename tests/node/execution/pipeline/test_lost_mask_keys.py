@@ -8,7 +8,8 @@ from typing import Any
 import duckdb
 import pytest
 
-from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from node.core.protocol.jobs import JobKey, TaskPast
+from node.core.protocol.wire import WireReport
 from node.execution.host.plugin_host import Cadence
 from plugins.changes.stops import MASK_KEY_CODE
 from tests.node.execution.conftest import JobHarness, job
@@ -30,7 +31,7 @@ def select_emails(folder: Path) -> list[tuple[Any, ...]]:
     return query_sqlite(folder / "copy.db", "SELECT email FROM people ORDER BY id")
 
 
-async def run_with_key(task: RealTask, key: str, kind: str, **fields: Any) -> JobReport:
+async def run_with_key(task: RealTask, key: str, kind: str, **fields: Any) -> WireReport:
     task.environment["COLLECT_SECRET_MASK"] = key
     return await task.run_job(kind, **fields)
 

@@ -8,16 +8,9 @@ import msgspec
 import pytest
 
 from collect_node.plugin import Since
-from collect_node.plugin.notices import (
-    ADDED_COLUMN,
-    REWIND,
-    ROWS_DIFFER,
-    SCHEMA_CHANGE,
-    Notice,
-    read_schema_change,
-)
+from collect_node.plugin.notices import ADDED_COLUMN, REWIND, ROWS_DIFFER, SCHEMA_CHANGE, Notice, read_schema_change
 from collect_node.schema.tasks import Run
-from node.core.protocol.jobs import JobReport
+from node.core.protocol.wire import WireReport
 from node.error_summary import normalize_error
 from node.execution.host.notices import JobNotices
 from node.services.alerts.symptoms import _list_findings
@@ -38,7 +31,7 @@ def reworded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(JobNotices, "_mask_notice", lambda _, text: reword(text))
 
 
-async def run_after_cursor(task: RealTask, cursor: int, run: str) -> JobReport:
+async def run_after_cursor(task: RealTask, cursor: int, run: str) -> WireReport:
     fields: dict[str, Any] = {"run": run, "mode": "incremental", "cursor": cursor, "since": Since("n", cursor, False)}
     planned = await task.run_job("plan", **fields)
     if not planned.plans:

@@ -18,6 +18,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
+from node.core.protocol.wire import WireReport, pack_report
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
@@ -38,7 +39,7 @@ class RunnerHarness:
 
     def __init__(self, folder: Path, workers: int = 2) -> None:
         self.folder = folder
-        self.reports: list[JobReport] = []
+        self.reports: list[WireReport] = []
         self.logs: list[tuple[str, dict[str, Any]]] = []
         self.news = asyncio.Event()
         self.runner = Runner(
@@ -55,7 +56,7 @@ class RunnerHarness:
 
     def on_report(self, report: JobReport | BundleReport) -> None:
         assert isinstance(report, JobReport)
-        self.reports.append(report)
+        self.reports.append(pack_report(report))
         self.news.set()
 
     async def until(self, met: Callable[[], Any]) -> Any:
@@ -65,8 +66,8 @@ class RunnerHarness:
                 await self.news.wait()
         return result
 
-    async def wait_for_end(self, key: JobKey) -> JobReport:
-        report: JobReport = await self.until(
+    async def wait_for_end(self, key: JobKey) -> WireReport:
+        report: WireReport = await self.until(
             lambda: next((r for r in self.reports if r.key == key and r.state != "progress"), None)
         )
         return report

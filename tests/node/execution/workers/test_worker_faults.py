@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
+from node.core.protocol.wire import WireReport
 from node.execution.workers import watchdog, worker_pool
 from node.execution.workers.watchdog import MemoryScope, Watchdog
 from tests.node.execution.conftest import job
@@ -59,10 +60,10 @@ class OneWorkerHarness(RunnerHarness):
     def cancel(self, task: str, *, drain: bool = False) -> None:
         self.runner.stop_job(self.jobs.pop(task).key, drain=drain)
 
-    def get_final_reports(self, task: str) -> list[JobReport]:
+    def get_final_reports(self, task: str) -> list[WireReport]:
         return [report for report in self.reports if report.key.task == task and report.state != "progress"]
 
-    async def wait_for_outcome(self, task: str) -> JobReport:
+    async def wait_for_outcome(self, task: str) -> WireReport:
         """The first report that the job is done or has failed."""
         await wait_for_worker(lambda: any(report.state != "stopped" for report in self.get_final_reports(task)))
         return next(report for report in self.get_final_reports(task) if report.state != "stopped")

@@ -8,7 +8,7 @@ import pytest
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
 from node.calls import find_handlers
-from node.core.protocol.jobs import Job, JobCounts, JobKey, JobReport
+from node.core.protocol.jobs import Job, JobCounts, JobKey, ProgressReport
 from node.services.cluster import health
 from node.services.cluster.overview import ClusterOverview, sum_record_rates
 from tests.node.core.harness import CoreHarness, make_member
@@ -92,7 +92,7 @@ async def test_a_node_shows_the_rows_that_it_copies_for_another_steward(tmp_path
     harness = CoreHarness("a")
     harness.set_members(make_member("a"))
     job = Job(key=JobKey("t", "run", "shard", "0"), tenant="t", spec=b"{}", token=(1, "b", 1))
-    report = JobReport(key=job.key, state="progress", token=job.token, counts=JobCounts(written=9000))
+    report = ProgressReport(key=job.key, token=job.token, counts=JobCounts(written=9000))
     async with open_host(harness, tmp_path) as host:
         view = ClusterOverview(host, no_drain)
         view.record_sample()

@@ -4,10 +4,10 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
 
 from collect_node.client.client import AsyncClient
 from collect_node.client.errors import ProblemError
+from node.core.protocol.jobs import StoppedReport, convert_report
 from tests.node.execution.pipeline.real_jobs import query_sqlite
 from tests.node.running import RunningNode, module_node, wait_for_task
 from tests.support.waiting import wait_until
@@ -110,7 +110,8 @@ async def test_an_erasure_minds_the_new_table_of_a_cancelled_plan(
 
     def hold_plan(reports: list[Any], now: float, wall_ms: int) -> None:
         held.extend(report for report in reports if getattr(report, "state", "") == "planned")
-        handle([replace(report, state="stopped") if report in held else report for report in reports], now, wall_ms)
+        passed_on = [convert_report(report, StoppedReport) if report in held else report for report in reports]
+        handle(passed_on, now, wall_ms)
 
     with monkeypatch.context() as patch:
         patch.setattr(node.app.core, "handle_runner_reports", hold_plan)

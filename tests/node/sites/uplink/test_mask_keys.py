@@ -13,7 +13,8 @@ import pytest
 from collect_node.plugin import SinkTraits
 from collect_node.schema.sites import AssignedSink, Assignment
 from node.calls import Call, find_handlers
-from node.core.protocol.jobs import JobReport, TaskPast
+from node.core.protocol.jobs import TaskPast
+from node.core.protocol.wire import WireReport
 from node.execution.host.plugin_calls import StoreDeadLetters
 from node.execution.host.plugin_host import Cadence
 from node.sites.protocol.traits import build_buffer_table
@@ -86,13 +87,13 @@ class OfflineSite:
     def count_records(self) -> int | None:
         return self.forwarder.count_undelivered("main")
 
-    async def run_job(self, key: str, kind: str, *, is_heard: bool = True, **fields: Any) -> JobReport:
+    async def run_job(self, key: str, kind: str, *, is_heard: bool = True, **fields: Any) -> WireReport:
         report = await run_with_key(self.task, key, kind, names=self.names or None, mode=self.mode, **fields)
         if is_heard:
             self.names = self.names.add(report.counts.names)
         return report
 
-    async def collect(self, key: str, run: str, rows: list[Any] = ROWS, **fields: Any) -> JobReport:
+    async def collect(self, key: str, run: str, rows: list[Any] = ROWS, **fields: Any) -> WireReport:
         """Run a solo job. It commits each record, and publishes at its end."""
         (self.folder / "people.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in rows))
         planner = RealTask(
@@ -118,7 +119,7 @@ async def test_a_run_continues_after_a_crash_only_with_its_key(tmp_path: Path) -
 
 
 async def test_a_replay_from_a_run_that_was_not_published_needs_the_key_of_the_sink(tmp_path: Path) -> None:
-    async def replay(key: str, run: str, *, passed: int = 0) -> JobReport:
+    async def replay(key: str, run: str, *, passed: int = 0) -> WireReport:
         return await site.run_job(key, "shard", run=run, letters=(ROWS[0],), letter_runs=("2",), passed=(passed,))
 
     site = OfflineSite(tmp_path)

@@ -16,6 +16,7 @@ from collect_node.plugin import Batch, Record
 from collect_node.plugin.table_suite import TABLE, SinkDriver
 from collect_node.plugin.types import Field, Schema, Type
 from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from node.core.protocol.wire import pack_report
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -79,7 +80,7 @@ class Place:
         for _ in range(10):
             plugins = JobPlugins(msgspec.structs.replace(solo, spec=spec), self._host)
             await JobRun(plugins, self._host, reports.append).run()
-            if reports[-1].state == "done" or not reports[-1].retryable:
+            if reports[-1].state == "done" or not pack_report(reports[-1]).retryable:
                 break
         return reports[-1]
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from node.core.protocol.jobs import JobKey, JobReport, PlannedReport, TaskPast
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -71,7 +71,7 @@ class Route:
     def read_sink(self, names: list[str] = TABLES) -> list[list[tuple[Any, ...]]]:
         return [[*map(tuple, self.sink.run(f"SELECT id, n, note FROM {name} ORDER BY id"))] for name in names]
 
-    async def plan_run(self, run: str, task: str = "task", mode: str = "", **fields: Any) -> JobReport:
+    async def plan_run(self, run: str, task: str = "task", mode: str = "", **fields: Any) -> PlannedReport:
         source = {"plugin": "sql", "path": "input.db", "schema": "main"}
         sink = {"plugin": "sql", "url": self.sink.url, "table": "{stream}"}
         options: dict[str, Any] = {"mode": mode, "key": ["id"] * (mode == "upsert")} if mode else {}
@@ -79,11 +79,12 @@ class Route:
         plan = job(source, sink | options, key=JobKey(task, run, "plan", ""), **fields)
         reports: list[JobReport] = []
         await JobRun(JobPlugins(plan, self.host), self.host, reports.append).run()
-        assert reports[-1].state == "planned", reports[-1].error
-        return reports[-1]
+        report = reports[-1]
+        assert report.state == "planned", report.error
+        return report
 
 
-def count_copied(report: JobReport) -> dict[str, int]:
+def count_copied(report: PlannedReport) -> dict[str, int]:
     return {stream.name: stream.copied.written for stream in report.stream_plans if stream.copied is not None}
 
 
@@ -235,7 +236,7 @@ async def test_a_group_updates_referenced_tables_in_place(route: Route) -> None:
     assert len(route.sink.run("SELECT * FROM mine")) == 1
 
 
-async def plan_incremental_run(route: Route, run: str, streams: dict[str, Any], **fields: Any) -> JobReport:
+async def plan_incremental_run(route: Route, run: str, streams: dict[str, Any], **fields: Any) -> PlannedReport:
     """Without `stream_states`, it is as if each earlier run had been cancelled before its plan was recorded."""
     spec = {"mode": "incremental", "incremental": {"field": "id"}, "streams": streams}
     return await route.plan_run(run, mode="upsert", spec=spec, checkpoint_key="key", replaces=False, **fields)

@@ -11,7 +11,8 @@ from typing import Any, ClassVar
 import pytest
 
 from collect_node.plugin import Batch, CollectContext, Record
-from node.core.protocol.jobs import JobKey, JobReport
+from node.core.protocol.jobs import JobKey
+from node.core.protocol.wire import WireReport
 from node.execution.host.plugin_host import Cadence, PluginHost
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.sink import SqlSink
@@ -78,7 +79,7 @@ class Warehouse(JobHarness):
             db.executescript("; ".join(first))
             return sorted(db.execute(last), key=repr)
 
-    async def load_batches(self, *batches: list[Record] | Mapping[str, list[Record]], **options: Any) -> JobReport:
+    async def load_batches(self, *batches: list[Record] | Mapping[str, list[Record]], **options: Any) -> WireReport:
         """Run the task once. A batch that is a mapping has records for several streams."""
         GivenSource.batches = [
             pair for batch in batches for pair in (batch.items() if isinstance(batch, Mapping) else [("s", batch)])
