@@ -14,6 +14,7 @@ from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.config.setting import Setting
 from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.protocol.wire import WireJob, pack_job, unpack_job
 from node.core.scheduling.task import LiveTask, derive_requirements
 from node.execution.host.change_rules import format_owner
 from node.execution.host.job_calls import (
@@ -71,7 +72,7 @@ class MeasureBacklog(Call[int], name="measure-backlog"):
 class HandleReplicationSlots(Call[list[TargetReplicationSlot]], name="target-slots"):
     """Any node -> a node that could run a task with targets: run the job in a worker. Answer: its result."""
 
-    job: Job
+    job: WireJob
 
 
 def _has_other_database(before: Task, after: Task) -> bool:
@@ -156,7 +157,7 @@ class SourceReleases:
         key = JobKey(task, uuid.uuid4().hex, "target-slots")
         job = call.to_job(Job(key=key, tenant=spec.tenant, spec=msgspec.json.encode(spec), token=NO_TOKEN))
         return await self.host.rpc.call_node(
-            self._find_node(spec), HandleReplicationSlots(job), timeout=RELEASE_TIMEOUT + 2
+            self._find_node(spec), HandleReplicationSlots(pack_job(job)), timeout=RELEASE_TIMEOUT + 2
         )
 
     async def _request_release(self, task: Task, owner: str, slot: str) -> str:
@@ -209,7 +210,7 @@ class SourceReleases:
 
     @handles
     async def _handle_replication_slots(self, call: HandleReplicationSlots) -> list[TargetReplicationSlot]:
-        if (report := await self.host.run_in_worker(call.job, RELEASE_TIMEOUT)).state != "done":
+        if (report := await self.host.run_in_worker(unpack_job(call.job), RELEASE_TIMEOUT)).state != "done":
             raise build_refusal(503, "no-node", report.error)
         return ReplicationSlotsJob.read_result(report)
 

@@ -324,7 +324,7 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
         letters = _count_run_letters(job, name, reader)
         if letters:
             drafts = {**drafts, name: replace(drafts[name], run_letters=letters)}
-    if job.key.kind != "publish":
+    if job.key.kind != "publish" or job.results is None:
         return replace(job, bookmarks={**drafts})
     if run is None or name not in drafts:
         return job
@@ -346,9 +346,8 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
 
     totals = streams.sum_totals(name) if streams else run.shards.sum_totals()
     return replace(
-        job,
+        job.with_related(_attach_drafts(other, drafts, reader) for other in job.results.related),
         bookmarks={name: replace(drafts[name], cursor=cursor, notes=notes)},
         run_names=select_names((run.bound_names or BoundNames()).add(totals.names), name),
         known=merge_fields(job.known, totals.fields),
-        related=tuple(_attach_drafts(other, drafts, reader) for other in job.related),
     )

@@ -20,7 +20,7 @@ from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import BundleReport, JobReport
 from node.core.protocol.leases import LeaseToken
 from node.core.protocol.messages import ReplicaMessage
-from node.core.protocol.wire import unpack_report
+from node.core.protocol.wire import unpack_bundle, unpack_job, unpack_report
 from node.core.quorum.permit import RunPermits
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from node.core.quorum.request import LeaseResult
@@ -272,8 +272,10 @@ class Core:
             case messages.Digest():
                 self.replicator.handle_message(sender, message, self.now)
                 self.replication_lag.record_digest(sender, self.now)
-            case messages.LeaseJobs(jobs) | messages.LeaseBundle(jobs):
-                self.executor.accept_jobs(sender, jobs, self.now)
+            case messages.LeaseJobs(jobs):
+                self.executor.accept_jobs(sender, list(map(unpack_job, jobs)), self.now)
+            case messages.LeaseBundle(bundle):
+                self.executor.accept_jobs(sender, unpack_bundle(bundle), self.now)
             case messages.RevokeJobs(keys, token, drain):
                 self.executor.revoke_jobs(keys, token, drain=drain)
             case messages.Rates(rates, token):

@@ -31,7 +31,8 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection
 from collect_node.plugin.faults import NO_FAULT
 from node.calls import Ask, Call, R
-from node.core.protocol.jobs import Job, JobCounts, JobKey
+from node.core.protocol.jobs import Job, JobCounts, JobKey, Replay
+from node.core.protocol.wire import pack_job
 from node.problems import Refused
 from node.remote import sink_calls
 from node.remote.session_calls import MAX_SESSION_BYTES, CloseSession, ExchangeSession, OpenSession, SessionOutput
@@ -240,12 +241,12 @@ async def connect_sink(
 
     `drain_job` is called when that node is paused, so that the job commits and is leased again with another one.
     """
-    letters = (None,) if job.letters else ()  # says only that this is a replay
+    replay = Replay(letters=(None,)) if job.replay else None  # says only that this is a replay
     serving = Job(
         key=JobKey(job.key.task, "", "serve", job.key.shard), tenant=job.tenant, spec=job.spec, token=job.token,
-        mode=job.mode, stream=job.stream, load_ms=job.load_ms, letters=letters,
+        mode=job.mode, stream=job.stream, load_ms=job.load_ms, replay=replay,
     )  # fmt: skip
-    name = await _call_node(ask, OpenSession(serving, node=job.sink_nodes[index]))
+    name = await _call_node(ask, OpenSession(pack_job(serving), node=job.sink_nodes[index]))
     session = _Session(ask, name, drain_job)
 
     creator = _SinkProxy(session, add_notices)

@@ -4,7 +4,7 @@ import msgspec
 
 from collect_node.plugin.faults import Fault
 from node.calls import Call
-from node.core.protocol.jobs import Job
+from node.core.protocol.wire import WireJob
 
 MAX_SESSION_BYTES = 2 << 20
 """Maximum bytes in one call of a session, in each direction."""
@@ -17,7 +17,7 @@ class OpenSession(Call[str], name="session.open"):
     `node`: start the job there, because a steward has already chosen.
     """
 
-    job: Job
+    job: WireJob
     roots: dict[str, str] = {}
     origin: str = ""
     owner: str = ""

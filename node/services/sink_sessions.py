@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from gossip.identity import NodeId
 from node.calls import Call, handles
 from node.core.protocol.jobs import Job, JobReport
+from node.core.protocol.wire import WireJob, unpack_job
 from node.core.scheduling.task import derive_sink_requirements
 from node.problems import build_refusal
 from node.remote.session_calls import (
@@ -61,7 +62,7 @@ class StartSession(Call[str], name="session.start"):
     `caller`: the session ends when this node is lost, so that the sink soon releases its locks.
     """
 
-    job: Job
+    job: WireJob
     owner: str
     caller: str = ""
 
@@ -126,7 +127,7 @@ class SessionService(Service):
             await self._wait_for_room(call.owner)
         name = f"{self.host.core.me}-{secrets.token_hex(12)}"
         self._sessions[name] = session = _Session(call.owner, time.monotonic(), call.caller, call.job.key.task)
-        self._jobs.start(self._run_job(name, session, call.job))
+        self._jobs.start(self._run_job(name, session, unpack_job(call.job)))
         return name
 
     @handles

@@ -88,7 +88,6 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         attempt=job.attempt,
         dead_budget=job.dead_budget,
         resume=None,
-        records=0,
         replaces=False,
         stream_resets={} if job.run_policy.keeps_state_in_sink else job.stream_resets,
         arguments=msgspec.to_builtins(state),

@@ -22,6 +22,7 @@ from node.core.protocol.jobs import (
     JobCounts,
     JobReport,
     ProgressReport,
+    ShardResults,
     StoppedReport,
     explain_missing_cursor,
     explain_unusable_run,
@@ -287,15 +288,14 @@ class TargetRun:
             raise _JobEnded(FailedReport(**whole.report_header, error=blocker, code="nothing-usable", retryable=False))
 
         dead = totals.dead or any(_may_have_letters(table.plugins, report.initial_records) for report in reports)
-        job = replace(
-            whole,
-            key=replace(whole.key, kind="publish", shard=""),
+        results = ShardResults(
             shards=tuple(report.key.shard for report in reports),
             positions=tuple(hash_position(report.position) for report in reports),
             records=rows,
             dead=dead,
             skipped=totals.skipped,
         )
+        job = replace(whole, key=replace(whole.key, kind="publish", shard=""), results=results)
         publish = self._create_job(table.plugins.derive_plugins(job))
         publish.plugins.build_bookmark = lambda _: table.build_bookmark(end)
         await self._run_job(publish)

@@ -8,7 +8,8 @@ from gossip.member import MemberState
 from gossip.messages import Ack, Nack, Ping, PingRequest, Sync
 from node.config import config
 from node.core.protocol import messages
-from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
+from node.core.protocol.jobs import JobCounts, JobKey
+from node.core.protocol.wire import WireBundle, WireJob
 from node.mesh.membership.join_server import Hello, JoinRefusal, Welcome
 from node.mesh.membership.roster_sync import EntryUpdate, RosterDigest
 from node.security.roster import RosterEntry
@@ -20,7 +21,7 @@ from tests.fuzz.updates import HostileUpdates, KnownClocks
 from tests.gossip.peers import ME, Peer
 
 _KEY = JobKey("t", "0-submit", "shard", "0")
-_JOB = Job(key=_KEY, tenant="t", spec=b"{}", token=(1, "a", 1), hints={"a": [1]}, letters=({"x": 1},))
+_JOB = WireJob(key=_KEY, tenant="t", spec=b"{}", token=(1, "a", 1), hints={"a": [1]}, letters=({"x": 1},))
 _ENTRY = RosterEntry(public_key=b"a" * 40, name="n", gossip="h:1", bulk="[::1]:2", join="h:3")
 _A = Peer("a")
 _SPEC = {
@@ -64,7 +65,7 @@ VALID_INPUTS: dict[str, list[bytes]] = {
             messages.Heads({1: {"a.1": 2}}),
             messages.NodeFacts("n", {"r": (True, "f")}, {"a": "1"}, ["s"], {"l": "m"}, "h:1", "1.0", load={"x": 1.0}),
             messages.LeaseJobs([_JOB]),
-            messages.LeaseBundle(JobBundle(_JOB, {_KEY: b"{}"})),
+            messages.LeaseBundle(WireBundle(_JOB, {_KEY: b"{}"})),
             messages.BundleSucceeded([_KEY], JobCounts(1, 1), (1, "a", 1)),
             messages.RevokeJobs([_KEY], (1, "a", 1)),
             messages.Rates([(_KEY, 2.5)], (1, "a", 1)),

@@ -169,7 +169,8 @@ class ModelRunner:
                 plan = self.sink.agree((job.key.task, job.sink_run), plan)
             self._end_job(job, "planned", plans=plan, notes={job.key.run: True} if b"schedule" in job.spec else {})
         elif job.key.kind == "publish":
-            self.sink.publish((job.key.task, job.sink_run), job.shards)
+            assert job.results is not None
+            self.sink.publish((job.key.task, job.sink_run), job.results.shards)
             self._end_job(job, "done")
         elif self._should_fail(job, source):
             self._end_job(job, "failed", **secrecy.build_failure_report(source))

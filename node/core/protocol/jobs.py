@@ -1,11 +1,16 @@
 """`Job` and `JobReport`: what a steward asks of an executor, and what the executor answers.
 
 A job is one step of a run: plan it, run one shard, or publish it. One "solo" job does everything for a source with a
-single shard. Jobs and reports are plain data, because they travel between nodes and to worker processes.
+single shard. Jobs and reports are plain data, because they travel to worker processes, and between nodes; see `wire`.
+
+Each state of a report is a class. The kinds of jobs are not, because one job does the work of several: a solo job reads
+and publishes, a plan may copy a small source at once, and a shard with targets plans, reads and publishes each of them.
+So a `Job` has a part for each thing that only some jobs do: `ShardResults`, `Replay`, `StepsInput`, and the arguments
+of a `JobCall`. What the planner needs is no such part, because an inspection, a trial and each target plan too.
 """
 
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar, Literal, TypedDict, TypeVar
 
 import msgspec
@@ -33,7 +38,7 @@ from state.facts import (
 )
 
 AFTER_ALL_TRANSFORMS = 1 << 16
-"""The step of a dead letter that a sink has refused; see `Job.passed`."""
+"""The step of a dead letter that a sink has refused; see `Replay.passed`."""
 CONNECTION_TEST = "test-connection"
 """The `shard` in the key of a job of the kind "try" that only connects and signs in."""
 CONCURRENCY_HINT = "concurrency"
@@ -137,6 +142,57 @@ def hash_position(position: Any) -> int:
     return zlib.crc32(msgspec.json.encode(plain, order="deterministic"))
 
 
+class ShardResults(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """What the shards of a run have done, for the job that publishes it. A solo job gets that of its earlier attempts.
+
+    Attributes:
+        shards: The keys of the finished shards.
+        positions: The `hash_position` of each of them.
+        records: The records that they have written.
+        dead: Those that they have rejected.
+        skipped: Those that they have filtered out.
+        complete: No shard has failed.
+        had_records: An earlier run has published records.
+        related: The jobs that publish the streams with which this one is published together.
+
+    """
+
+    shards: tuple[str, ...] = ()
+    positions: tuple[int, ...] = ()
+    records: int = 0
+    dead: int = 0
+    skipped: int = 0
+    complete: bool = True
+    had_records: bool = False
+    related: "tuple[Job, ...]" = ()
+
+
+class Replay(msgspec.Struct, frozen=True, array_like=True):
+    """The dead letters that take the place of the source. Their positions are 1..n, and each batch has one of them.
+
+    Attributes:
+        letters: Their records; at least one. None stands for a record to skip.
+        passed: For each, how many transforms its record has passed already.
+        letter_types: For each, its `DeadLetter.types`.
+        letter_runs: For each, the run that has rejected it.
+
+    """
+
+    letters: tuple[Any, ...]
+    passed: tuple[int, ...] = ()
+    letter_types: tuple[str, ...] = ()
+    letter_runs: tuple[str, ...] = ()
+
+    def count_passed_transforms(self, position: int) -> int:
+        return self.passed[position - 1] if self.passed else 0
+
+
+class StepsInput(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """What a task's `[[steps]]` learn of the run before them. `records`: those that it has published."""
+
+    records: int = 0
+
+
 class ReportHeader(TypedDict):
     """The fields by which a report names its job."""
 
@@ -150,14 +206,13 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     `spec`: the task's spec as canonical JSON.
     `plan`: the shard to run.
+    `results`: only for the kinds "publish" and "solo". A solo job that a worker has derived from another one has none.
+    `replay`: only for a job that replays dead letters.
+    `steps`: only for the kind "steps".
     `resume`: the last position in the ledger. It is a hint; the position that the sink holds decides.
     `max_cursor`: the largest value of the incremental field committed up to `resume`.
     `rate`: this shard's share of the task's `limits.rate`, in units per second.
     `dead_budget`: how many dead letters the shard may still set aside before it fails.
-    `letters`: the records of a dead-letter replay, which take the place of the source. Their positions are 1..n; None
-    stands for a record to skip.
-    `passed`: for each of the `letters`, how many transforms its record has passed already.
-    `letter_types`: for each of the `letters`, its `DeadLetter.types`. `letter_runs`: the run that has rejected it.
     `known`: the fields that published runs have found, for the transforms; see also `run_notes`.
     `policy`: what the tenant may use. The node that runs the job sets it.
     `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
@@ -165,15 +220,10 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `arguments`: only for a job that belongs to no run; see `node.execution.host.job_calls`. Within a worker also
     the `TaskIdentity.target_log` of a target.
     `replaced`: only for a job that plans a run; see `CollectRequest`.
-    `shards`, `records`, `complete`: only for a job that publishes: the finished shards, the number of their records,
-    and whether no shard failed. `positions`: the `hash_position` of each of the `shards`.
-    `dead`, `skipped`, `had_records`: only for a job that publishes: the records that its shards have rejected and
-    filtered out, and whether an earlier run has published records.
     `is_command`: how `run_policy` is sent. Read that instead.
     `past`: only for a job that plans or publishes.
     `load_ms`: see `PluginContext.load_time`; 0: when the job starts.
     `schema`: the `Schema` that the plan has inferred, as JSON values.
-    `as_caller`: unused; it keeps its place in the array.
     `stream`: the stream to which the job is narrowed; see `node.core.protocol.streams`.
     `stream_states`, `stream_resets`: only for a job that plans: what earlier runs have left of each stream, and the
     revision at which the user last refreshed the streams of each name or pattern. A job that captures changes gets
@@ -186,7 +236,6 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `cursor`: the highest value of the incremental field before this run. `since` may differ, by `lag` or `start`.
     `earlier_tables`: only for a change stream that starts over: the `ChangePosition.tables` of its last checkpoint.
     `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
-    `related`: only for a job that publishes a stream together with others: the jobs that publish these.
     `checkpoint_key`: see `node.execution.host.checkpoints`. Empty for bulk tasks without a transform.
     `bookmarks`: by stream. Only `collect copy` sets it, if its sink keeps them.
     `targets`: the run collects only those with these ids. `target_resets`: like `stream_resets`, by id.
@@ -207,47 +256,37 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     since: Since | None = None
     hints: dict[str, Any] = {}
     plan: ShardPlan | None = None
+    results: ShardResults | None = None
+    replay: Replay | None = None
+    steps: StepsInput | None = None
     resume: Any = None
     rate: float | None = None
     dead_budget: int = 10_000
-    letters: tuple[Any, ...] = ()
-    shards: tuple[str, ...] = ()
-    records: int = 0
     replaces: bool = False
     origin: str = ""
-    complete: bool = True
     pause: bool = False
     max_cursor: Any = None
     min_records: int = 0
     notes: dict[str, Any] = {}
-    passed: tuple[int, ...] = ()
     known: Fields = {}
     policy: TenantPolicy | None = None
     past: TaskPast | None = None
-    positions: tuple[int, ...] = ()
     replaced: dict[str, Any] | None = None
     schema: Any = None
     stream: StreamPlan | None = None
     stream_states: dict[str, StreamState] = {}
     stream_resets: dict[str, int] = {}
     load_ms: int = 0
-    letter_types: tuple[str, ...] = ()
     reload: int = 0
-    as_caller: bool = False
     site: str = ""
     sink_nodes: tuple[str, ...] = ()
     names: BoundNames | None = None
-    dead: int = 0
-    skipped: int = 0
-    had_records: bool = False
     is_command: bool = False
     cursor: Any = None
     arguments: Any = None
     is_first_run: bool = False
-    related: "tuple[Job, ...]" = ()
     earlier_tables: Any = None
     run_names: BoundNames | None = None
-    letter_runs: tuple[str, ...] = ()
     checkpoint_key: str = ""
     bookmarks: dict[str, BookmarkDraft] | None = None
     targets: tuple[str, ...] = ()
@@ -270,8 +309,18 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         return self.origin or self.key.run
 
     @property
+    def has_failed_shards(self) -> bool:
+        """Whether the job publishes a run that has read only a part of its source."""
+        return self.results is not None and not self.results.complete
+
+    @property
     def report_header(self) -> ReportHeader:
         return {"key": self.key, "token": self.token, "attempt": self.attempt}
+
+    def with_related(self, jobs: "Iterable[Job]") -> "Job":
+        """Return a job that publishes, with these jobs as its `ShardResults.related`."""
+        assert self.results is not None
+        return msgspec.structs.replace(self, results=msgspec.structs.replace(self.results, related=tuple(jobs)))
 
 
 class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):

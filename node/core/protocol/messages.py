@@ -10,9 +10,9 @@ from typing import Annotated, Any, get_args
 import msgspec
 
 from collect_node.plugin.nesting import NestedTooDeeply, check_packed_depth
-from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
+from node.core.protocol.jobs import JobCounts, JobKey
 from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest, VoterStatuses
-from node.core.protocol.wire import WireReport
+from node.core.protocol.wire import WireBundle, WireJob, WireReport
 from sharding.slots import REGION_PATTERN
 from state.replication.messages import (
     ArchivedRows,
@@ -79,13 +79,13 @@ class LeaseJobs(ReplicaMessage, frozen=True, array_like=True, tag="Lease"):
     under the new token.
     """
 
-    jobs: list[Job]
+    jobs: list[WireJob]
 
 
 class LeaseBundle(ReplicaMessage, frozen=True, array_like=True):
     """Steward -> executor: the same as LeaseJobs of all members. Answer: BundleSucceeded, or else Reports."""
 
-    bundle: JobBundle
+    bundle: WireBundle
 
 
 class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeeded"):

@@ -1,4 +1,4 @@
-"""The form in which reports travel between nodes: one array with the fields of all states.
+"""The forms in which jobs and reports travel between nodes: one array each, with the fields of all kinds.
 
 An array is read by position, and nodes of the previous version share the mesh. So a field is never moved or removed,
 and a new one goes to the end, with a default. `node.core.protocol.jobs` says what the fields mean.
@@ -12,14 +12,102 @@ from typing import Any, Literal, get_args
 import msgspec
 from msgspec.structs import asdict
 
-from collect_node.plugin import ShardPlan, Since
+from collect_node.plugin import Range, ShardPlan, Since
 from collect_node.plugin.data import Token
 from collect_node.plugin.faults import Fault
-from node.core.protocol.jobs import DeadLetter, JobCounts, JobKey, JobReport
-from state.facts import StageTimes, StreamPlan, StreamProfile
+from collect_node.schema.access import TenantPolicy
+from node.core.protocol.jobs import (
+    BookmarkDraft,
+    DeadLetter,
+    Job,
+    JobBundle,
+    JobCounts,
+    JobKey,
+    JobReport,
+    Replay,
+    ShardResults,
+    StepsInput,
+    TaskPast,
+)
+from state.facts import BoundNames, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
 
 ReportState = Literal["progress", "done", "planned", "failed", "stopped"]
 _REPORT_TYPES: dict[ReportState, type[JobReport]] = {each.state: each for each in get_args(JobReport)}
+_PARTS = ("results", "replay", "steps")
+_COMMON_FIELDS = [name for name in Job.__struct_fields__ if name not in _PARTS]
+
+
+class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
+    """A `Job`, with the fields of its parts. Those of a part that it lacks have their defaults."""
+
+    key: JobKey
+    tenant: str
+    spec: bytes
+    token: Token
+    attempt: int = 1
+    generation: int = 0
+    mode: str = "full"
+    range: Range | None = None
+    ranges: tuple[tuple[Any, Any], ...] = ()
+    since: Since | None = None
+    hints: dict[str, Any] = {}
+    plan: ShardPlan | None = None
+    resume: Any = None
+    rate: float | None = None
+    dead_budget: int = 10_000
+    letters: tuple[Any, ...] = ()
+    shards: tuple[str, ...] = ()
+    records: int = 0
+    replaces: bool = False
+    origin: str = ""
+    complete: bool = True
+    pause: bool = False
+    max_cursor: Any = None
+    min_records: int = 0
+    notes: dict[str, Any] = {}
+    passed: tuple[int, ...] = ()
+    known: Fields = {}
+    policy: TenantPolicy | None = None
+    past: TaskPast | None = None
+    positions: tuple[int, ...] = ()
+    replaced: dict[str, Any] | None = None
+    schema: Any = None
+    stream: StreamPlan | None = None
+    stream_states: dict[str, StreamState] = {}
+    stream_resets: dict[str, int] = {}
+    load_ms: int = 0
+    letter_types: tuple[str, ...] = ()
+    reload: int = 0
+    as_caller: bool = False  # unused; it keeps its place
+    site: str = ""
+    sink_nodes: tuple[str, ...] = ()
+    names: BoundNames | None = None
+    dead: int = 0
+    skipped: int = 0
+    had_records: bool = False
+    is_command: bool = False
+    cursor: Any = None
+    arguments: Any = None
+    is_first_run: bool = False
+    related: "tuple[WireJob, ...]" = ()
+    earlier_tables: Any = None
+    run_names: BoundNames | None = None
+    letter_runs: tuple[str, ...] = ()
+    checkpoint_key: str = ""
+    bookmarks: dict[str, BookmarkDraft] | None = None
+    targets: tuple[str, ...] = ()
+    target_resets: dict[str, int] = {}
+    target: str = ""
+    host: str = ""
+    target_reloads: dict[str, int] = {}
+    has_outdated_nodes: bool = False
+
+
+class WireBundle(msgspec.Struct, frozen=True, array_like=True):
+    """A `JobBundle`."""
+
+    first: WireJob
+    specs: dict[JobKey, bytes]
 
 
 class WireReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -54,6 +142,47 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     published: bool = False
     result: Any = None
     fault: Fault | None = None
+
+
+def pack_job(job: Job) -> WireJob:
+    fields = asdict(job)
+    for name in _PARTS:
+        if part := fields.pop(name):
+            fields |= asdict(part)
+    if job.results:
+        fields["related"] = tuple(map(pack_job, job.results.related))
+    return WireJob(**fields)
+
+
+def unpack_job(wire: WireJob) -> Job:
+    fields = asdict(wire)
+    return Job(
+        **{name: fields[name] for name in _COMMON_FIELDS},
+        results=_unpack_results(wire) if wire.key.kind in ("publish", "solo") else None,
+        replay=Replay(wire.letters, wire.passed, wire.letter_types, wire.letter_runs) if wire.letters else None,
+        steps=StepsInput(records=wire.records) if wire.key.kind == "steps" else None,
+    )
+
+
+def _unpack_results(wire: WireJob) -> ShardResults:
+    return ShardResults(
+        shards=wire.shards,
+        positions=wire.positions,
+        records=wire.records,
+        dead=wire.dead,
+        skipped=wire.skipped,
+        complete=wire.complete,
+        had_records=wire.had_records,
+        related=tuple(map(unpack_job, wire.related)),
+    )
+
+
+def pack_bundle(bundle: JobBundle) -> WireBundle:
+    return WireBundle(pack_job(bundle.first), bundle.specs)
+
+
+def unpack_bundle(wire: WireBundle) -> JobBundle:
+    return JobBundle(unpack_job(wire.first), wire.specs)
 
 
 def pack_report(report: JobReport) -> WireReport:

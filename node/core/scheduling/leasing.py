@@ -12,7 +12,8 @@ from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import NO_SINK_NODE, Job, JobBundle, JobKey, Jobs
+from node.core.protocol.jobs import NO_SINK_NODE, Job, JobBundle, JobKey, Jobs, ShardResults
+from node.core.protocol.wire import pack_bundle, pack_job
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.avoidance import HostAvoidance
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
@@ -571,7 +572,7 @@ class Leasing:
             tenant=group.tenant,
             spec=specs[0],
             token=self.scheduler.ensure_claim(group.slot),
-            shards=("0",),
+            results=ShardResults(shards=("0",)),
             replaces=True,  # only tasks with mode "full" are queued in bulk
             is_command=self.scheduler.is_command,
             has_outdated_nodes=bool(self.scheduler.outdated_nodes),
@@ -647,9 +648,10 @@ class Leasing:
     def _send_jobs(self, node: NodeId, jobs: Jobs) -> None:
         if node == self.scheduler.me:
             self._executor.accept_jobs(node, jobs, self.scheduler.now)
+        elif isinstance(jobs, JobBundle):
+            self.scheduler.effects.append(Send(node, messages.LeaseBundle(pack_bundle(jobs))))
         else:
-            lease = messages.LeaseBundle(jobs) if isinstance(jobs, JobBundle) else messages.LeaseJobs(jobs)
-            self.scheduler.effects.append(Send(node, lease))
+            self.scheduler.effects.append(Send(node, messages.LeaseJobs(list(map(pack_job, jobs)))))
 
     # ---- taking back
 

@@ -9,7 +9,7 @@ from msgspec import json, structs
 from collect_node.plugin import Range, ShardPlan, ordering
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
-from node.core.protocol.jobs import CONCURRENCY_HINT, Job, hash_position
+from node.core.protocol.jobs import CONCURRENCY_HINT, Job, Replay, ShardResults, StepsInput, hash_position
 from node.core.protocol.run_notes import EMPTY, FILLED
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
@@ -411,7 +411,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         if not (related := run.stream_runs.list_related_shards(shard)):
             return narrow(job)
         jobs = (structs.replace(job, key=run.make_job_key(str(task.id), other)) for other in related)
-        return structs.replace(narrow(job), related=tuple(map(narrow, jobs)))
+        return narrow(job).with_related(map(narrow, jobs))
 
     if run.effective.spec.targets:
         return _build_targets_job(task, run, job, nodes=nodes, mesh_id=mesh_id)
@@ -466,8 +466,8 @@ def _build_steps_job(task: LiveTask, run: LiveRun, loaded: FinishedLoad) -> Job:
         token=run.token,
         attempt=run.step.attempt,
         resume=run.step.position,
-        records=loaded.records,
         origin=loaded.run,
+        steps=StepsInput(records=loaded.records),
         pause=task.needs_quorum,
     )
 
@@ -480,21 +480,19 @@ def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job
             stream_runs.states = collect_stream_states(task.facts, without=job.sink_run)
         shards = stream_runs.list_reading_shards(name)
         totals = stream_runs.sum_totals(name)
-        job = structs.replace(
-            job,
-            plan=None,
-            letters=(),
+        results = ShardResults(
             shards=tuple(split_shard_key(shard.key)[1] for shard in shards),
             positions=tuple(hash_position(shard.position) for shard in shards),
             records=totals.written,
             dead=totals.dead,
             skipped=totals.skipped,
             had_records=_may_have_records(stream_runs.states.get(name)),
-            past=structs.replace(build_initial_past(task.submission, mesh_id), accept_sink=is_sink_accepted(task, run)),
         )
+        past = structs.replace(build_initial_past(task.submission, mesh_id), accept_sink=is_sink_accepted(task, run))
+        job = structs.replace(job, plan=None, replay=None, results=results, past=past)
     else:
-        letters = list_replay_records(run.request, task.facts, name) if job.letters else ()
-        job = structs.replace(job, plan=job.plan and structs.replace(job.plan, key=key), letters=letters)
+        replay = job.replay and structs.replace(job.replay, letters=list_replay_records(run.request, task.facts, name))
+        job = structs.replace(job, plan=job.plan and structs.replace(job.plan, key=key), replay=replay)
 
     job = narrow_job(job, stream_runs.plans[name], (stream_runs.states or {}).get(name))
     known = _select_stream(job.known, name)
@@ -572,9 +570,9 @@ def _build_task_job(
     if plans:
         job = _add_source_state(job, task, run)
     if publishes:
-        job = _add_shard_results(job, task, run)
-    if run.request.kind == "letters":
-        job = _add_dead_letters(job, task, run)
+        job = structs.replace(job, results=_sum_shard_results(task, run))
+    if run.request.kind == "letters" and run.request.letters:
+        job = structs.replace(job, replay=_build_replay(task, run))
     return job
 
 
@@ -594,12 +592,10 @@ def _add_source_state(job: Job, task: LiveTask, run: LiveRun) -> Job:
     return structs.replace(job, notes=source_state, replaced=replaced)
 
 
-def _add_shard_results(job: Job, task: LiveTask, run: LiveRun) -> Job:
-    """Give a job that publishes the finished shards, their positions and their totals."""
+def _sum_shard_results(task: LiveTask, run: LiveRun) -> ShardResults:
     finished = run.list_publishable_shards()
     totals = run.shards.sum_totals()
-    return structs.replace(
-        job,
+    return ShardResults(
         shards=finished,
         positions=tuple(hash_position(run.shards[key].position) for key in finished),
         complete=not run.list_failed_shards(),
@@ -610,10 +606,8 @@ def _add_shard_results(job: Job, task: LiveTask, run: LiveRun) -> Job:
     )
 
 
-def _add_dead_letters(job: Job, task: LiveTask, run: LiveRun) -> Job:
-    """Give the job of a replay its records, and what is known about each."""
-    return structs.replace(
-        job,
+def _build_replay(task: LiveTask, run: LiveRun) -> Replay:
+    return Replay(
         letters=list_replay_records(run.request, task.facts),
         passed=count_passed_transforms(run.request, task.facts),
         letter_types=list_letter_types(run.request, task.facts),

@@ -56,7 +56,7 @@ def _explain_kept_result(problem: str) -> str:
 async def refuse_empty_result(run: FinishedRun) -> None:
     """Raise Permanent if publishing the run would replace rows by nothing."""
     facts = run.plugins.facts
-    if facts.job.letters:
+    if facts.job.replay:
         return
     reason = explain_empty_result(facts.spec, facts.registry, run.counts)
     if not reason:
@@ -92,7 +92,8 @@ async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
 
     if not sink.has(Verifiable) or has_placeholder(table):  # it cannot be asked, as at a site
         # A site that was installed again has no history, and is told to take over what the main mesh has.
-        return job.had_records or bool(facts.writes_to_buffer and job.past and job.past.accept_sink)
+        had_records = job.results is not None and job.results.had_records
+        return had_records or bool(facts.writes_to_buffer and job.past and job.past.accept_sink)
     content = await plugins.read_sink_content(index)
     return content.has_records and (replaces or content.history.generation < job.generation)
 

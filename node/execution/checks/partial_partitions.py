@@ -7,11 +7,11 @@ from node.execution.checks.subjects import FinishedRun
 
 async def refuse_partial_partitions(run: FinishedRun) -> None:
     job = run.plugins.facts.job
-    if job.letters:
+    if job.replay:
         problem = "a replay has only the dead letters"
     elif run.counts.dead:
         problem = f"the run has rejected {format_count(run.counts.dead, 'row')}"
-    elif not job.complete:
+    elif job.has_failed_shards:
         problem = "a part of the source could not be read"
     else:
         return

@@ -28,7 +28,7 @@ _TABLES = "\0tables"
 
 async def bind_shared_names(plugins: JobPlugins, tables: Sequence[str] | None = None) -> None:
     """Raise Permanent for a name that matches in no table. `tables`: those that the source selects, if known."""
-    if plugins.facts.job.letters:
+    if plugins.facts.job.replay:
         return
     search = _NameSearch(plugins)
     async with contextlib.AsyncExitStack() as search.stack:

@@ -445,7 +445,7 @@ class NameBinder:
         if not self.needs_sample or not (_has_rows(source) or self._source.declares_fields):
             return result
         # If several tables are collected as one stream, a new table first shows up here, as the label of a batch.
-        is_combined = self._job.stream is None and not self._source.captures_changes and not self._job.letters
+        is_combined = self._job.stream is None and not self._source.captures_changes and not self._job.replay
         if is_combined and stream and not self.admit_table(stream, is_first_look=True):
             return replace(result, records=[], schema=Schema())
 
@@ -494,7 +494,7 @@ class NameBinder:
 
         A record that the main mesh has refused comes back to its site with the field `_site`.
         """
-        is_returned = bool(self._job.letters) and any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
+        is_returned = bool(self._job.replay) and any(table["plugin"] == BUFFER_SINK for table in self.spec.sink)
         markers = _MARKERS | {SITE, SOURCE_SITE} if is_returned else _MARKERS
         return markers.union(self._list_earlier_columns(stream), self.found.columns.get(stream, ()))
 

@@ -127,12 +127,12 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def replayable(self) -> bool:
         """Whether the source can be read again from an earlier position."""
-        return bool(self.job.letters) or self.source_class.replayable
+        return bool(self.job.replay) or self.source_class.replayable
 
     @property
     def needs_rate_limit(self) -> bool:
         """Whether the pipeline applies the rate limit per record, because the source does not apply it itself."""
-        if not self.job.rate or self.job.letters:
+        if not self.job.rate or self.job.replay:
             return False
         return not self.source_class.limits_own_rate
 
@@ -269,9 +269,9 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             consumed=self.spec.expect.consumed,
             reports_deletes=self.source_class.compares_runs,
             mixes_streams=self.spec.combine_streams and not has_placeholder(table),
-            version_field=self.trace_cursor_field() if job.letters else "",
+            version_field=self.trace_cursor_field() if job.replay else "",
             changes=self.captures_changes,
-            cursor_field="" if job.letters or self.spec.expect.consumed else self.choose_marked_field(index),
+            cursor_field="" if job.replay or self.spec.expect.consumed else self.choose_marked_field(index),
         )
 
     def build_copy_context(self, index: int) -> CopyContext:
@@ -292,7 +292,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
             generation=job.generation,
             shards=shards,
             records=records,
-            complete=job.complete,
+            complete=not job.has_failed_shards,
             replaces=self._should_replace(index),
             token=job.token,
             key=add_scope_to_key(key, TARGET) if job.target else key,
@@ -319,7 +319,7 @@ def read_job_facts(job: Job, registry: PluginRegistry) -> JobFacts:
     if job.stream is not None or b"{stream}" in job.spec:
         spec = narrow_spec(spec, job.stream, registry)
     source = str(spec.source["plugin"])
-    captures_changes = job.mode == "incremental" and not job.letters and registry.get_source(source).captures_changes
+    captures_changes = job.mode == "incremental" and not job.replay and registry.get_source(source).captures_changes
     stream_name = job.stream.name if job.stream else ""
     return JobFacts(
         job=job,

@@ -209,12 +209,9 @@ class JobPlugins:
         return _open_plugin(self.initialize_sink(table))
 
     async def create_source(self) -> Source:
-        if self.facts.job.letters:
+        if replay := self.facts.job.replay:
             return ReplaySource(
-                self.facts.job.letters,
-                self.facts.job.letter_types,
-                self.facts.stream,
-                has_tables=self.facts.follows_log,
+                replay.letters, replay.letter_types, self.facts.stream, has_tables=self.facts.follows_log
             )
         if has_endpoints(self.facts.spec):
             return EndpointSource(self.facts, self._create_endpoint)

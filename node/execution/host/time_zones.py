@@ -154,7 +154,7 @@ class JobTimeZones(TimeZones):
         server = self._plugins.source_server
         begins_run = facts.job.key.kind in ("plan", "solo")
         is_needed = (begins_run or _read_record(history) is None) and not (self._stated or self._has_scope)
-        if not is_needed or server.zone is not None or facts.job.letters:
+        if not is_needed or server.zone is not None or facts.job.replay:
             return
 
         if issubclass(facts.source_class, HasTimeZone):
@@ -198,7 +198,7 @@ class JobTimeZones(TimeZones):
     def _review_record(self, stored: ZoneRecord, history: SinkHistory) -> ZoneRecord:
         """Compare the recorded zones with those of the servers, and choose the run that tells of a difference."""
         job = self._facts.job
-        if job.past is None or job.key.kind == "publish" or job.letters:
+        if job.past is None or job.key.kind == "publish" or job.replay:
             return stored
         wanted = self._choose_server_zones()
         if wanted == stored.zones:

@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import errno
 import functools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -46,6 +46,8 @@ from node.core.protocol.jobs import (
     JobCounts,
     JobReport,
     PlannedReport,
+    ShardResults,
+    StepsInput,
     StoppedReport,
     hash_position,
 )
@@ -161,11 +163,10 @@ class JobRun:
             self.control.close()
             await self._close_plugins()
 
-        if self._pipeline is not None:
-            report = msgspec.structs.replace(report, **self._pipeline.progress.build_final_fields())
-        report = msgspec.structs.replace(report, seconds=self._host.monotonic() - self._started)
+        progress: Mapping[str, object] = self._pipeline.progress.build_final_fields() if self._pipeline else {}
+        report = msgspec.structs.replace(report, **progress, seconds=self._host.monotonic() - self._started)
         job = self.job
-        from_start = job.key.kind == "solo" and job.resume is None and not job.letters
+        from_start = job.key.kind == "solo" and job.resume is None and not job.replay
         self.ran_without_waiting = (
             from_start and report.state == "done" and not waited and not self._host.turn.is_over()
         )
@@ -205,12 +206,14 @@ class JobRun:
             case "shard" | "solo" as kind:
                 return await self._run_shard(publish=kind == "solo")
             case "publish":
-                await self._publish_run(self.job.shards, JobCounts(written=self.job.records))
+                assert self.job.results is not None
+                await self._publish_run(self.job.results.shards, JobCounts(written=self.job.results.records))
                 counts = self.plugins.notices.pending.select_warnings()
                 counts.writes = self.plugins.notices.sum_writes()
                 return DoneReport(**self.job.report_header, counts=counts)
             case "steps":
-                return await self._run_steps()
+                assert self.job.steps is not None
+                return await self._run_steps(self.job.steps)
             case "warm":
                 await self.control.wait_interruptibly(self._warm_plugins)
                 return DoneReport(**self.job.report_header)
@@ -282,8 +285,8 @@ class JobRun:
         await SinkServer(self.plugins, self.control, describe_error).serve_requests()
         return self._describe_end(has_finished=not self.control.stop_reason)
 
-    async def _run_steps(self) -> JobReport:
-        steps = StepRunner(self.plugins, self._emit)
+    async def _run_steps(self, given: StepsInput) -> JobReport:
+        steps = StepRunner(self.plugins, given, self._emit)
         try:
             finished = await self.control.wait_interruptibly(steps.run_steps)
         finally:
@@ -366,7 +369,7 @@ class JobRun:
 
     async def _run_shard(self, *, publish: bool) -> JobReport:
         # This is an incremental solo job at a site, which writes to a buffer. A replay (`letters`) uses no cursor.
-        if publish and self.job.since is not None and not self.job.letters and self.plugins.facts.writes_to_buffer:
+        if publish and self.job.since is not None and not self.job.replay and self.plugins.facts.writes_to_buffer:
             await self._agree_on_cursor()
         # A sink that runs on another node can ask this job to commit and stop.
         if self.job.sink_nodes:
@@ -418,19 +421,20 @@ class JobRun:
 
     async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
         """Check all sinks before any of them publishes. `counts`: all written records, and what this job left out."""
-        counts = _add_job_counts(self.job, counts)
+        results = self.job.results or ShardResults()
+        counts = _add_shard_counts(results, counts)
         progress = self._pipeline.progress if self._pipeline else None
         await check_finished_run(FinishedRun(self.plugins, counts, progress))
         await self._create_verified_sinks()
 
         end = Checkpoint(progress.position, counts.written, progress.max_cursor) if progress else None
-        is_related = self.job.related or (self.job.stream and self.job.stream.has_triggers)
+        is_related = results.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
             self._step = f"sink {self.plugins.facts.spec.sink[index]['plugin']}"
             await remove_missing_rows(self.plugins, index, sink, counts)
             summary = _summarize_run(self.plugins, index, shards, counts, end)
             if is_related and isinstance(sink, HasReferences):
-                related = await self._summarize_related_runs(index)
+                related = await self._summarize_related_runs(results.related, index)
                 await sink.publish_together({self.plugins.facts.spec.sink[index]["table"]: summary, **related})
             else:
                 await sink.publish(summary)
@@ -438,26 +442,28 @@ class JobRun:
                 await store_fingerprint(self.plugins, index, sink)
             await warn_of_separate_twin(self.plugins, index, sink, summary)
 
-    async def _summarize_related_runs(self, index: int) -> dict[str, RunSummary]:
+    async def _summarize_related_runs(self, jobs: Iterable[Job], index: int) -> dict[str, RunSummary]:
         """Check the related streams as their own jobs do. One that fails is left out, and its own job reports why."""
         runs = {}
-        for job in self.job.related:
+        for job in jobs:
             routed = msgspec.structs.replace(
                 job, policy=self.job.policy, sink_nodes=self.job.sink_nodes, checkpoint_key=self.job.checkpoint_key
             )
             plugins = self.plugins.derive_plugins(routed)
 
-            counts = _add_job_counts(job, JobCounts(written=job.records))
+            results = job.results
+            assert results is not None
+            counts = _add_shard_counts(results, JobCounts(written=results.records))
             with contextlib.suppress(Permanent, ShardsLost):
                 await check_finished_run(FinishedRun(plugins, counts))
                 async with plugins.open_sink(index) as sink:
                     verifiable = require_capability(sink, Verifiable)
                     await verify_sink(plugins, index, verifiable)
-                    reported = dict(zip(job.shards, job.positions, strict=True))
+                    reported = dict(zip(results.shards, results.positions, strict=True))
                     await require_shards(plugins.facts, plugins.notices, index, verifiable, reported)
                     await review_unseen_rows(plugins, index, sink, counts)
                 self.plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
-                runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins, index, job.shards, counts)
+                runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins, index, results.shards, counts)
         return runs
 
     async def _create_verified_sinks(self) -> None:
@@ -479,7 +485,10 @@ class JobRun:
         """Map each finished shard to the digest of its last position."""
         if self._pipeline is not None:
             return {"0": hash_position(self._pipeline.progress.position)}
-        return dict(zip(self.job.shards, self.job.positions, strict=False))  # an older steward sends none
+
+        results = self.job.results
+        assert results is not None  # without a pipeline, only the kind "publish" publishes
+        return dict(zip(results.shards, results.positions, strict=False))  # an older steward sends none
 
     def _describe_result(self, result: object) -> DoneReport:
         """Return the last report of a job that belongs to no run."""
@@ -536,9 +545,9 @@ class JobRun:
                 self.plugins.notices.log_event("a plugin failed to close", error=type(error).__name__)
 
 
-def _add_job_counts(job: Job, counts: JobCounts) -> JobCounts:
+def _add_shard_counts(results: ShardResults, counts: JobCounts) -> JobCounts:
     """Add the records that the finished shards of a run have left out."""
-    return msgspec.structs.replace(counts, skipped=counts.skipped + job.skipped, dead=counts.dead + job.dead)
+    return msgspec.structs.replace(counts, skipped=counts.skipped + results.skipped, dead=counts.dead + results.dead)
 
 
 def _summarize_run(

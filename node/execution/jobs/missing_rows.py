@@ -74,7 +74,7 @@ async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, count
     """Apply `on_delete` before a run is published, or say why rows stay. The sink must be verified."""
     facts = plugins.facts
     compares_keys = sweeps_by_keys(facts, index) or (_follows_cursor_runs(plugins, index) and _has_window(facts))
-    if facts.job.complete and compares_keys:
+    if compares_keys and not facts.job.has_failed_shards:
         await _KeySweep(plugins, index, sink).run()
     await review_unseen_rows(plugins, index, sink, counts)
 
@@ -82,7 +82,7 @@ async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, count
 async def review_unseen_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
     """Count the rows that the publication of a full run would delete, and warn if they must stay."""
     facts = plugins.facts
-    deletes_unseen_rows = facts.job.complete and not counts.dead and _follows_cursor_runs(plugins, index)
+    deletes_unseen_rows = _follows_cursor_runs(plugins, index) and not (counts.dead or facts.job.has_failed_shards)
     if deletes_unseen_rows and not _has_window(facts):
         await _KeySweep(plugins, index, sink).review_unseen_rows(counts.written)
 

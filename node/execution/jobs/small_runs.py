@@ -120,7 +120,7 @@ def may_commit_at_once(facts: JobFacts) -> bool:
     """Check whether the job begins a run that can be read again, and that is no more than rows for one table."""
     job = facts.job
     has_sink = find_group_sink(facts) or (job.key.kind == "plan" and stages_files(facts))
-    if not has_sink or job.past is None or job.resume is not None or job.letters:
+    if not has_sink or job.past is None or job.resume is not None or job.replay:
         return False
     if sweeps_by_keys(facts, 0):  # the keys are compared between the last commit and the publication
         return False

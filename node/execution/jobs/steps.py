@@ -7,7 +7,7 @@ from collections.abc import Callable
 from collect_node.plugin import Permanent, Retryable, Sink, Verifiable
 from collect_node.plugin.time_zones import UTC, normalize_zone
 from collect_node.schema.spec import StepSpec
-from node.core.protocol.jobs import JobReport, ProgressReport
+from node.core.protocol.jobs import JobReport, ProgressReport, StepsInput
 from node.error_summary import OUTPUT_SEPARATOR
 from node.execution.host.environment import read_original_variables
 from node.execution.host.plugins import JobPlugins
@@ -28,8 +28,9 @@ class StepRunner:
     `done`: the number of steps that have succeeded. It is the job's position, so the next attempt skips them.
     """
 
-    def __init__(self, plugins: JobPlugins, emit: Callable[[JobReport], None]) -> None:
+    def __init__(self, plugins: JobPlugins, given: StepsInput, emit: Callable[[JobReport], None]) -> None:
         self._plugins = plugins
+        self._given = given
         self._emit = emit
         self.done: int = plugins.facts.job.resume or 0
         self.label = ""
@@ -109,7 +110,7 @@ class StepRunner:
             "COLLECT_TASK": plugins.facts.spec.name or plugins.facts.job.key.task,
             "COLLECT_TENANT": plugins.facts.job.tenant,
             "COLLECT_RUN": plugins.facts.job.sink_run,
-            "COLLECT_RECORDS": str(plugins.facts.job.records),
+            "COLLECT_RECORDS": str(self._given.records),
         }
         if plugins.process_host.policy.has_caller_rights:
             own = {name: value for name, value in read_original_variables().items() if name not in step.env}

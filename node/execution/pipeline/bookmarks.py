@@ -93,7 +93,7 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
 
     draft = get_draft(job)
     # Only `collect copy` has a draft, and only a job that plans or publishes has `past`. `complete`: no shard failed.
-    if draft is None or job.past is None or not job.complete:
+    if draft is None or job.past is None or job.has_failed_shards:
         return None
 
     names = (job.names or BoundNames()).add(job.run_names).add(plugins.binder.found)

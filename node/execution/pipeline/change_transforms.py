@@ -76,7 +76,7 @@ class ComparedTransforms(TracedTransforms):
             return self.apply(batch, letters)
 
         rows = remove_fields(batch, [CHANGE])
-        is_replay = bool(self._plugins.facts.job.letters)
+        is_replay = bool(self._plugins.facts.job.replay)
         deletes = [number for number, kind in enumerate(kinds) if kind == "delete" and not is_replay]
         others = sorted(set(range(len(kinds))).difference(deletes))
 

@@ -98,8 +98,9 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
     facts = plugins.facts
     job = facts.job
     table = batch.stream if facts.follows_log else facts.stream_name  # a replay cannot name a single stream
+    replay = job.replay
     # A replay has one dead letter in each batch, and its positions count from 1.
-    letter_run = job.letter_runs[batch.end - 1] if job.letter_runs else ""
+    letter_run = replay.letter_runs[batch.end - 1] if replay and replay.letter_runs else ""
 
     for step, secret, key in _iter_mask_keys(plugins, transforms, table):
         known = _list_known(plugins, table, secret)
@@ -115,7 +116,8 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
 
         expected = buffered or _select_before_reload(plugins, known, reset) or of_table or inherited
         _require_same_key(plugins, table, secret, key, expected)
-        if job.letter_runs and job.passed[batch.end - 1] > step:  # the dead letter has passed this mask already
+        is_masked_already = replay is not None and replay.count_passed_transforms(batch.end) > step
+        if letter_run and is_masked_already:
             _check_masked_letter(facts, known, letter_run, key)
 
         if facts.writes_to_buffer and not buffered:
@@ -123,7 +125,7 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
             plugins.buffer_facts.mask_keys[table, secret] = UsedKey(table, secret, reset, check_value)
         if _keeps_rows(facts) and not of_table:
             _bind_table_key(plugins, table, secret, key, reset)
-        if job.letters and not facts.follows_log:  # the sink then names the replay as its published run
+        if job.replay and not facts.follows_log:  # the sink then names the replay as its published run
             _bind_run_key(plugins, secret, key)
 
 

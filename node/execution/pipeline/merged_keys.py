@@ -32,7 +32,7 @@ class SharedKey(Permanent):
 
 def list_merged_keys(facts: JobFacts) -> list[tuple[str, ...]]:
     """List the keys of the sinks that keep one row for each key, and get the rows of several tables in one place."""
-    if facts.stream_name or facts.captures_changes or facts.job.letters:
+    if facts.stream_name or facts.captures_changes or facts.job.replay:
         return []
 
     keys = [

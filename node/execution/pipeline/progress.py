@@ -61,6 +61,8 @@ class ShardProgress:
 
     def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[JobReport], None]) -> None:
         self._job = job = plugins.facts.job
+        self._reported_records = self._job.results.records if self._job.results else 0
+        """Those that the steward has from earlier attempts at a solo job."""
         self.cadence = cadence
         self._emit = emit
         self._field = (job.since.field or None) if job.since else None
@@ -115,7 +117,7 @@ class ShardProgress:
     @property
     def written_records(self) -> int:
         """Records that the sink has taken in all attempts, committed or not."""
-        return (self._job.records if self._initial_records is None else self._initial_records) + self._live.written
+        return (self._reported_records if self._initial_records is None else self._initial_records) + self._live.written
 
     @property
     def has_read_records(self) -> bool:
@@ -136,7 +138,7 @@ class ShardProgress:
         """
         has_lost_records = False
         if stored.committed_records is not None:
-            has_lost_records = stored.committed_records < max(self._job.records, self.records)
+            has_lost_records = stored.committed_records < max(self._reported_records, self.records)
             self._initial_records = stored.committed_records - self.counts.written
 
         if self._field is not None:
@@ -202,7 +204,7 @@ class ShardProgress:
         self._live.skipped += skipped
 
     def list_uncommitted_letters(self) -> list[DeadLetter]:
-        stable_positions = self._job.letters or (
+        stable_positions = self._job.replay or (
             self._plugins.facts.source_class.deterministic and self._plugins.facts.replayable
         )
         return self.letters.uncommitted if stable_positions else add_digests(self.letters.uncommitted, self.start)
@@ -211,7 +213,7 @@ class ShardProgress:
         """Write dead letters to the task's ledger. False: the reports must carry them instead. Raises Retryable."""
         job = self._job
         ask = self._plugins.process_host.ask
-        if ask is None or job.letters:
+        if ask is None or job.replay:
             return False
         key = job.key
         if job.target:  # the ledger knows only the job that runs all targets of the shard

@@ -44,7 +44,7 @@ def needs_provenance(facts: JobFacts, index: int) -> bool:
 
 def sweeps_by_keys(facts: JobFacts, index: int) -> bool:
     """Check whether the run has a cursor and `on_delete`, and so can find deletes only by listing keys."""
-    is_incremental = facts.job.mode == "incremental" and not facts.job.letters
+    is_incremental = facts.job.mode == "incremental" and not facts.job.replay
     return is_incremental and deletes_rows(facts.spec.sink[index]) and needs_provenance(facts, index)
 
 

@@ -517,7 +517,7 @@ async def _resolve_conflict(
             check=state.rows,
             pending=pending,
             went_back=_lacks_last_run(job, job.past, state.history),
-            has_begun=not may_rewind or bool(job.letters) or begun_run == job.sink_run,
+            has_begun=not may_rewind or bool(job.replay) or begun_run == job.sink_run,
             keeps_marks=bool(identity and identity.keeps_marks),
             has_deleted=bool(identity and identity.provenance and identity.provenance.has_deleted),
             is_settled=begun_run == state.history.run,

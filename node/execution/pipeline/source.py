@@ -4,13 +4,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from msgspec.structs import replace
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    Permanent,
-    Position,
-    Source,
-)
+from collect_node.plugin import Batch, CollectContext, Permanent, Position, Source
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.sinks import ShardSinks, is_same_position
 from node.execution.pipeline.transforms import check_batch_type
@@ -35,7 +29,7 @@ class ShardSource:
     def repeats_batches(self) -> bool:
         """Whether reading the committed batches again gives the same counts. A target would read them all."""
         facts = self._plugins.facts
-        return not (facts.job.letters or facts.job.target) and facts.source_class.deterministic
+        return not (facts.job.replay or facts.job.target) and facts.source_class.deterministic
 
     async def open(self, resume: Position, sinks: ShardSinks) -> tuple[Source, CollectContext]:
         """Create the plugin, and the context with which it gives its records in the best form for these sinks."""

@@ -99,17 +99,17 @@ class ShardTransforms:
 
         A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
         """
-        passed = self._facts.job.passed
+        replay = self._facts.job.replay
         binder = self._plugins.binder
         stream = self._facts.stream_name or batch.stream
-        binds = binder.is_needed and not self._facts.job.letters and bool(batch.records or batch.schema.fields)
+        binds = binder.is_needed and not replay and bool(batch.records or batch.schema.fields)
         if binds:
             binder.check_streams(batch.stream)
 
         dropped: list[Dropped] = []
         received = batch
         result = batch
-        for index in range(passed[batch.end - 1] if passed else 0, len(self._transforms)):
+        for index in range(replay.count_passed_transforms(batch.end) if replay else 0, len(self._transforms)):
             received = result
             result = self._apply_step(index, received, letters)
             if binds:  # only now, because the transform itself may have a more exact error

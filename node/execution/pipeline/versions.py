@@ -113,7 +113,7 @@ def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | No
     facts = plugins.facts
     section = facts.spec.incremental
     table = facts.spec.sink[index]
-    if section is None or facts.job.letters or table.get("mode") != "upsert" or not table.get("key"):
+    if section is None or facts.job.replay or table.get("mode") != "upsert" or not table.get("key"):
         return None
     is_unordered = facts.source_class.repeats_keys
     return VersionFilter(plugins, index, facts.trace_cursor_field() or section.field) if is_unordered else None

@@ -73,7 +73,7 @@ def build_pipeline(
 ) -> Pipeline:
     """`emit` receives the progress reports. `sinks`, `source`: in place of those that the task names."""
     host = plugins.process_host
-    progress = ShardProgress(plugins, _SINGLE_COMMIT if plugins.facts.job.letters else host.cadence, emit)
+    progress = ShardProgress(plugins, _SINGLE_COMMIT if plugins.facts.job.replay else host.cadence, emit)
     reader = ShardSource(plugins, source or plugins.create_source)
     sinks = sinks or ShardSinks(plugins)
     stages = [stage(plugins, reader, sinks, progress, control) for stage in list_stages(plugins)]

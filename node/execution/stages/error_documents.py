@@ -47,7 +47,7 @@ class ErrorDocumentStage(Stage):
 def may_replace_by_document(facts: JobFacts) -> bool:
     """Check whether the run replaces rows, and its source could take an error document for data."""
     replaces = any(replaces_rows(facts, index) for index in range(len(facts.spec.sink)))
-    return replaces and not (facts.job.letters or facts.source_class.reads_tables)
+    return replaces and not (facts.job.replay or facts.source_class.reads_tables)
 
 
 def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> Batch:

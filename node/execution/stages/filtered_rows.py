@@ -322,7 +322,7 @@ def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[Filte
     """
     facts = plugins.facts
     # A replay (`letters`) reads no new versions of rows, and a change stream makes its deletes in `change_transforms`.
-    if facts.job.mode != "incremental" or facts.job.letters or facts.follows_log:
+    if facts.job.mode != "incremental" or facts.job.replay or facts.follows_log:
         return []
     steps = facts.bind_transforms()
     if all(plugin.describe_names(options).keeps_rows for plugin, options in steps):

@@ -20,7 +20,7 @@ def appends_for_lack_of_key(facts: JobFacts) -> bool:
     if job.since is None or not job.since.field:
         return False
     # Leave out a replay of dead letters, one of several streams, and a site, which does not know the real sink.
-    if job.letters or facts.stream_name or facts.writes_to_buffer:
+    if job.replay or facts.stream_name or facts.writes_to_buffer:
         return False
     if knows_keys(facts.source_class) or job.since.field.casefold() in ID_FIELDS:  # an edit does not raise an id
         return False

@@ -2,10 +2,7 @@
 
 import functools
 
-from collect_node.plugin import (
-    Batch,
-    blame_table,
-)
+from collect_node.plugin import Batch, blame_table
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.mask_keys import bind_solo_keys
@@ -28,7 +25,7 @@ class TransformStage(Stage):
         return create_transforms(self.plugins)
 
     async def start(self) -> None:
-        is_replay = self.plugins.facts.job.letters
+        is_replay = self.plugins.facts.job.replay is not None
         self._published_run = (await read_hashed_history(self.plugins, 0)).run if is_replay else None
 
     def name_step(self) -> str:

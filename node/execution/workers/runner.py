@@ -384,7 +384,7 @@ class Runner:
         if b'"code"' in facts.job.spec and list_sent_offers(spec):  # only a worker may import it
             return False
         # A job that publishes, and a replay of dead letters, do not read from the source.
-        if kind != "publish" and not facts.job.letters and not facts.source_class.inline:
+        if kind != "publish" and not facts.job.replay and not facts.source_class.inline:
             return False
         if kind != "plan" and not all(registry.get_sink(str(sink["plugin"])).inline for sink in spec.sink):
             return False

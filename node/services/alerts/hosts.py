@@ -24,6 +24,7 @@ from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core.change_view import is_cancelled
 from node.core.protocol.jobs import Job
+from node.core.protocol.wire import WireJob, pack_job, unpack_job
 from node.core.scheduling.task import LiveTask
 from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job, build_table_probe_job
 from node.problems import Refused
@@ -46,7 +47,7 @@ _WEB_SERVER = re.compile(r"(https?://)(?:[^/?#]*@)?([^/?#{}@]+)(?:[/?#]|$)")
 class RetestConnection(Call[bool], name="connection-retest"):
     """A steward -> a node that could not connect: run this connection test. The answer is whether it has succeeded."""
 
-    job: Job
+    job: WireJob
 
 
 class _Route(NamedTuple):
@@ -148,7 +149,9 @@ class HostWatcher:
         async with self._test_places:
             began_ms = read_wall_ms()
             with contextlib.suppress(NoAnswer, Refused):
-                if await self._host.rpc.call_node(route.node, RetestConnection(job), timeout=3 * PROBE_TIMEOUT):
+                if await self._host.rpc.call_node(
+                    route.node, RetestConnection(pack_job(job)), timeout=3 * PROBE_TIMEOUT
+                ):
                     self._connected_ms[route] = began_ms
                     self._failing_routes.discard(route)
                     return
@@ -156,7 +159,7 @@ class HostWatcher:
 
     @handles
     async def _retest_here(self, call: RetestConnection) -> bool:
-        report = await self._host.run_in_worker(call.job, 2 * PROBE_TIMEOUT)
+        report = await self._host.run_in_worker(unpack_job(call.job), 2 * PROBE_TIMEOUT)
         return report.state == "done"
 
 

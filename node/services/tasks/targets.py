@@ -18,7 +18,7 @@ from node.api.request import Confirmed, PageSize, TargetId
 from node.api.route import get, post
 from node.calls import Call, R, handles
 from node.core.protocol.jobs import Job, JobKey, JobReport
-from node.core.protocol.wire import WireReport, pack_report, unpack_report
+from node.core.protocol.wire import WireJob, WireReport, pack_job, pack_report, unpack_job, unpack_report
 from node.execution.host.job_calls import JobCall
 from node.problems import Refused, build_refusal, require_confirmation
 from node.runtime.calls import NoAnswer
@@ -68,7 +68,7 @@ class FindTargetSink(TaskCall[TargetSink], name="target-sink"):
 class RunTargetJob(Call[WireReport], name="target-job"):
     """Any node -> a node that can reach the sink: run a job of `node.targets.requests`."""
 
-    job: Job
+    job: WireJob
 
 
 class EraseTargetLines(Call[int], name="erase-target-lines"):
@@ -176,7 +176,9 @@ class TaskTargets:
     async def _send_job(self, sink: TargetSink, kind: str, call: JobCall[R]) -> JobReport:
         job = Job(key=JobKey(sink.task, uuid.uuid4().hex, kind), tenant=sink.tenant, spec=sink.spec, token=NO_TOKEN)
         try:
-            wire = await self.host.rpc.call_node(sink.node, RunTargetJob(call.to_job(job)), timeout=TIMEOUTS[kind] + 2)
+            wire = await self.host.rpc.call_node(
+                sink.node, RunTargetJob(pack_job(call.to_job(job))), timeout=TIMEOUTS[kind] + 2
+            )
         except NoAnswer as error:
             raise build_refusal(503, "no-node", f"the sink, which has the targets, was not reached: {error}") from None
         return unpack_report(wire)
@@ -188,7 +190,7 @@ class TaskTargets:
 
     @handles
     async def _run_job(self, call: RunTargetJob) -> WireReport:
-        return pack_report(await self.host.run_in_worker(call.job, TIMEOUTS[call.job.key.kind]))
+        return pack_report(await self.host.run_in_worker(unpack_job(call.job), TIMEOUTS[call.job.key.kind]))
 
     @handles
     async def _find_sink(self, call: FindTargetSink) -> TargetSink:

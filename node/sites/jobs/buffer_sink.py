@@ -96,7 +96,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         self._shard = replace(self._shard, shard=context.shard)
         continues = bool(job.past and job.past.last_run)
         created_ms = job.past.created_ms[0] if job.past else None
-        call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.letters), created_ms)
+        call = calls.OpenBuffer(self._shard, msgspec.msgpack.encode(run), continues, bool(job.replay), created_ms)
         opened = await self._call_node(call)
 
         self._stored = stored = opened.state

@@ -19,9 +19,9 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
 
     Raises Permanent if the key of the sink would not name the renamed field.
     """
-    # In a replay of dead letters, `passed` says for each record how many transforms it has been through.
-    passed = plugins.facts.job.passed
-    if passed and passed[batch.end - 1] >= AFTER_ALL_TRANSFORMS - 1:  # a sink has refused it, so it was renamed before
+    # A sink has refused this dead letter, so it was renamed before.
+    replay = plugins.facts.job.replay
+    if replay and replay.count_passed_transforms(batch.end) >= AFTER_ALL_TRANSFORMS - 1:
         return batch
 
     fields = list_batch_fields(batch)

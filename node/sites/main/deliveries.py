@@ -12,6 +12,7 @@ from node.api.request import read_body
 from node.api.route import post
 from node.api.signature import Param
 from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.wire import pack_job
 from node.execution.host.job_calls import ReceiveJob
 from node.problems import build_refusal
 from node.remote.session_calls import MAX_SESSION_BYTES, ExchangeSession, OpenSession, SessionOutput
@@ -86,7 +87,7 @@ class DeliveryRoutes:
         encoded = msgspec.json.encode(msgspec.structs.replace(spec, limits=Limits()))
         job = Job(key=key, tenant=spec.tenant, spec=encoded, token=NO_TOKEN, mode=spec.mode, site=site)
         job = ReceiveJob(task.list_earlier_specs()).to_job(job)
-        return await self._host.rpc.call_local(OpenSession(job, task.roots, task.origin, site))
+        return await self._host.rpc.call_local(OpenSession(pack_job(job), task.roots, task.origin, site))
 
     async def _exchange_data(self, call: ExchangeSession) -> SessionOutput:
         """Pass a request to its session. If it waits, collect further answers for up to GATHER_SECONDS."""

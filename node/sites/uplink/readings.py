@@ -17,6 +17,7 @@ from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Task
 from node.clock import read_wall_ms
 from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.wire import pack_job
 from node.problems import Refused
 from node.remote.session_calls import MAX_SESSION_BYTES, CloseSession, ExchangeSession, OpenSession, SessionOutput
 from node.remote.streams import FrameReader, encode_frame
@@ -133,7 +134,7 @@ class SourceReadings:
         spec = build_companion(msgspec.convert(task.spec, TaskSpec), Comparison(task=task.id), REQUESTED)
         key = JobKey(f"{task.id}.{REQUESTED}", "", "serve-source")  # the task has other bound names than its companion
         job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN, load_ms=read_wall_ms())
-        local = await call(OpenSession(job, node=self._host.core.me))
+        local = await call(OpenSession(pack_job(job), node=self._host.core.me))
         try:
             output = SessionOutput()
             while not output.has_ended:

@@ -11,7 +11,7 @@ import msgspec
 
 from collect_node.plugin import Batch, CollectContext, PluginContext, PluginOptions, Record, Source
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.protocol.jobs import Job, JobKey, JobReport, ShardResults
 from node.core.protocol.wire import WireReport, pack_report
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
@@ -103,7 +103,8 @@ class InProcessWorker:
         plans = (await self._run_job(run, "plan", **job)).plans
         done = [await self._run_job(run, "shard", plan.key, plan=plan, **job) for plan in plans]
         written = sum(report.counts.written for report in done)
-        await self._run_job(run, "publish", shards=tuple(plan.key for plan in plans), records=written)
+        results = ShardResults(shards=tuple(plan.key for plan in plans), records=written)
+        await self._run_job(run, "publish", results=results)
         return written
 
     def _load_plugins(self, run: "TaskRun", kind: str, shard: str = "", **fields: Any) -> JobPlugins:

@@ -10,7 +10,7 @@ import pytest
 
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
-from node.core.protocol.wire import WireReport, pack_report
+from node.core.protocol.wire import WireJob, WireReport, pack_report, unpack_job
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import Cadence, PluginHost
@@ -46,7 +46,7 @@ def job(
     )
     key = JobKey("task", "run", kind, {"shard": "part-0", "solo": "0"}.get(kind, ""))
     defaults: dict[str, Any] = {"key": key, "tenant": "default", "token": (1, "node", 1)}
-    return Job(spec=msgspec.json.encode(task_spec), **(defaults | fields))
+    return unpack_job(WireJob(spec=msgspec.json.encode(task_spec), **(defaults | fields)))
 
 
 class JobHarness:

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from gossip.member import MemberState
 from node.core.protocol import messages
 from node.core.protocol.jobs import BundleReport, JobBundle, JobCounts, JobKey
+from node.core.protocol.wire import pack_bundle
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
 
 
@@ -173,7 +174,7 @@ def test_members_that_are_leased_again_after_their_success_do_not_run() -> None:
     deliver_messages(steward, other)
     report_success(other, other.bundles[0], list(other.jobs))
     other.outbox.clear()
-    steward.outbox.append((other.name, messages.LeaseBundle(other.bundles[0])))
+    steward.outbox.append((other.name, messages.LeaseBundle(pack_bundle(other.bundles[0]))))
     deliver_messages(steward, other)
     assert (set(map(steward.run_state, tasks)), len(other.started)) == ({"succeeded"}, 4)
 

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from node.core.protocol.jobs import DeadLetter, JobCounts
+from node.core.protocol.wire import pack_job
 from sharding.ids import parse_task_id
 from state import facts as model
 from state import merge
@@ -71,7 +72,7 @@ def receive_foreign_replay(harness: CoreHarness, run: str, cleared: list[str]) -
 def test_letters_leave_the_list_when_the_replay_is_published(harness: CoreHarness) -> None:
     request_replay(harness, RUNS[0])
     job = harness.only_job("shard")
-    assert len(job.letters) == 2
+    assert len(pack_job(job).letters) == 2
     harness.end_job(job, counts=JobCounts(2, 2))
     harness.advance()
     assert len(list_letter_ids(harness)) == 2
@@ -84,7 +85,9 @@ def test_a_record_is_replayed_from_the_step_that_refused_it(harness: CoreHarness
     """Steps 1 and 2 of this task were transforms; they have changed the second record already."""
     request_replay(harness, RUNS[0])
     job = harness.only_job("shard")
-    steps = {letter["edited"]: passed for letter, passed in zip(job.letters, job.passed, strict=True)}
+    steps = {
+        letter["edited"]: passed for letter, passed in zip(pack_job(job).letters, pack_job(job).passed, strict=True)
+    }
     submission, place = harness.locate_task(get_task_id(harness))
     positions = {letter.id: letter.position for _, letter in merge.list_dead_letters(submission.tasks[place])}
     assert {tuple(positions[name]): passed for name, passed in steps.items()} == {(9, 1, 0): 0, (9, 3, 0): 2}
@@ -119,7 +122,7 @@ def test_two_replays_of_one_letter_deliver_it_once(harness: CoreHarness) -> None
     harness.advance()
     assert list_letter_ids(harness) == [first]
     job = harness.only_job("shard")
-    assert (job.key.run, job.letters) == (RUNS[1], ({"edited": first}, None))
+    assert (job.key.run, pack_job(job).letters) == (RUNS[1], ({"edited": first}, None))
     harness.end_job(job, counts=JobCounts(1, 1))
     harness.advance()
     harness.end_job(harness.only_job("publish"))
@@ -140,7 +143,7 @@ def test_a_dead_letter_keeps_its_number_when_one_before_it_is_cleared(harness: C
     assert list_letter_ids(harness) == [second]
     harness.advance(10)
     job = harness.only_job("shard")
-    assert job.letters == (None, {"edited": second})
+    assert pack_job(job).letters == (None, {"edited": second})
     harness.end_job(job, counts=JobCounts(1, 0, 0, 1), letters=(make_letter([2, 1, 0]),))
     harness.advance()
     harness.end_job(harness.only_job("publish"))

@@ -2,6 +2,7 @@
 
 import pytest
 
+from node.core.protocol.wire import pack_job
 from node.core.scheduling.dependencies import UpstreamState, UpstreamTask
 from node.core.user_facts import derive_run_id
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_spec
@@ -78,7 +79,7 @@ def test_a_new_steward_runs_only_the_steps_and_keeps_the_cursor() -> None:
     advance_all(harnesses, 3)
     complete_run(harnesses, task, max_cursor=7)
     steward = find_steward(harnesses, task)
-    assert steward.only_job("steps").records == 1
+    assert pack_job(steward.only_job("steps")).records == 1
     rest = fail_over(harnesses, steward)
     assert [job.key.kind for harness in rest for job in harness.jobs.values()] == ["steps"]
     finish_jobs(rest)

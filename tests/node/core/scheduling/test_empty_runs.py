@@ -3,6 +3,7 @@
 import pytest
 
 from node.core.protocol.jobs import JobCounts
+from node.core.protocol.wire import pack_job
 from state.facts import Drops
 from tests.node.core.harness import CoreHarness, make_spec
 
@@ -50,7 +51,7 @@ def test_the_job_that_publishes_learns_what_an_empty_run_would_replace() -> None
     harness.end_plan(harness.only_job("plan"), "x")
     harness.end_job(harness.only_job("shard"), counts=JobCounts(read=5, skipped=2, dead=3))
     harness.advance()
-    job = harness.only_job("publish")
+    job = pack_job(harness.only_job("publish"))
     assert (job.records, job.skipped, job.dead, job.had_records) == (0, 2, 3, True)
 
 
@@ -72,10 +73,10 @@ def test_an_empty_full_run_is_published_if_zero_records_are_expected() -> None:
 def test_a_solo_job_learns_whether_records_were_published() -> None:
     harness = start_single_node()
     (task,) = harness.submit(make_spec())
-    assert not harness.only_job("solo").had_records
+    assert not pack_job(harness.only_job("solo")).had_records
     harness.end_job(harness.only_job("solo"), written=5)
     request_second_run(harness, task)
-    assert harness.only_job("solo").had_records
+    assert pack_job(harness.only_job("solo")).had_records
 
 
 def test_a_small_first_run_gets_the_expected_records_as_its_minimum() -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from node.core.protocol.wire import pack_job
 from node.core.scheduling import steward
 from tests.node.core.harness import CoreHarness, make_member, make_node_facts, make_spec
 
@@ -36,7 +37,7 @@ def count_lines_per_shard(count: int) -> float:
     finally:
         sys.settrace(before)
     harness.advance()
-    assert harness.only_job("publish", task).shards == tuple(f"{number:06}" for number in range(count))
+    assert pack_job(harness.only_job("publish", task)).shards == tuple(f"{number:06}" for number in range(count))
     return lines / count
 
 

@@ -5,6 +5,7 @@ from msgspec.structs import replace
 
 from node.core import user_facts
 from node.core.protocol.jobs import Job, hash_position
+from node.core.protocol.wire import pack_job
 from node.core.scheduling.results import MAX_REPEATS
 from node.core.scheduling.run_start import list_covered_range_parts
 from state.facts import FIRST_RUN, SubmitPart
@@ -41,7 +42,7 @@ def test_only_lost_shards_are_repeated_and_the_cursor_comes_from_the_repetition(
     for job, max_cursor in zip(harness.find_jobs("shard"), [5, 9], strict=True):
         harness.end_job(job, written=10, position=10, max_cursor=max_cursor)
     harness.advance()
-    assert harness.only_job("publish").positions == (hash_position(10),) * 2
+    assert pack_job(harness.only_job("publish")).positions == (hash_position(10),) * 2
     report_lost_shard(harness, harness.only_job("publish"), "b")
     again = harness.only_job("shard")
     assert (again.key.shard, again.resume, again.max_cursor) == ("b", None, None)

@@ -4,6 +4,7 @@ import pytest
 
 from collect_node.plugin import ShardPlan, Since
 from node.core.protocol.jobs import DeadLetter, JobCounts
+from node.core.protocol.wire import pack_job
 from state import merge
 from state.facts import FIRST_RUN
 from tests.node.core.harness import CoreHarness, make_spec
@@ -287,7 +288,7 @@ def test_a_part_of_a_range_is_covered_by_all_its_shards_or_not_at_all(
         harness.end_job(job, "failed" if job.key.shard == failing else "done", retryable=False, error="down")
     harness.advance()
     if published:
-        assert harness.only_job("publish").shards == published
+        assert pack_job(harness.only_job("publish")).shards == published
         harness.end_job(harness.only_job("publish"))
     harness.advance()
     assert harness.run_state(task) == "failed"
@@ -343,7 +344,7 @@ def test_a_queue_source_continues_a_run_that_was_not_published(harness: CoreHarn
     harness.send_command(task, "run", run="2")
     harness.advance()
     job = harness.only_job("solo")
-    assert (job.sink_run, job.resume, job.records) == (FIRST_RUN, "p", 3)
+    assert (job.sink_run, job.resume, pack_job(job).records) == (FIRST_RUN, "p", 3)
     harness.end_job(job, position="q", initial_records=3, written=1)
     harness.send_command(task, "run", run="3")
     harness.advance()

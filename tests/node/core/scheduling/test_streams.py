@@ -7,6 +7,7 @@ import pytest
 from collect_node.plugin import ShardPlan
 from node.core.history import SubmissionHistory
 from node.core.protocol.jobs import Job
+from node.core.protocol.wire import pack_job
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
 from node.services.alerts.messages import summarize_alert
@@ -135,7 +136,7 @@ def test_a_new_steward_publishes_only_the_remaining_streams() -> None:
     end_job(harnesses, "b/0", written=2, max_cursor=2)
     rest = fail_over(harnesses, find_steward(harnesses, task))
     advance_all(rest, 10)
-    assert end_job(rest, "b/(publish)").records == 2
+    assert pack_job(end_job(rest, "b/(publish)")).records == 2
     end_job(rest, "c/0", written=3, max_cursor=3)
     end_job(rest, "c/(publish)")
     assert rest[0].run_state(task) == "succeeded"
@@ -159,7 +160,7 @@ def test_shards_that_a_sink_has_lost_run_again() -> None:
     end_job([harness], "a/0", written=5, max_cursor=5, position=5)
     end_job([harness], "a/(publish)", "failed", lost_shards=("0",))
     assert end_job([harness], "a/0", written=4, max_cursor=4, position=4).resume is None
-    assert end_job([harness], "a/(publish)").records == 4
+    assert pack_job(end_job([harness], "a/(publish)")).records == 4
     end_job([harness], "b/0", "failed", retryable=False)
     assert (harness.run_state(task), read_cursors(harness, task)) == ("partial", {"a": 4, "b": None})
 
@@ -191,8 +192,8 @@ def test_a_cycle_is_published_by_one_job_also_under_a_new_steward() -> None:
     advance_all(rest, 10)
     end_job(rest, "c/0", written=3)
     assert list_running_shards(rest) == ["a/(publish)"]
-    assert [job.records for job in end_job(rest, "a/(publish)").related] == [2, 3]
-    assert [end_job(rest, key).related for key in ("b/(publish)", "c/(publish)")] == [(), ()]
+    assert [job.records for job in pack_job(end_job(rest, "a/(publish)")).related] == [2, 3]
+    assert [pack_job(end_job(rest, key)).related for key in ("b/(publish)", "c/(publish)")] == [(), ()]
     assert rest[0].run_state(task) == "succeeded"
 
 
@@ -204,6 +205,6 @@ def test_a_refused_parent_is_published_with_the_children_that_were_read() -> Non
     end_job(harnesses, "b/0", written=2)
     end_job(harnesses, "c/0", "failed", error="unreadable", retryable=False)
     leader = end_job(harnesses, "a/(publish)", "failed", error="refused", retryable=False)
-    assert [job.key.shard for job in leader.related] == ["b/(publish)"]
+    assert [job.key.shard for job in pack_job(leader).related] == ["b/(publish)"]
     end_job(harnesses, "b/(publish)")
     assert harnesses[0].run_state(task) == "partial"

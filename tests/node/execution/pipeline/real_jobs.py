@@ -13,8 +13,8 @@ import msgspec
 from collect_node.plugin import Batch, PluginOptions, Record, RecordError, Schema, Transform, Type
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
-from node.core.protocol.jobs import Job, JobKey, JobReport
-from node.core.protocol.wire import WireReport, pack_report
+from node.core.protocol.jobs import JobKey, JobReport
+from node.core.protocol.wire import WireJob, WireReport, pack_report, unpack_job
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import Cadence, PluginHost
 from node.execution.host.plugins import JobPlugins
@@ -99,7 +99,7 @@ class RealTask:
 
     def build_plugins(self, kind: Any, *, run: str = "run", **fields: Any) -> JobPlugins:
         key = JobKey(self._name, run, kind, "0")
-        job = Job(key=key, tenant="default", spec=self._spec, token=(1, "node", 1), **fields)
+        job = unpack_job(WireJob(key=key, tenant="default", spec=self._spec, token=(1, "node", 1), **fields))
         return JobPlugins(job, self._host)
 
     async def run_job(self, kind: Any, **fields: Any) -> WireReport:

@@ -19,7 +19,7 @@ import pytest
 from collect_node.plugin import Batch, Checkpoint, ShardPlan
 from collect_node.schema.spec import Limits, TaskSpec
 from node.core.protocol.jobs import Job, JobKey, JobReport
-from node.core.protocol.wire import WireReport, pack_report
+from node.core.protocol.wire import WireJob, WireReport, pack_report, unpack_job
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import Cadence, PluginHost
@@ -97,7 +97,9 @@ class CsvCopyHarness:
             limits=Limits(batch_records=batch),
         )
         key = JobKey("task", "run", kind, plan.key if plan else "")
-        return Job(key=key, tenant="default", token=(1, "n", 1), plan=plan, spec=msgspec.json.encode(spec), **fields)
+        return unpack_job(
+            WireJob(key=key, tenant="default", token=(1, "n", 1), plan=plan, spec=msgspec.json.encode(spec), **fields)
+        )
 
     async def run(self, job: Job) -> WireReport:
         registry = Registry()

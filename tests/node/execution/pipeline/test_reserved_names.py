@@ -6,7 +6,7 @@ import pytest
 from collect_node.plugin import Batch, Schema
 from collect_node.plugin.changes import PREVIOUS_KEY, UNCHANGED, ChangeStep
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS, Job, JobKey
+from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS, Job, JobKey, Replay
 from node.execution.host.plugins import JobPlugins
 from node.sites.jobs.rules import add_site
 from node.sites.jobs.site_field import free_site_field
@@ -18,7 +18,8 @@ def deliver(bench: JobHarness, batch: Batch, passed: tuple[int, ...] = ()) -> Ba
     """Return the batch as the sink gets it from a task without transforms."""
     spec = TaskSpec(source={"plugin": "count"}, sink=[{"plugin": BUFFER_SINK, "task": "t", "created_ms": 1}])
     key = JobKey("task", "run", "solo", "0")
-    job = Job(key=key, tenant="default", spec=msgspec.json.encode(spec), token=(1, "node", 1), passed=passed)
+    replay = Replay(tuple(batch.records), passed) if passed else None
+    job = Job(key=key, tenant="default", spec=msgspec.json.encode(spec), token=(1, "node", 1), replay=replay)
     return add_site(free_site_field(batch, JobPlugins(job, bench.make_host())), "rome")
 
 
