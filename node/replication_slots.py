@@ -18,8 +18,10 @@ from node.core.protocol.wire import WireJob, pack_job, unpack_job
 from node.core.scheduling.task import LiveTask, derive_requirements
 from node.execution.host.change_rules import format_owner
 from node.execution.host.job_calls import (
+    JobCall,
     LogRetentionJob,
-    ReplicationSlotJob,
+    MeasureReplicationSlotJob,
+    ReleaseReplicationSlotJob,
     ReplicationSlotsJob,
     TargetReplicationSlot,
 )
@@ -154,7 +156,7 @@ class SourceReleases:
         self, task: str, spec: TaskSpec, call: ReplicationSlotsJob
     ) -> list[TargetReplicationSlot]:
         """Run the job on a node that also reaches the sink, which has the list. Raises NoAnswer and Refused."""
-        key = JobKey(task, uuid.uuid4().hex, "target-slots")
+        key = JobKey(task, uuid.uuid4().hex, call.kind)
         job = call.to_job(Job(key=key, tenant=spec.tenant, spec=msgspec.json.encode(spec), token=NO_TOKEN))
         return await self.host.rpc.call_node(
             self._find_node(spec), HandleReplicationSlots(pack_job(job)), timeout=RELEASE_TIMEOUT + 2
@@ -184,7 +186,8 @@ class SourceReleases:
     async def measure_retention(self, task: Task) -> float | None:
         """Ask from this node for how many seconds the source keeps its log; None if it does not say. Raises Refused."""
         _, spec = self._choose_node(msgspec.convert(task.spec, TaskSpec))
-        job = Job(key=JobKey(task.id, uuid.uuid4().hex, "log-retention"), tenant=task.tenant, spec=spec, token=NO_TOKEN)
+        key = JobKey(task.id, uuid.uuid4().hex, LogRetentionJob.kind)
+        job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN)
         report = await self.host.run_in_worker(job, RELEASE_TIMEOUT)
         return LogRetentionJob.read_result(report) if report.state == "done" else None
 
@@ -216,24 +219,25 @@ class SourceReleases:
 
     @handles
     async def _release_source(self, call: ReleaseSource) -> str:
-        report = await self._run_job(call, "release")
+        report = await self._run_job(call, ReleaseReplicationSlotJob(call.owner, call.slot))
         return "" if report.state == "done" else report.error or "the attempt was interrupted"
 
     @handles
     async def _measure_slot(self, call: MeasureReplicationSlot) -> SlotSize | None:
-        if (report := await self._run_job(call, "measure")).state != "done":
+        if (report := await self._run_job(call, MeasureReplicationSlotJob(call.owner, call.slot))).state != "done":
             raise build_refusal(503, "no-node", report.error)
-        return ReplicationSlotJob.read_result(report)
+        return MeasureReplicationSlotJob.read_result(report)
 
     @handles
     async def _measure_backlog(self, call: MeasureBacklog) -> int:
         job = Job(
-            key=JobKey(call.task, uuid.uuid4().hex, "backlog"), tenant=call.tenant, spec=call.spec, token=NO_TOKEN
+            key=JobKey(call.task, uuid.uuid4().hex, BacklogJob.kind), tenant=call.tenant, spec=call.spec, token=NO_TOKEN
         )
         if (report := await self.host.run_in_worker(call.job.to_job(job), RELEASE_TIMEOUT)).state != "done":
             raise build_refusal(503, "no-node", report.error)
         return sum(BacklogJob.read_result(report).values())
 
-    async def _run_job(self, call: ReplicationSlotCall[Any], kind: str) -> JobReport:
-        job = Job(key=JobKey(call.task, uuid.uuid4().hex, kind), tenant=call.tenant, spec=call.spec, token=NO_TOKEN)
-        return await self.host.run_in_worker(ReplicationSlotJob(call.owner, call.slot).to_job(job), RELEASE_TIMEOUT)
+    async def _run_job(self, call: ReplicationSlotCall[Any], job_call: JobCall[object]) -> JobReport:
+        key = JobKey(call.task, uuid.uuid4().hex, job_call.kind)
+        job = Job(key=key, tenant=call.tenant, spec=call.spec, token=NO_TOKEN)
+        return await self.host.run_in_worker(job_call.to_job(job), RELEASE_TIMEOUT)

@@ -15,7 +15,7 @@ from node.core.change_view import collect_mirror_counts, find_change_position
 from node.core.protocol.jobs import FailedReport
 from node.core.protocol.streams import list_proven_plans
 from node.core.scheduling.stream_state import collect_stream_states
-from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
+from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob, SinkChange
 from node.execution.jobs.saved_logs import SavedLog
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import bind_transform, list_all_transforms, replaces_copy
@@ -107,6 +107,14 @@ class CopyCall:
 
     async def inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         """Inspect the source and the destinations in a worker, and return the streams. Raises CopyFailed."""
+        return await self._run_inspection(self._add_task_state(call))
+
+    async def change_sinks(self, change: SinkChange) -> None:
+        """Change the destinations in a worker. Raises CopyFailed."""
+        await self._run_inspection(msgspec.structs.replace(change, inspection=self._add_task_state(change.inspection)))
+
+    def _add_task_state(self, call: InspectJob) -> InspectJob:
+        """Tell an inspection what earlier calls have left, so that it finds the streams that a run would."""
         reader = self.node.find_task()
         continues = not self.job.task.spec.source.get("temporary_slot")  # after a signal, only the sink has a position
         has_begun = reader is not None and (continues or find_change_position(reader.live_task) is not None)
@@ -115,9 +123,11 @@ class CopyCall:
         call = msgspec.structs.replace(call, has_begun=has_begun, replaced=replaced)
         if reader and has_endpoints(self.job.task.spec) and not self.options.full_refresh:
             call = msgspec.structs.replace(call, earlier_plans=list_proven_plans(states, reader.effective.generation))
+        return call
 
+    async def _run_inspection(self, call: InspectJob | SinkChange) -> list[InspectedStream]:
         for attempt in range(1, INSPECT_ATTEMPTS + 1):
-            report = await self.node.inspect_task(call)
+            report = await self.node.run_call(call)
             if report.state == "done":
                 break
             if report.state != "failed" or attempt == INSPECT_ATTEMPTS or not _is_server_busy(report):

@@ -9,6 +9,7 @@ from node.copy.report import describe_sink
 from node.copy.start_plan import CopyStart
 from node.core.starts.answers import StartAction
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
+from node.execution.jobs.sink_changes import TakeOverJob
 from node.spec.effective import deletes_rows, keeps_rows
 from node.spec.kept_history import HISTORY_EFFECT
 from node.spec.streams import has_time_filter
@@ -39,7 +40,7 @@ class WriteConfirmation:
             self._call.result.warnings.append(self._describe_reload())
 
         if start.restores and any(map(_is_emptied_and_foreign, self._call.list_sinks())):
-            await self._inspect_task(InspectJob(take_over=True, keeps_rows=True))
+            await self._call.change_sinks(TakeOverJob(keeps_rows=True))
 
     async def confirm_writes(self, *, replaces: bool, obstacle: str = "", only: Sequence[str] = ()) -> set[Decision]:
         """Ask or refuse as `decide_write` says, and take over the destinations that the run replaces.
@@ -74,7 +75,7 @@ class WriteConfirmation:
         await self._protect_cursors(replaced)
         # The rows of a foreign destination can be replaced only after the task has become its owner.
         if not only and any(sink.content.is_foreign for sink in replaced):
-            await self._inspect_task(InspectJob(take_over=True, keeps_rows=not replaces))
+            await self._call.change_sinks(TakeOverJob(keeps_rows=not replaces))
         return decisions
 
     def _confirm_history_loss(self) -> None:

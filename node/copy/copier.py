@@ -29,10 +29,7 @@ from node.copy.overlaps import Overlap, OverlapGuard
 from node.copy.rejections import recount_rejected_rows
 from node.copy.report import ProgressBars
 from node.copy.run_errors import find_error_code, find_fatal_error
-from node.copy.safeguards import (
-    refuse_own_tables,
-    refuse_unknown_columns,
-)
+from node.copy.safeguards import refuse_own_tables, refuse_unknown_columns
 from node.copy.start_plan import CopyStart, plan_after_source_change, plan_copy_start
 from node.copy.starter import RunStarter
 from node.copy.state_folder import CallOutcome, decide_cleanup
@@ -42,6 +39,7 @@ from node.copy.twins import find_twin_name
 from node.core.starts.answers import StartAction
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.inspection import InspectedStream, InspectJob
+from node.execution.jobs.sink_changes import RollBackJob
 from plugins.registry import Registry
 from plugins.shared.concurrency import wait_for_event
 from plugins.traits import get_traits
@@ -164,7 +162,7 @@ class Copier:
         start = plan_copy_start(self._call)
         while start.action is StartAction.ROLL_BACK:
             await self._call.discard_state()  # it may be that of the failed refresh
-            await self._inspect_task(InspectJob(roll_back=True))
+            await self._call.change_sinks(RollBackJob())
             await self._inspect_streams(InspectJob(compare=True))
             start = plan_copy_start(self._call)
         return start

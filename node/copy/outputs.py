@@ -13,7 +13,8 @@ from node.copy.messages import CopyFailed
 from node.core.protocol.jobs import JobCounts
 from node.execution.checks.empty_input import EMPTY_INPUT, explain_empty_result
 from node.execution.host.roots import FolderRoots
-from node.execution.jobs.inspection import InspectedSink, InspectJob
+from node.execution.jobs.inspection import InspectedSink
+from node.execution.jobs.sink_changes import DiscardJob
 from node.files import CannotStart
 from node.problems import Refused
 from node.spec.write_modes import hash_filter
@@ -83,7 +84,7 @@ class CopyOutputs:
             with contextlib.suppress(OSError, Refused, CannotStart):
                 await node.start()
                 try:
-                    await node.inspect_task(InspectJob(discard=True))
+                    await node.run_call(DiscardJob())
                 finally:
                     await node.close()
 

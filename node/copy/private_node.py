@@ -31,9 +31,7 @@ from node.execution.host.job_calls import JobCall
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
 from node.execution.host.rotation import ROTATION_EVENT
-from node.execution.jobs.backlog import BacklogJob
-from node.execution.jobs.inspection import InspectedStream, InspectJob
-from node.execution.jobs.omissions import OmissionsJob
+from node.execution.jobs.inspection import InspectedStream
 from node.execution.jobs.planning import continues_stream
 from node.execution.jobs.saved_logs import SavedLog
 from node.execution.jobs.small_streams import GROUP_EVENT
@@ -241,13 +239,9 @@ class PrivateNode(LocalNode):
     def open_task(self) -> TaskReader:
         return self._store.open_task(self._task_id)
 
-    async def inspect_task(self, call: InspectJob | OmissionsJob | BacklogJob) -> JobReport:
+    async def run_call(self, call: JobCall[object]) -> JobReport:
         """Run the job in a worker. A later run then finds that worker with its plugins loaded."""
-        kind = {InspectJob: "inspect", OmissionsJob: "omissions", BacklogJob: "backlog"}[type(call)]
-        return await self.run_call(call, kind)
-
-    async def run_call(self, call: JobCall[object], kind: str) -> JobReport:
-        job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, kind))
+        job = replace(build_trial_job(self._task.data), key=JobKey(self._task_id, uuid.uuid4().hex, call.kind))
         return await self._runner.run_in_worker(call.to_job(job), INSPECT_TIMEOUT)
 
     async def submit_task(self) -> None:

@@ -96,7 +96,7 @@ class Repeater(Copier):
         return has_attempts and is_outage(error.reason) and decide_cleanup(self._call, self._outcome).keeps_run
 
     async def _measure_backlog(self) -> dict[str, int]:
-        report = await self._call.node.inspect_task(BacklogJob.from_task(self._call.node.open_task().live_task))
+        report = await self._call.node.run_call(BacklogJob.from_task(self._call.node.open_task().live_task))
         if report.state != "done":
             self._failures += 1
             raise CopyFailed(report.error, report.code, fault=report.fault)

@@ -77,7 +77,7 @@ class CopySummary:
         failed = {stream.name for stream in task.streams if stream.error}
         succeeded = [stream for stream in self._call.streams if stream.name not in failed]
         copied = {stream.name: [str(sink.table.get("table") or "") for sink in stream.sinks] for stream in succeeded}
-        report = await self._call.node.inspect_task(OmissionsJob(copied, self._call.options.bare_patterns))
+        report = await self._call.node.run_call(OmissionsJob(copied, self._call.options.bare_patterns))
         if report.state != "done":
             self._call.result.warnings.append(
                 f"the views, indexes and types that the copy lacks are unknown: {report.error}"

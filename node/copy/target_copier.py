@@ -53,10 +53,10 @@ class TargetCopier(Copier):
 
     async def _inspect_task(self, call: InspectJob) -> list[InspectedStream]:
         inspection = InspectTargetsJob(targets=self._call.options.targets, count=call.count)
-        return InspectTargetsJob.read_result(await self._ask_sink(inspection, "inspect-targets")).streams
+        return InspectTargetsJob.read_result(await self._ask_sink(inspection)).streams
 
-    async def _ask_sink(self, call: JobCall[object], kind: str) -> DoneReport:
-        if (report := await self._call.node.run_call(call, kind)).state != "done":
+    async def _ask_sink(self, call: JobCall[object]) -> DoneReport:
+        if (report := await self._call.node.run_call(call)).state != "done":
             raise CopyFailed(report.error, report.code, fault=report.fault)
         return report
 
@@ -89,7 +89,7 @@ class TargetCopier(Copier):
         if not self.result.resumed:
             await self._starter.start_next_run()
         elif request:
-            report = await self._ask_sink(InspectTargetsJob(compares_list=True), "inspect-targets")
+            report = await self._ask_sink(InspectTargetsJob(compares_list=True))
             if InspectTargetsJob.read_result(report).has_new_list:  # the run holds its list fixed, but a retry reads it
                 retry = RetryRun(self._starter.name_run("retry"), request.run, request.targets)
                 await self._call.node.write_commands([AbandonRun(request.run), retry])
@@ -130,7 +130,7 @@ class TargetCopier(Copier):
 
     async def _list_failed_targets(self) -> list[TargetItem]:
         call = ListTargetsJob(state="failed", limit=MAX_FAILURES)
-        failed = ListTargetsJob.read_result(await self._ask_sink(call, "list-targets")).items
+        failed = ListTargetsJob.read_result(await self._ask_sink(call)).items
         chosen = self._call.options.targets
         return [target for target in failed if not chosen or target.id in chosen]
 

@@ -1,5 +1,7 @@
 """The arguments and the results of the jobs in `requests`."""
 
+from typing import ClassVar
+
 import msgspec
 
 from collect_node.schema.targets import TargetPage
@@ -7,10 +9,12 @@ from node.execution.host.job_calls import JobCall
 
 
 class ListTargetsJob(JobCall[TargetPage], kw_only=True):
-    """The kind "list-targets": a page of the targets that are in this `state`, and whose id contains `search`.
+    """A page of the targets that are in this `state`, and whose id contains `search`.
 
     It fails with the code "target" if a run would not find one of the `required` ids.
     """
+
+    kind: ClassVar[str] = "list-targets"
 
     search: str = ""
     state: str | None = None
@@ -30,7 +34,9 @@ class ErasedTarget(msgspec.Struct):
 
 
 class EraseTargetJob(JobCall[ErasedTarget]):
-    """The kind "erase-target". `plan`: only count."""
+    """Delete the rows of a target. `plan`: only count."""
+
+    kind: ClassVar[str] = "erase-target"
 
     target: str
     plan: bool

@@ -2,6 +2,7 @@
 
 import contextlib
 from collections.abc import Sequence
+from typing import ClassVar
 
 import msgspec
 from msgspec.structs import replace
@@ -34,7 +35,9 @@ class TargetInspection(msgspec.Struct):
 
 
 class InspectTargetsJob(JobCall[TargetInspection]):
-    """The kind "inspect-targets". `targets`: look only at these. `count`: say whose rows there are, and how many."""
+    """Describe the tables. `targets`: look only at these. `count`: say whose rows there are, and how many."""
+
+    kind: ClassVar[str] = "inspect-targets"
 
     compares_list: bool = False
     targets: tuple[str, ...] = ()

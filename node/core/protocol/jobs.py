@@ -47,7 +47,7 @@ ACCEPT_NEW_HINT = "accept_new"
 """In `Job.hints` of a command with targets: ignore the columns that the sink knows as accepted."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
-    "backlog", "list-targets", "erase-target", "target-slots", "inspect-targets",
+    "backlog", "list-targets", "erase-target", "target-slots", "inspect-targets", "take-over", "roll-back", "discard",
 )  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"

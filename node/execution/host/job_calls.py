@@ -1,10 +1,10 @@
 """Declares the arguments and the results of the jobs that belong to no run, as `node.calls` declares calls.
 
 The caller builds the job with `to_job`, and reads its last report with `read_result`. The worker reads the arguments
-with `from_job`. The kind in the key of the job says which call it carries.
+with `from_job`. The key of the job has the `kind` of its call.
 """
 
-from typing import Generic, Self, cast, get_args
+from typing import Any, ClassVar, Generic, Self, cast, get_args
 
 import msgspec
 
@@ -17,6 +17,9 @@ from node.core.protocol.jobs import DoneReport, Job
 class JobCall(msgspec.Struct, Generic[R_co]):
     """The arguments of a job whose result has the type in brackets."""
 
+    kind: ClassVar[str]
+    __orig_bases__: ClassVar[tuple[Any, ...]]
+
     def to_job(self, job: Job) -> Job:
         """Return the job with these arguments."""
         return msgspec.structs.replace(job, arguments=msgspec.to_builtins(self))
@@ -28,7 +31,7 @@ class JobCall(msgspec.Struct, Generic[R_co]):
     @classmethod
     def read_result(cls, report: DoneReport) -> R_co:
         """Decode the result of the job."""
-        (result_type,) = get_args(vars(cls)["__orig_bases__"][0])
+        (result_type,) = get_args(cls.__orig_bases__[0])
         return cast("R_co", msgspec.convert(report.result, result_type))
 
 
@@ -43,14 +46,27 @@ class EraseResult(msgspec.Struct):
 
 
 class EraseJob(JobCall[EraseResult]):
-    """The kind "erase": delete records from the sink with this index."""
+    """Delete records from the sink with this index."""
+
+    kind: ClassVar[str] = "erase"
 
     sink: int
     erasure: Erasure
 
 
-class ReplicationSlotJob(JobCall[SlotSize | None]):
-    """The kinds "release" and "measure": see `FollowsLog.release` and `FollowsLog.measure_slot`."""
+class ReleaseReplicationSlotJob(JobCall[None]):
+    """See `FollowsLog.release`."""
+
+    kind: ClassVar[str] = "release"
+
+    owner: str
+    slot: str
+
+
+class MeasureReplicationSlotJob(JobCall[SlotSize | None]):
+    """See `FollowsLog.measure_slot`."""
+
+    kind: ClassVar[str] = "measure"
 
     owner: str
     slot: str
@@ -66,17 +82,23 @@ class TargetReplicationSlot(msgspec.Struct, kw_only=True):
 
 
 class ReplicationSlotsJob(JobCall[list[TargetReplicationSlot]]):
-    """The kind "target-slots": drop the replication slots of all targets, or measure those that are not being read."""
+    """Drop the replication slots of all targets, or measure those that are not being read."""
+
+    kind: ClassVar[str] = "target-slots"
 
     created_ms: int
     drops: bool
 
 
 class LogRetentionJob(JobCall[float | None]):
-    """The kind "log-retention": see `FollowsLog.measure_retention`."""
+    """See `FollowsLog.measure_retention`."""
+
+    kind: ClassVar[str] = "log-retention"
 
 
 class ReceiveJob(JobCall[None]):
-    """The kind "receive". `earlier_specs`: the specs, as JSON, under which the site may have collected records."""
+    """Receive records. `earlier_specs`: the specs, as JSON, under which the site may have collected them."""
+
+    kind: ClassVar[str] = "receive"
 
     earlier_specs: list[str] = []

@@ -5,6 +5,7 @@
     trial              reads the first records of a source, without a sink
     choices            what a source chooses, for `--save` and the task that it writes
     inspection         looks at the streams of a source and at their destinations, before a copy
+    sink_changes       takes over, rolls back or cleans up the destinations that an inspection finds
     source_identity    decides when two jobs read the same source, and so share a bookmark
     saved_logs         reads from a sink how far a command has followed a log
     restoring          gives a new task the state that its sink has kept in bookmarks

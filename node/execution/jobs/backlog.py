@@ -1,7 +1,7 @@
 """Asks a source that `ReadsOffsets` how many records the next run of its task would read."""
 
 import asyncio
-from typing import Any, Self
+from typing import Any, ClassVar, Self
 
 from collect_node.plugin import Permanent
 from node.core.scheduling.stream_state import collect_stream_states
@@ -15,10 +15,12 @@ from state import merge
 
 
 class BacklogJob(JobCall[dict[str, int]]):
-    """The kind "backlog". Its result maps each stream that has unread records to their approximate number.
+    """Count unread records. The result maps each stream that has unread records to their approximate number.
 
     `states`: the source state of each stream. The only stream of a task is "". `ignored`: streams that are held back.
     """
+
+    kind: ClassVar[str] = "backlog"
 
     states: dict[str, dict[str, Any]]
     ignored: list[str]

@@ -2,7 +2,7 @@
 
 import contextlib
 from collections.abc import Iterator
-from typing import Any
+from typing import Any, ClassVar
 
 import msgspec
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from collect_node.plugin import (
     FollowsLog,
     Permanent,
     RoutesChanges,
+    Sink,
     Source,
     TableError,
     Verifiable,
@@ -44,7 +45,7 @@ from node.execution.jobs.saved_logs import SavedLog, read_saved_log
 from node.execution.jobs.small_runs import find_group_sink
 from node.execution.jobs.source_identity import can_keep_bookmarks, draft_bookmarks
 from node.execution.pipeline.bookmarks import SavedState, find_bookmark_key, read_empty_fields, read_saved_state
-from node.execution.pipeline.failed_refresh import has_failed_refresh, roll_back_refresh
+from node.execution.pipeline.failed_refresh import has_failed_refresh
 from node.execution.pipeline.highest_value import find_highest_value
 from node.execution.pipeline.sink_check import (
     TaskIdentity,
@@ -152,16 +153,12 @@ class Inspection(msgspec.Struct):
 
 
 class InspectJob(JobCall[Inspection], kw_only=True):
-    """The kind "inspect". Only `take_over`, `roll_back` and `discard` change anything.
+    """Describe the streams and their destinations. It changes nothing; for that, see `sink_changes`.
 
     Attributes:
         estimate: Get the sizes of several streams.
         compare: Check the fingerprints.
         count: Count the rows of the destinations.
-        take_over: Make the task the owner of foreign destinations.
-        keeps_rows: With `take_over`, only of the destinations that each run replaces, and of those that were emptied.
-        roll_back: Withdraw the failed refreshes.
-        discard: Remove unpublished records.
         streams: Inspect only the destinations of these streams, and do not contact the source.
         copied_rows: For each of these streams, the rows of its last run.
         mirrored_rows: For tables of a change stream, the rows that the task has left in their copies.
@@ -176,13 +173,11 @@ class InspectJob(JobCall[Inspection], kw_only=True):
 
     """
 
+    kind: ClassVar[str] = "inspect"
+
     estimate: bool = False
     compare: bool = False
     count: bool = False
-    take_over: bool = False
-    keeps_rows: bool = False
-    roll_back: bool = False
-    discard: bool = False
     streams: list[StreamPlan] = []
     copied_rows: dict[str, int | None] = {}
     mirrored_rows: dict[str, int] = {}
@@ -197,13 +192,30 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     first_request: bool = False
 
 
-class TaskInspector:
-    """Runs an `InspectJob`. `step`: the plugin that is being asked."""
+class SinkChange(JobCall[Inspection], kw_only=True):
+    """A call that changes the destinations which its `inspection` finds. The result shows them before the change."""
 
-    def __init__(self, plugins: JobPlugins) -> None:
+    needs_each_sink: ClassVar[bool] = False
+    """Also apply it to the destinations that a sink can describe together, without opening them."""
+
+    inspection: InspectJob = msgspec.field(default_factory=InspectJob)
+
+    async def apply(self, sink: Sink, inspected: InspectedSink, task: str) -> None:
+        """Change one open destination, if it needs that."""
+        raise NotImplementedError
+
+
+class TaskInspector:
+    """Runs an `InspectJob`, and applies `change` to each destination that it opens.
+
+    `step`: the plugin that is being asked.
+    """
+
+    def __init__(self, plugins: JobPlugins, call: InspectJob, change: SinkChange | None = None) -> None:
         self._plugins = plugins
         self._facts = plugins.facts
-        self._call = InspectJob.from_job(plugins.facts.job)
+        self._call = call
+        self._change = change
         self._faults: list[TableError] = []
         self.step = f"source {plugins.facts.source}"
 
@@ -293,7 +305,7 @@ class TaskInspector:
     async def _inspect_together(self, streams: list[JobPlugins]) -> dict[str, list[InspectedSink]]:
         """Let the only sink describe many destinations at once. Returns those that need no closer look, by stream."""
         sink_class = find_group_sink(self._plugins.facts)
-        needs_each_sink = self._call.count or self._call.roll_back
+        needs_each_sink = self._call.count or (self._change is not None and self._change.needs_each_sink)
         if sink_class is None or needs_each_sink or not all(stream.facts.stream_name for stream in streams):
             return {}
 
@@ -403,7 +415,7 @@ class TaskInspector:
         return [narrow_to_stream(plugins, stream) for stream in chosen if not stream.status]
 
     async def _inspect_sink(self, plugins: JobPlugins, index: int, *, is_foreign: bool | None = None) -> InspectedSink:
-        """Describe what one sink holds, and take it over or clean it up if the call says so.
+        """Describe what one sink holds, and then apply the change, if there is one.
 
         `is_foreign`: the answer of the sink that holds the state of this table, if that is another one.
         """
@@ -426,19 +438,8 @@ class TaskInspector:
                 with contextlib.suppress(Permanent):  # the user may lack the right to read
                     content = replace(content, records=await sink.count_copy(CopyContext(task=task)))
             inspected = describe_sink_content(plugins.facts, index, content, is_edited=is_edited)
-
-            # With `keeps_rows`, take over only a destination that has no lasting rows: each run replaces them, or they
-            # were deleted after a run had been published.
-            is_emptied = content.history.run and not content.has_records
-            takes_over = self._call.take_over and (
-                inspected.is_always_replaced or is_emptied or not self._call.keeps_rows
-            )
-            if isinstance(sink, Verifiable) and content.is_foreign and takes_over:
-                await sink.take_over(task)
-            if self._call.roll_back and inspected.has_failed_refresh:
-                await roll_back_refresh(sink, task, content.history)
-            if isinstance(sink, Verifiable) and self._call.discard:
-                await sink.discard_unpublished(task)
+            if self._change is not None:
+                await self._change.apply(sink, inspected, task)
         return inspected
 
 

@@ -5,6 +5,7 @@ Kinds: "plan" splits a run into shards, "shard" runs one of them, "publish" publ
 records, "erase" deletes records from a sink, "release" drops a replication slot, and "measure" reads its size.
 "log-retention" asks how long a server keeps its log, "inspect" describes the destinations, and "omissions" finds what
 they lack. "serve" runs a sink for a job on another node, and "backlog" counts the unread records of a log of messages.
+"take-over", "roll-back" and "discard" change the destinations of a command; see `sink_changes`.
 These belong to no run; see `job_calls`. A feature adds a kind as the extension `job:KIND`: a class that takes the
 plugins and the control, names its `step` for errors, and whose `run` returns whether it has finished.
 The extension `call:KIND` is a function that takes the plugins, asks the sink, and returns a result.
@@ -54,14 +55,20 @@ from node.core.protocol.jobs import (
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.fallbacks import locate_error
-from node.execution.host.job_calls import EraseJob, EraseResult, ReplicationSlotJob
+from node.execution.host.job_calls import (
+    EraseJob,
+    EraseResult,
+    LogRetentionJob,
+    MeasureReplicationSlotJob,
+    ReleaseReplicationSlotJob,
+)
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
 from node.execution.jobs.backlog import BacklogJob, measure_backlog
-from node.execution.jobs.inspection import TaskInspector
+from node.execution.jobs.inspection import InspectJob, TaskInspector
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import (
@@ -72,6 +79,7 @@ from node.execution.jobs.planning import (
     narrow_to_only_stream,
 )
 from node.execution.jobs.restoring import take_over_copy
+from node.execution.jobs.sink_changes import SINK_CHANGES
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
 from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
@@ -229,22 +237,21 @@ class JobRun:
             case "try":
                 self._step = f"source {self.plugins.facts.source}"
                 return self._describe_result(await read_short_sample(self.plugins))
-            case "inspect":
-                inspector = TaskInspector(self.plugins)
-                try:
-                    return self._describe_result(await inspector.inspect())
-                finally:
-                    self._step = inspector.step
-            case "omissions":
+            case InspectJob.kind:
+                return await self._run_inspector(TaskInspector(self.plugins, InspectJob.from_job(self.job)))
+            case kind if kind in SINK_CHANGES:
+                change = SINK_CHANGES[kind].from_job(self.job)
+                return await self._run_inspector(TaskInspector(self.plugins, change.inspection, change))
+            case OmissionsJob.kind:
                 return self._describe_result(await find_differences(self.plugins, OmissionsJob.from_job(self.job)))
-            case "backlog":
+            case BacklogJob.kind:
                 self._step = f"source {self.plugins.facts.source}"
                 return self._describe_result(await measure_backlog(self.plugins, BacklogJob.from_job(self.job)))
             case "serve":
                 return await self._serve_sink()
-            case "erase":
+            case EraseJob.kind:
                 return self._describe_result(await self._erase_records(EraseJob.from_job(self.job)))
-            case "release" | "measure" | "log-retention":
+            case ReleaseReplicationSlotJob.kind | MeasureReplicationSlotJob.kind | LogRetentionJob.kind:
                 return self._describe_result(await self._handle_replication_slot())
             case kind if f"job:{kind}" in list_extensions():
                 job = load_extension(f"job:{kind}")(self.plugins, self.control)
@@ -255,6 +262,12 @@ class JobRun:
                 return self._describe_result(await load_extension(f"call:{kind}")(self.plugins))
             case kind:
                 raise Permanent(f"this node cannot run jobs of kind {kind!r}; upgrade collect-node on it", code="kind")
+
+    async def _run_inspector(self, inspector: TaskInspector) -> DoneReport:
+        try:
+            return self._describe_result(await inspector.inspect())
+        finally:
+            self._step = inspector.step
 
     async def _take_over_copy(self, codes: Sequence[str]) -> None:
         """If a sink is foreign, try to continue the `collect copy` that has written it.
@@ -320,12 +333,13 @@ class JobRun:
     async def _handle_replication_slot(self) -> SlotSize | float | None:
         async with self.plugins.open_source() as source:
             log = require_capability(source, FollowsLog)
-            if self.job.key.kind == "log-retention":
+            if self.job.key.kind == LogRetentionJob.kind:
                 return await log.measure_retention()
-            call = ReplicationSlotJob.from_job(self.job)
-            if self.job.key.kind == "measure":
-                return await log.measure_slot(call.owner, call.slot)
-            await log.release(call.owner, call.slot)
+            if self.job.key.kind == MeasureReplicationSlotJob.kind:
+                measure = MeasureReplicationSlotJob.from_job(self.job)
+                return await log.measure_slot(measure.owner, measure.slot)
+            release = ReleaseReplicationSlotJob.from_job(self.job)
+            await log.release(release.owner, release.slot)
             return None
 
     async def _erase_records(self, call: EraseJob) -> EraseResult:

@@ -7,7 +7,7 @@ that the user has prepared in the destination. Each end is asked once, however m
 import contextlib
 import functools
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 from msgspec.structs import replace
 
@@ -36,10 +36,14 @@ from plugins.shared.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, matches_na
 
 
 class OmissionsJob(JobCall[Differences]):
-    """The kind "omissions". `copied`: each stream that has arrived -> its table in each sink; "" if that has none.
+    """Find what the copies lack.
+
+    `copied`: each stream that has arrived -> its table in each sink; "" if that has none.
 
     `patterns`: those to look for in the other schemas.
     """
+
+    kind: ClassVar[str] = "omissions"
 
     copied: dict[str, list[str]]
     patterns: tuple[str, ...] = ()

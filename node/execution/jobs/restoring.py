@@ -20,14 +20,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.inspection import InspectedStream, InspectJob, TaskInspector
 from node.execution.jobs.saved_logs import SavedLog
 from node.execution.pipeline.bookmarks import SavedState
-from state.facts import (
-    BoundNames,
-    CarriedState,
-    Fields,
-    PrunedRunsSummary,
-    StreamState,
-    merge_fields,
-)
+from state.facts import BoundNames, CarriedState, Fields, PrunedRunsSummary, StreamState, merge_fields
 
 
 def summarize_streams(streams: Sequence[InspectedStream]) -> PrunedRunsSummary:
@@ -105,8 +98,8 @@ async def take_over_copy(plugins: JobPlugins) -> None:
 async def _inspect_streams(plugins: JobPlugins, *, is_named: bool = True) -> list[InspectedStream]:
     job = plugins.facts.job
     call = InspectJob(bookmarks=True, is_named=is_named)
-    first = replace(job, key=replace(job.key, kind="inspect"), stream=None, stream_states={}, names=None)
-    return (await TaskInspector(JobPlugins(call.to_job(first), plugins.process_host)).inspect()).streams
+    first = replace(job, key=replace(job.key, kind=call.kind), stream=None, stream_states={}, names=None)
+    return (await TaskInspector(JobPlugins(first, plugins.process_host), call).inspect()).streams
 
 
 async def _plan_log_takeover(plugins: JobPlugins) -> TakeOverCopy | None:

@@ -154,7 +154,7 @@ class SinkErasures:
             if index in unerasable:
                 continue
             job = Job(
-                key=JobKey(erasure.task, uuid.uuid4().hex, "erase"),
+                key=JobKey(erasure.task, uuid.uuid4().hex, EraseJob.kind),
                 tenant=tenant,
                 spec=call.spec,
                 token=NO_TOKEN,

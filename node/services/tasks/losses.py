@@ -144,7 +144,7 @@ class CopyInspections:
     async def _inspect_copies(self, call: InspectCopies) -> InspectedCopies:
         job = msgspec.structs.replace(
             build_trial_job(call.spec),
-            key=JobKey(call.task, uuid.uuid4().hex, "inspect"),
+            key=JobKey(call.task, uuid.uuid4().hex, InspectJob.kind),
             sink_nodes=call.sink_nodes,
         )
         mirrored_rows = {name: count.rows for name, count in call.mirror_counts.items()}

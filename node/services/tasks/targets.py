@@ -102,7 +102,7 @@ class TaskTargets:
         """
         call = ListTargetsJob(search=search, state=state, sort=sort, start=parse_offset(cursor or "0"), limit=limit)
         sink = await self.replicas.read_about(task, FindTargetSink, home_only=True)
-        return await self._ask_sink(sink, "list-targets", call)
+        return await self._ask_sink(sink, call)
 
     @post("/v1/tasks/{id}/targets/erase", role="admin", scope="tenant", problems=(404, 409, 503, 507), destroys=True)
     async def erase_target(
@@ -111,7 +111,7 @@ class TaskTargets:
         """Delete the rows, the cursors and the dead letters of one target. The answer comes when that is done."""
         task_id = await self.replicas.find_task_id(task)
         sink = await self.replicas.read(task_id.slot, FindTargetSink(str(task_id), body.target), home_only=True)
-        erased = await self._ask_sink(sink, "erase-target", EraseTargetJob(body.target, plan=True))
+        erased = await self._ask_sink(sink, EraseTargetJob(body.target, plan=True))
 
         if not body.plan:
             if sink.is_running and erased.is_listed:
@@ -130,7 +130,7 @@ class TaskTargets:
             if sink.letters:
                 discard = ControlOptions(ids=sink.letters, confirmed=True)
                 await self.replicas.write(task_id.slot, ControlTask(sink.task, "discard", discard, uuid.uuid4().hex))
-            erased = await self._ask_sink(sink, "erase-target", EraseTargetJob(body.target, plan=False))
+            erased = await self._ask_sink(sink, EraseTargetJob(body.target, plan=False))
 
         rows = sum(erased.rows.values())
         record_change(request, None, {"target": body.target, "plan": body.plan, "records": rows})
@@ -169,22 +169,23 @@ class TaskTargets:
         with contextlib.suppress(Refused, TimeoutError):  # the run itself reports any other problem
             async with asyncio.timeout(CHECK_TIMEOUT):
                 sink = await self.replicas.read_about(TaskRef(call.task), FindTargetSink, home_only=True)
-                report = await self._send_job(sink, "list-targets", ListTargetsJob(limit=0, required=call.targets))
+                report = await self._send_job(sink, ListTargetsJob(limit=0, required=call.targets))
         if report and report.code == "target":
             raise build_refusal(409, "targets", report.error)
 
-    async def _send_job(self, sink: TargetSink, kind: str, call: JobCall[R]) -> JobReport:
-        job = Job(key=JobKey(sink.task, uuid.uuid4().hex, kind), tenant=sink.tenant, spec=sink.spec, token=NO_TOKEN)
+    async def _send_job(self, sink: TargetSink, call: JobCall[R]) -> JobReport:
+        key = JobKey(sink.task, uuid.uuid4().hex, call.kind)
+        job = Job(key=key, tenant=sink.tenant, spec=sink.spec, token=NO_TOKEN)
         try:
             wire = await self.host.rpc.call_node(
-                sink.node, RunTargetJob(pack_job(call.to_job(job))), timeout=TIMEOUTS[kind] + 2
+                sink.node, RunTargetJob(pack_job(call.to_job(job))), timeout=TIMEOUTS[call.kind] + 2
             )
         except NoAnswer as error:
             raise build_refusal(503, "no-node", f"the sink, which has the targets, was not reached: {error}") from None
         return unpack_report(wire)
 
-    async def _ask_sink(self, sink: TargetSink, kind: str, call: JobCall[R]) -> R:
-        if (report := await self._send_job(sink, kind, call)).state != "done":
+    async def _ask_sink(self, sink: TargetSink, call: JobCall[R]) -> R:
+        if (report := await self._send_job(sink, call)).state != "done":
             raise build_refusal(409, "sink", report.error or "the request was interrupted; repeat it")
         return call.read_result(report)
 

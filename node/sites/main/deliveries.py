@@ -83,7 +83,7 @@ class DeliveryRoutes:
         if (wait := self._barred_until.get(site, 0) - time.monotonic()) > 0:
             raise build_refusal(429, "site-limit", f"the site {site} has sent malformed data", retry_after=wait)
         spec = task.spec
-        key = JobKey(task.id, "", "receive")
+        key = JobKey(task.id, "", ReceiveJob.kind)
         encoded = msgspec.json.encode(msgspec.structs.replace(spec, limits=Limits()))
         job = Job(key=key, tenant=spec.tenant, spec=encoded, token=NO_TOKEN, mode=spec.mode, site=site)
         job = ReceiveJob(task.list_earlier_specs()).to_job(job)

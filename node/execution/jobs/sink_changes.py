@@ -1,0 +1,53 @@
+"""The calls with which a command changes its destinations outside a run. Only its private node runs them."""
+
+from typing import ClassVar
+
+from collect_node.plugin import Sink, Verifiable
+from node.execution.jobs.inspection import InspectedSink, SinkChange
+from node.execution.pipeline.failed_refresh import roll_back_refresh
+
+
+class TakeOverJob(SinkChange, kw_only=True):
+    """Make the task the owner of foreign destinations.
+
+    `keeps_rows`: only of those that have no lasting rows. Either each run replaces them, or they were deleted after a
+    run had been published.
+    """
+
+    kind: ClassVar[str] = "take-over"
+
+    keeps_rows: bool
+
+    async def apply(self, sink: Sink, inspected: InspectedSink, task: str) -> None:
+        content = inspected.content
+        is_emptied = bool(content.history.run) and not content.has_records
+        has_lasting_rows = not (inspected.is_always_replaced or is_emptied)
+        if self.keeps_rows and has_lasting_rows:
+            return
+        if isinstance(sink, Verifiable) and content.is_foreign:
+            await sink.take_over(task)
+
+
+class RollBackJob(SinkChange):
+    """Withdraw the failed refreshes."""
+
+    kind: ClassVar[str] = "roll-back"
+    needs_each_sink: ClassVar[bool] = True
+
+    async def apply(self, sink: Sink, inspected: InspectedSink, task: str) -> None:
+        if inspected.has_failed_refresh:
+            await roll_back_refresh(sink, task, inspected.content.history)
+
+
+class DiscardJob(SinkChange):
+    """Remove the records that are not published."""
+
+    kind: ClassVar[str] = "discard"
+
+    async def apply(self, sink: Sink, inspected: InspectedSink, task: str) -> None:  # noqa: ARG002 -- any may have some
+        if isinstance(sink, Verifiable):
+            await sink.discard_unpublished(task)
+
+
+SINK_CHANGES = {change.kind: change for change in (TakeOverJob, RollBackJob, DiscardJob)}
+"""By the kind of their job."""
