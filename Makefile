@@ -9,6 +9,7 @@ SERVERS := .venv-servers
 POSTGRESQL18 := .venv-postgresql18
 PEERS := .venv-peers
 MOVERS := .venv-movers
+COVERAGE := .venv-coverage
 BIN := $(VENV)/bin
 SEEDS ?= 300
 SEED ?= 1
@@ -28,7 +29,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo demo-sites test test-newest test-core test-all check fmt docs docs-serve servers sim chaos bench
 .PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop check-platforms
-.PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit
+.PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts
 
 help:
 	@echo "make demo      start three nodes here, collect real data, kill one node, and compare the result"
@@ -237,6 +238,21 @@ check-platforms: $(VENV)/ready
 interop: $(VENV)/ready .venv-django/ready .venv-interop/drivers $(if $(ONLY),,check-platforms)
 	$(BIN)/python -m pytest -v -rfEs --tb=short -o python_files='check_*.py' -o pythonpath=.venv-interop/drivers \
 		tests/interop -k '$(ONLY)' $(PYTEST_ARGS)
+
+# Python imports sitecustomize in each process that has the folder in its PYTHONPATH.
+$(COVERAGE)/sitecustomize.py: | $(VENV)/ready
+	$(PIP) --upgrade --target $(@D) 'coverage~=7.10'
+	echo 'import coverage; coverage.process_startup()' > $@
+
+# The deciding code is the same for all systems, so these tests run only on files, SQLite and PostgreSQL.
+START_TESTS := @tests/tools/coverage_starts.txt -k 'not (duckdb or mariadb or mongodb or mysql or redis or s3)'
+coverage-starts: export REPOSITORY = $(CURDIR)
+coverage-starts: export COVERAGE_RCFILE = $(CURDIR)/tests/tools/coverage_starts.ini
+coverage-starts: $(COVERAGE)/sitecustomize.py
+	rm -rf $(COVERAGE)/data
+	PYTHONPATH="$(abspath $(COVERAGE))" COVERAGE_PROCESS_START="$$COVERAGE_RCFILE" $(SUITE) $(START_TESTS) $(PYTEST_ARGS); \
+		status=$$?; export PYTHONPATH=$(COVERAGE); \
+		$(BIN)/python -m coverage combine --quiet && $(BIN)/python -m coverage report && exit $$status
 
 outages: $(VENV)/ready
 	$(BIN)/python -m pytest -q -s tests/connectors/outages.py $(PYTEST_ARGS)

@@ -205,6 +205,10 @@ class Node:
         """The end of the test: the node and every worker of it."""
         if self._process is None:
             return
+        if "COVERAGE_PROCESS_START" in os.environ:  # a process that is killed reports no coverage
+            self._process.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                self._process.wait(HANG_TIMEOUT)
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)
         self._process.wait()
