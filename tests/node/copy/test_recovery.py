@@ -6,6 +6,7 @@ import shlex
 import subprocess
 from pathlib import Path
 
+import duckdb
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_error, read_result, run_copy
@@ -80,3 +81,40 @@ def test_an_append_without_a_cursor_is_offered_a_start() -> None:
 
     run_sql("shop.db", "VACUUM INTO 'other.db'")
     assert "incremental.start" not in read_error("other.db", *APPEND[1:], code=2)[1]
+
+
+def test_a_reload_does_not_double_the_rows_of_an_append() -> None:
+    read_result(*APPEND)
+    assert "would be doubled" in read_error(*APPEND, "--reload", "--yes", code=2)[1]
+    assert read_ids() == [1, 2, 3]
+
+
+def test_a_copy_that_has_failed_starts_over_if_its_file_has_changed() -> None:
+    job = ("orders.csv", "dwh.db", "--set", "expect.records=3")
+    Path("orders.csv").write_text("id\n7\n8\n")
+    assert run_copy(*job).returncode == 1
+
+    Path("orders.csv").write_text("id\n1\n2\n3\n")
+    read_result(*job)
+    assert read_ids() == [1, 2, 3]
+
+
+def test_a_table_that_has_started_over_alone_costs_the_others_no_row() -> None:
+    run_sql("shop.db", "CREATE TABLE items AS SELECT * FROM orders")
+    job = ("shop.db", "dwh.db", "--write-mode", "append")
+    read_result(*job)
+    read_result(*job, "--table", "items", *REFRESH)
+    run_sql("shop.db", "DELETE FROM orders WHERE id = 1")
+
+    assert "one --table at a time" in run_copy(*job).stderr
+    assert read_ids() == [1, 2, 3]
+
+
+def test_a_folder_keeps_its_history_after_a_failed_refresh() -> None:
+    job = (APPEND[0], "out/", *APPEND[2:], "--format", "jsonl")
+    read_result(*job)
+    run_sql("shop.db", "DELETE FROM orders WHERE id = 1")
+    assert run_copy(*job, *REFRESH, *FAILS).returncode == 1
+
+    assert "has begun to replace them" in run_copy(*job).stderr
+    assert duckdb.execute("SELECT id FROM 'out/**/[!_.]*.jsonl' ORDER BY id").fetchall() == [(1,), (2,), (3,)]

@@ -59,3 +59,10 @@ def test_a_weekly_run_deletes_only_what_its_target_has_deleted(job: tuple[str, .
     query_sqlite(Path("shops/a.db"), "DELETE FROM t WHERE id IN (1, 3); INSERT INTO t VALUES (4)")
     assert run_night(*job, "--set", "sink.on_delete=delete") == ""
     assert (run_night(*job), read_rows()) == ("", ["a2", "a4", "b1", "b9"])
+
+
+def test_a_weekly_run_without_the_cursor_deletes_nothing(job: tuple[str, ...]) -> None:
+    query_sqlite(Path("shops/a.db"), "DELETE FROM t WHERE id > 1")  # as after a restore
+    result = read_result(*job[:-2], "--write-mode", "upsert", "--set", "sink.on_delete=delete", code=1)
+    assert "add --incremental id" in str(result.failed_targets)
+    assert read_rows() == ["a1", "a2", "a3", "b1", "b9"]

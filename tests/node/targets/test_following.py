@@ -260,3 +260,19 @@ async def test_a_missing_target_whose_slot_cannot_be_checked_raises_an_alert(sho
     (task,) = harness.submit(make_spec(), name="orders")
     (symptom,) = _find_target_lag(harness.get_reader(task).live_task, slots, now_ms=harness.wall, limit=60)
     assert "the target down may still have a replication slot" in symptom.example.text
+
+
+async def test_only_a_refresh_replaces_the_mirror_of_another_task(
+    shops: Shops, tenants: Tenants, sink: ScratchDatabase, past: TaskPast
+) -> None:
+    shops.write_list(**tenants.list_entries("a"))
+    await shops.run(past=past, generation=1)
+    tenants.change_tables("a", "DELETE FROM {} WHERE id = 2")
+
+    other = TaskPast((past.created_ms[0] + 1,), "other")
+    assert "from another task" in (await shops.run("a", past=other)).errors[0][1]
+    assert "from a later version" in (await shops.run("a", past=past)).errors[0][1]
+    assert len(sink.read_table("orders")) == 3
+
+    await shops.run(past=other, generation=1, replaces=True)
+    assert tenants.is_mirrored(sink, "a")

@@ -501,3 +501,30 @@ async def test_only_a_target_that_may_fail_locally_moves_its_shard(shops: Shops)
             assert [(await shops.run_job(job)).state for _ in range(3)] == ["stopped", "stopped", "done"]
             assert sorted(requests) == ["/200", "/401", "/403", "/403", "/403"]
     assert shops.read_copy() == "a1"
+
+
+@pytest.mark.costly
+async def test_a_task_that_went_back_leaves_the_rows_of_its_later_version(shops: Shops) -> None:
+    shops.spec |= INCREMENTAL
+    await shops.run(generation=1)
+    shops.query("a", "DELETE FROM orders WHERE id = 1")
+    assert "later version" in (await shops.run("a", "b")).errors[0][1]
+    assert shops.read_copy() == "a1 a8 b1"
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("mode", ["upsert", "append"])
+async def test_a_target_whose_cursor_is_unreadable_loses_and_doubles_no_row(shops: Shops, mode: str) -> None:
+    shops.bench.environment["COLLECT_SECRET_KEY"] = "k" * 32
+    step = {"plugin": "fields", "mask": {"note": "hash"}, "mask_key": {"secret": "KEY"}}
+    shops.spec |= {"mode": "incremental", "incremental": {"field": "note"}, "transform": [step]}
+    shops.spec["sink"][0]["mode"] = mode
+    await shops.run()
+    shops.query("a", "UPDATE orders SET id = 2, note = 'A' WHERE id = 1")  # below the cursor
+
+    if mode == "upsert":
+        await shops.run(checkpoint_key="other")
+        assert shops.read_copy() == "a1 a2 a8 b1"
+    else:
+        assert "another key" in (await shops.run("a", "b", checkpoint_key="other")).errors[0][1]
+        assert shops.read_copy() == "a1 a8 b1"

@@ -103,3 +103,25 @@ async def test_lost_commits_of_a_queue_fail_the_run(bench: JobHarness) -> None:
     assert (second.state, second.code, second.retryable) == ("failed", "sink-behind", False)
     assert "--full-refresh" not in second.error
     assert QueueSource.waiting == [3]
+
+
+async def test_a_queue_deletes_older_records_only_if_the_user_accepts_that(bench: JobHarness) -> None:
+    """The sink was restored to a backup from before the task has started over."""
+    QueueSource.waiting[:] = [1, 2]
+    await bench.run(make_solo_job({"plugin": "queue"}, mode="incremental"))
+    QueueSource.waiting[:] = [3]
+    past = TaskPast((1,), "", last_run="run2", last_run_with_records="run2")
+    later = replace(make_solo_job({"plugin": "queue"}, mode="incremental", generation=1, origin="run3"), past=past)
+
+    assert "delete its older records" in (await bench.run(later)).error
+    assert read_published_jsonl(bench.folder / "out") == [{"n": 1}, {"n": 2}]
+    assert (await bench.run(replace(later, past=replace(past, accept_sink=True)))).state == "done"
+    assert read_published_jsonl(bench.folder / "out") == [{"n": 3}]
+
+
+async def test_the_commits_of_a_failed_task_never_count_for_a_later_one(bench: JobHarness) -> None:
+    await bench.run(make_solo_job({"size": 2, "fail_at": 4}))
+    later = replace(make_solo_job({"size": 2}), past=TaskPast((2,), "other"))
+    assert (await bench.run(later)).code == "sink-foreign"
+    assert (await bench.run(replace(later, generation=1))).state == "done"
+    assert read_published_jsonl(bench.folder / "out") == [{"n": n} for n in range(1, 11)]
