@@ -20,7 +20,7 @@ from node.copy.samples import SAMPLE_SUFFIX
 from node.core.protocol.jobs import PRIVATE_MESH_ID
 from node.core.scheduling.past import hash_request
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
+from node.execution.pipeline.task_identity import TaskIdentity, decode_identity
 from node.spec.effective import deletes_rows, keeps_rows
 from node.spec.streams import bind_transform, list_all_transforms, suggest_stream_option
 from node.spec.write_modes import (

@@ -7,7 +7,7 @@ the name of the first. Otherwise a weekly run with `on_delete` would spare the r
 import re
 
 from node.copy.call import CopyCall
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
+from node.execution.pipeline.task_identity import TaskIdentity, decode_identity
 from plugins.capabilities import DeletesByKey
 from plugins.traits import get_traits
 

@@ -19,7 +19,8 @@ from node.execution.host.change_rules import format_owner
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.log_identity import build_log_identity
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity, read_sink_history
+from node.execution.pipeline.sink_check import read_sink_history
+from node.execution.pipeline.task_identity import TaskIdentity, decode_identity
 from node.spec.targets import Target
 from node.targets.origins import hash_source
 from node.targets.scope import enter_target

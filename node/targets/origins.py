@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from node.execution.host.facts import JobFacts
 from node.execution.pipeline.bookmarks import hash_parts
-from node.execution.pipeline.sink_check import hash_transforms
+from node.execution.pipeline.task_identity import hash_transforms
 from node.spec.connections import CONNECTION_KEYS, strip_connection_url
 from node.spec.effective import drop_operational_options
 from plugins.capabilities import ServerIdentity

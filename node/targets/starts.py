@@ -20,7 +20,8 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.stream_starts import gather_stream_facts
 from node.execution.pipeline.failed_refresh import has_failed_refresh, roll_back_refresh
-from node.execution.pipeline.sink_check import TaskIdentity, read_sink_history
+from node.execution.pipeline.sink_check import read_sink_history
+from node.execution.pipeline.task_identity import TaskIdentity
 from node.spec.effective import compute_lower_bound, deletes_rows
 from node.spec.streams import choose_cursor_field, merge_stream_rules, narrow_spec
 from node.spec.write_modes import find_stated_mode, hash_filter

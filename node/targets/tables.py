@@ -30,7 +30,7 @@ from node.execution.pipeline.bookmarks import (
     hash_parts,
     select_names,
 )
-from node.execution.pipeline.sink_check import TaskIdentity, decode_identity
+from node.execution.pipeline.task_identity import TaskIdentity, decode_identity
 from node.spec.connections import strip_connection_url
 from node.spec.effective import compute_lower_bound
 from node.spec.schedule import format_run_instant

@@ -7,13 +7,8 @@ from node.execution.checks.empty_input import trusts_empty_input
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugin_calls import ComparedTask
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.sink_check import (
-    TaskIdentity,
-    decode_identity,
-    has_added_rows,
-    hash_transforms,
-    is_copy_edited,
-)
+from node.execution.pipeline.sink_check import has_added_rows, is_copy_edited
+from node.execution.pipeline.task_identity import TaskIdentity, decode_identity, hash_transforms
 
 
 async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences: StreamDiff) -> Loss | None:

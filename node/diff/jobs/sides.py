@@ -30,7 +30,8 @@ from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.records import close_stream, protect_verbatim_fields
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.mask_keys import adopt_bindings
-from node.execution.pipeline.sink_check import decode_identity, read_hashed_history
+from node.execution.pipeline.sink_check import read_hashed_history
+from node.execution.pipeline.task_identity import decode_identity
 from node.spec import streams
 from node.spec.companions import explain_incomparable_sink
 from plugins.capabilities import ReadsDefinitions, require_capability

@@ -47,14 +47,8 @@ from node.execution.jobs.source_identity import can_keep_bookmarks, draft_bookma
 from node.execution.pipeline.bookmarks import SavedState, find_bookmark_key, read_empty_fields, read_saved_state
 from node.execution.pipeline.failed_refresh import has_failed_refresh
 from node.execution.pipeline.highest_value import find_highest_value
-from node.execution.pipeline.sink_check import (
-    TaskIdentity,
-    decode_identity,
-    get_fingerprint,
-    has_added_rows,
-    hash_transforms,
-    is_copy_edited,
-)
+from node.execution.pipeline.sink_check import get_fingerprint, has_added_rows, is_copy_edited
+from node.execution.pipeline.task_identity import TaskIdentity, decode_identity, hash_transforms
 from node.execution.stages.mirror_counts import count_grown_mirrors
 from node.spec.streams import fill_stream_name, has_placeholder
 from node.spec.write_modes import hash_filter

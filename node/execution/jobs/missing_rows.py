@@ -39,7 +39,7 @@ from node.execution.pipeline.provenance import (
     list_dismissed,
     sweeps_by_keys,
 )
-from node.execution.pipeline.sink_check import decode_identity, encode_identity
+from node.execution.pipeline.task_identity import decode_identity, encode_identity
 from node.spec.kept_history import HISTORY_ID, HISTORY_NOTICE
 from node.spec.streams import find_time_filter
 from plugins.capabilities import DeletesByKey, KeptRows, ListsKeys, RowKeys, TracksNewestRows, require_capability

@@ -20,7 +20,7 @@ from node.execution.pipeline.bookmarks import read_incremental_state
 from node.execution.pipeline.highest_value import restore_cursor_value
 from node.execution.pipeline.other_writers import read_all_writers
 from node.execution.pipeline.provenance import build_dismissal_id, can_read_copy, is_below, list_dismissed
-from node.execution.pipeline.sink_check import decode_identity
+from node.execution.pipeline.task_identity import decode_identity
 from node.execution.pipeline.traced_transforms import narrow_batch
 from node.execution.pipeline.versions import spell_names
 from node.spec.streams import trace_key_field

@@ -6,6 +6,7 @@
     transforms         sends its batches through the transforms
     mask_keys          stops a table whose hashes would be made with another key
     sinks              writes to the sinks of a shard and tracks the position of each
+    task_identity      the document with which a task marks a sink as its own
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
     failed_refresh     returns a sink to its state before a refresh that was never published
     lost_rows          goes on after rows of the sink were erased, or its table was restored

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Sink, SinkHistory, Verifiable
 from node.execution.host.facts import JobFacts
-from node.execution.pipeline.sink_check import decode_identity, encode_identity
+from node.execution.pipeline.task_identity import decode_identity, encode_identity
 from plugins.capabilities import ReopensGenerations, require_capability
 
 

@@ -4,7 +4,7 @@ from collect_node.plugin import CollectError, Verifiable
 from collect_node.plugin.tables import OwnedByTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.other_writers import read_all_writers
-from node.execution.pipeline.sink_check import decode_identity
+from node.execution.pipeline.task_identity import decode_identity
 from plugins.shared.tables.scopes import name_main_task, name_shared_owner
 
 

@@ -25,8 +25,9 @@ from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.values import to_json_value
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.sink_check import decode_identity, read_sink_history
+from node.execution.pipeline.sink_check import read_sink_history
 from node.execution.pipeline.stored_rows import read_rows_by_key
+from node.execution.pipeline.task_identity import decode_identity
 from node.execution.pipeline.traced_transforms import (
     RowKey,
     TracedTransforms,

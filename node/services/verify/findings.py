@@ -11,7 +11,7 @@ from collect_node.plugin.faults import UNLISTED_FILE
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.tasks import Finding
 from gossip.identity import NodeId
-from node.execution.pipeline.sink_check import decode_identity
+from node.execution.pipeline.task_identity import decode_identity
 from sharding.slots import DEFAULT_REGION, format_slot
 from state.replay import LogGap
 from state.storage.archive import REMEDY

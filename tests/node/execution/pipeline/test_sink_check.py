@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from collect_node.plugin import SinkHistory
 from node.core.protocol.jobs import Job, JobKey, TaskPast
 from node.execution.host.facts import decode_job_spec
-from node.execution.pipeline.sink_check import RESUBMIT_WINDOW_MS, SinkFacts, TaskIdentity, find_sink_conflict
+from node.execution.pipeline.sink_check import SinkFacts, find_sink_conflict
+from node.execution.pipeline.task_identity import RESUBMIT_WINDOW_MS, TaskIdentity
 from plugins.files.formats.jsonl import JsonlSink
 from tests.node.execution import conftest, samples
 from tests.node.execution.conftest import JobHarness, job

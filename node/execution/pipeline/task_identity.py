@@ -1,0 +1,157 @@
+"""The document with which a task marks a sink as its own. docs/internals/sink-state.md says what it is for."""
+
+import hashlib
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import TaskPast
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.row_origins import Provenance
+from node.execution.host.time_zones import NO_RECORD, ZoneRecord
+from node.execution.pipeline.log_identity import LogIdentity, build_log_identity
+from node.execution.pipeline.lost_rows import Reread
+from node.execution.pipeline.mask_keys import (
+    KeyBinding,
+    has_mask_keys,
+    list_bindings,
+)
+from node.execution.pipeline.other_writers import (
+    is_exclusive,
+)
+from node.spec.write_modes import hash_filter
+from plugins.capabilities import TracksNewestRows
+from state.facts import Millis
+
+RESUBMIT_WINDOW_MS = 86_400_000
+"""How long after a submit the same request, sent to the same mesh again, still means the same task."""
+
+
+class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The identity of the task that writes to a sink, stored in that sink as JSON. See `TaskPast` for the fields.
+
+    `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
+    may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
+    `keeps_rows`: see `JobFacts.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
+    `row_filter`: see `hash_filter`. `topic_prefix`: that option of the sink. Version 3.0.0 has stored neither.
+    `tenant`: that of the task. `is_exclusive`: it replaces its rows or follows a log. Version 3.0.0 stores neither.
+    `name`: that of the task, for the errors of others. Version 3.1.0 does not store it.
+    `mask_keys`: the bindings that the task knows; see the module of that name.
+    `has_stale_rows`: this refresh upserts among the rows of a run that was never published; see `_has_stale_rows`.
+    `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
+    `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
+    `before_refresh`: the identity of the rows that this run replaces; "" if there were none. See `failed_refresh`.
+    Version 3.1.0 does not store it.
+    `provenance`: set for an upsert; see the module of that name. Version 3.1.0 stores none.
+    `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
+    `keeps_marks`, `reread`: see `TableReview` and `Reread`. Version 3.1.0 stores neither.
+    `time_zones`: see `node.execution.host.time_zones`. Version 3.2.0 does not store it.
+    """
+
+    created_ms: Millis
+    request: str
+    generation: int
+    run: str = ""
+    after: str = ""
+    keeps_rows: bool = False
+    has_stale_rows: bool = False
+    topic_prefix: str = ""
+    transforms: str = ""
+    row_filter: str | None = None
+    mask_keys: tuple[KeyBinding, ...] = ()
+    fingerprint: str = ""
+    fingerprinted: tuple[int, str] | None = None
+    before_refresh: str | None = None
+    tenant: str = ""
+    name: str = ""
+    is_exclusive: bool = False
+    state_format: int = 0
+    provenance: Provenance | None = None
+    is_command: bool = False
+    log: LogIdentity | None = None
+    target_log: Any = None
+    keeps_marks: bool = False
+    reread: Reread | None = None
+    time_zones: ZoneRecord = NO_RECORD
+
+    @property
+    def is_legacy(self) -> bool:
+        """Whether version 3.0.0 has stored it. It has no filter, topic prefix or tenant, and may be a command's."""
+        return self.row_filter is None
+
+    @property
+    def needs_own_table(self) -> bool:
+        """A command does not, because it looks at the rows before each run. Only a command has a fingerprint."""
+        is_exclusive = self.is_exclusive if self.tenant else not self.keeps_rows
+        return is_exclusive and not (self.is_command or self.fingerprint)
+
+    def copies_same_rows(self, request: str, spec: TaskSpec) -> bool:
+        """Check whether it is a command that can share its table, and has this source, filter and transforms."""
+        wanted = (request, hash_filter(spec), hash_transforms(spec))
+        return self.is_command and not self.is_exclusive and (self.request, self.row_filter, self.transforms) == wanted
+
+    def belongs_to_task(self, past: TaskPast) -> bool:
+        """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
+        repeated = abs(self.created_ms - past.created_ms[0]) < RESUBMIT_WINDOW_MS
+        return self.created_ms in past.created_ms or (repeated and self.request == past.request)
+
+
+def hash_transforms(spec: TaskSpec) -> str:
+    """Return a digest of all transforms of a task; "" if it has none."""
+    of_streams = {pattern: rules.transform for pattern, rules in spec.streams.items() if rules.transform}
+    if not (spec.transform or of_streams):
+        return ""
+    encoded = msgspec.json.encode([spec.transform, of_streams], order="deterministic")
+    return hashlib.blake2b(encoded, digest_size=8).hexdigest()
+
+
+def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdentity:
+    facts = plugins.facts
+    job = facts.job
+    mask_keys = tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else ()
+    log = build_log_identity(plugins) if job.run_policy.keeps_state_in_sink and facts.follows_log else None
+
+    identity = TaskIdentity(
+        created_ms=past.created_ms[0],
+        request=past.request,
+        generation=job.generation,
+        keeps_rows=facts.keeps_deleted_rows(index),
+        transforms=hash_transforms(facts.spec),
+        row_filter=hash_filter(facts.spec),
+        mask_keys=mask_keys,
+        tenant=facts.spec.tenant,
+        name=facts.spec.name or "",
+        is_exclusive=is_exclusive(facts, index),
+        state_format=STATE_FORMAT,
+        topic_prefix=facts.spec.sink[index].get("topic_prefix", ""),
+        provenance=plugins.provenances.get(index),
+        log=log,
+        keeps_marks=facts.get_sink_traits(index).has(TracksNewestRows) and bool(facts.choose_marked_field(index)),
+        target_log=job.arguments if job.target and facts.follows_log else None,
+        is_command=job.is_command,
+        time_zones=plugins.get_time_zones(index).record,
+    )
+    return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
+
+
+def encode_identity(identity: TaskIdentity) -> str:
+    return msgspec.json.encode(identity).decode()
+
+
+def decode_identity(text: str) -> TaskIdentity | None:
+    """Decode an identity. A damaged one counts as none: the sink is then adopted if the mesh knows its last run.
+
+    Raises Permanent if another version has stored it. This also protects the sinks that store no format themselves.
+    """
+    try:
+        identity = msgspec.json.decode(text, type=TaskIdentity)
+    except msgspec.DecodeError:
+        return None
+    require_state_format(
+        identity.state_format,
+        place="the sink",
+        state="the copy and the tables, collections or keys whose names begin with _collect",
+    )
+    return identity
