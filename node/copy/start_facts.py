@@ -5,6 +5,7 @@ state folder, which is valid for all tables or for none.
 """
 
 from dataclasses import replace
+from typing import Literal
 
 from collect_node.plugin import ordering
 from collect_node.schema.tasks import TERMINAL, Task
@@ -13,77 +14,116 @@ from node.copy.destinations import is_expendable
 from node.copy.run_errors import have_steps_failed, is_repairable
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.stream_state import collect_stream_states
-from node.core.starts.facts import FoundTable, Intent, KnownPast, StartFacts
+from node.core.starts.facts import (
+    CursorState,
+    Intent,
+    KnownPast,
+    LastRun,
+    Owner,
+    PlanFacts,
+    Reading,
+    Request,
+    SourceState,
+    TableContent,
+)
 from node.core.stream_view import describe_with_streams
 from node.core.task_view import TaskReader
 from node.execution.jobs.inspection import InspectedSink, InspectedStream
+from node.execution.pipeline.bookmarks import SavedState
 
 
-def gather_bookmark_facts(call: CopyCall, *, uses_folder: bool) -> dict[str, StartFacts]:
+def gather_bookmark_facts(call: CopyCall, *, uses_folder: bool) -> dict[str, PlanFacts]:
     """Describe each table by its `saved` state. `uses_folder`: the state folder agrees with it, and stays."""
-    last_run = _describe_last_run(call) if uses_folder else KnownPast()
-    intent = _describe_intent(call)
+    last_run = _describe_last_run(call) if uses_folder else LastRun.FINISHED
+    request = _find_request(call)
 
     facts = {}
     for stream in call.streams:
         past = None
         if saved := stream.saved:
-            has_read_files = bool(saved.notes) and call.job.task.spec.incremental is None
-            past = replace(
-                last_run,
+            past = KnownPast(
                 generation=saved.generation,
                 is_published=bool(saved.run),
-                has_progress=saved.cursor is not None or has_read_files,
-                is_cursor_lost=saved.is_lost and not uses_folder,
+                cursor=CursorState.LOST if saved.is_lost and not uses_folder else _describe_cursor(call, saved),
+                source=SourceState.SAME,  # each source has a bookmark of its own
+                last_run=last_run,
             )
 
-        table = _describe_table(call, stream)
+        content = _describe_content(call, stream, has_generation_conflict=False)  # each has its own generation
         if not stream.sinks[0].can_replace:  # a new generation would keep the rows, but void the other bookmarks
-            table = replace(table, is_expendable=False)
-        facts[stream.name] = StartFacts(intent=_narrow_intent(intent, stream), past=past, table=table)
+            content = replace(content, is_expendable=False)
+        facts[stream.name] = _describe_table(call, stream, request, past, content)
     return facts
 
 
-def gather_folder_facts(call: CopyCall) -> dict[str, StartFacts]:
+def gather_folder_facts(call: CopyCall) -> dict[str, PlanFacts]:
     """Describe each table by the state folder."""
     last_run = _describe_last_run(call) if _is_folder_valid(call) else None
-    intent = _describe_intent(call)
+    request = _find_request(call)
     has_conflict = bool(explain_generation_conflict(call))
     # An unfinished run may have emptied a table itself, so it is left to that run to check its sinks.
-    is_between_runs = last_run is not None and (last_run.has_source_changed or not last_run.has_unfinished_run)
+    is_between_runs = last_run in (LastRun.FINISHED, LastRun.OUTDATED)
     advanced = _list_streams_with_cursor(call) if is_between_runs and call.is_incremental else set()
 
     facts = {}
     for stream in call.streams:
-        table = replace(_describe_table(call, stream), has_generation_conflict=has_conflict)
-        past = last_run and replace(last_run, generation=table.generation, has_progress=stream.name in advanced)
-        facts[stream.name] = StartFacts(intent=_narrow_intent(intent, stream), past=past, table=table)
+        past = None
+        if last_run:
+            past = KnownPast(
+                generation=_find_generation(stream),
+                is_published=True,
+                cursor=CursorState.ADVANCED if stream.name in advanced else CursorState.AT_START,
+                source=SourceState.SAME,  # each source has a state folder of its own
+                last_run=last_run,
+            )
+
+        content = _describe_content(call, stream, has_generation_conflict=has_conflict)
+        facts[stream.name] = _describe_table(call, stream, request, past, content)
     return facts
+
+
+def _describe_table(
+    call: CopyCall, stream: InspectedStream, request: Request, past: KnownPast | None, content: TableContent
+) -> PlanFacts:
+    intent = Intent(
+        request=request,
+        reading=_describe_reading(call),
+        appends=any(sink.keeps_rows and not sink.upserts for sink in stream.sinks),
+        states_mode=call.job.states_mode,
+        accepts_sink=False,  # a command has no such option
+        min_generation=0,
+    )
+    return PlanFacts(
+        intent=intent,
+        past=past,
+        owner=_find_owner(call, stream),
+        generation=_find_generation(stream),
+        is_ahead=False,  # a command continues in whatever generation it finds
+        content=content,
+    )
 
 
 # ---- what the user has asked for
 
 
-def _describe_intent(call: CopyCall) -> Intent:
+def _find_request(call: CopyCall) -> Request:
+    if call.options.full_refresh:
+        return Request.REFRESH
+    if call.options.reload:
+        return Request.RELOAD
+
     reader = call.node.find_task()
-    return Intent(
-        refreshes=call.options.full_refresh,
-        reloads=call.options.reload,
-        accepts_new=bool(call.options.accept_new and reader and collect_bound_names(reader.live_task).held_back),
-        is_incremental=call.is_incremental,
-        follows_log=call.follows,
-        states_mode=call.job.states_mode,
-        is_one_off=not call.job.adds_records,
-        compares_runs=call.compares_runs,
-    )
+    if call.options.accept_new and reader and collect_bound_names(reader.live_task).held_back:
+        return Request.ACCEPT_NEW
+    return Request.NOTHING
 
 
-def _narrow_intent(intent: Intent, stream: InspectedStream) -> Intent:
-    return replace(
-        intent,
-        appends=any(sink.keeps_rows and not sink.upserts for sink in stream.sinks),
-        replaces=all(sink.mode == "replace" for sink in stream.sinks),
-    )
+def _describe_reading(call: CopyCall) -> Reading:
+    if not call.job.adds_records:
+        return Reading.COMPARED if call.compares_runs else Reading.ONE_OFF
+    if call.follows:
+        return Reading.LOG
+    return Reading.INCREMENTAL if call.is_incremental else Reading.FULL
 
 
 # ---- what the state folder remembers
@@ -107,16 +147,15 @@ def _was_overtaken(call: CopyCall) -> bool:
     return fault is not None and fault.code == "sink-foreign"
 
 
-def _describe_last_run(call: CopyCall) -> KnownPast:
+def _describe_last_run(call: CopyCall) -> LastRun:
     reader = call.node.open_task()
     task = reader.describe_task()
-    if task.state in TERMINAL:
-        is_unfinished = _has_work_left(call, reader, task)
-        return KnownPast(has_unfinished_run=is_unfinished, has_source_changed=call.has_source_changed())
+    if task.state in TERMINAL and not _has_work_left(call, reader, task):
+        return LastRun.FINISHED
 
     # New files are no obstacle to an incremental run: another run follows it, and reads them.
     has_changed = call.job.is_piped if call.is_incremental else call.has_source_changed()
-    return KnownPast(has_unfinished_run=True, has_source_changed=has_changed)
+    return LastRun.OUTDATED if has_changed else LastRun.INTERRUPTED
 
 
 def _has_work_left(call: CopyCall, reader: TaskReader, task: Task) -> bool:
@@ -145,19 +184,34 @@ def _list_streams_with_cursor(call: CopyCall) -> set[str]:
 # ---- what the sinks say
 
 
-def _describe_table(call: CopyCall, stream: InspectedStream) -> FoundTable:
+def _describe_cursor(call: CopyCall, saved: SavedState) -> CursorState:
+    has_read_files = bool(saved.notes) and call.job.task.spec.incremental is None
+    return CursorState.ADVANCED if saved.cursor is not None or has_read_files else CursorState.AT_START
+
+
+def _find_generation(stream: InspectedStream) -> int:
+    return max(sink.generation for sink in stream.sinks)
+
+
+def _find_owner(call: CopyCall, stream: InspectedStream) -> Literal[Owner.NOBODY, Owner.THIS_JOB, Owner.SUCCESSOR]:
+    """The rows of another command with this name count as its own here, because `confirmation` asks about them."""
+    if any(_is_handed_over(call, sink) for sink in stream.sinks):
+        return Owner.SUCCESSOR
+    return Owner.THIS_JOB if any(sink.identity for sink in stream.sinks) else Owner.NOBODY
+
+
+def _describe_content(call: CopyCall, stream: InspectedStream, *, has_generation_conflict: bool) -> TableContent:
     sinks = stream.sinks
     published = [sink.content.history.generation for sink in sinks if sink.content.history.run]
-    return FoundTable(
-        generation=max(sink.generation for sink in sinks),
+    return TableContent(
         published_generation=max(published, default=None),
         has_rows=any(sink.content.has_records for sink in sinks),
+        is_replaced=all(sink.mode == "replace" for sink in sinks),
+        is_expendable=all(is_expendable(call.job, sink) for sink in sinks),
+        is_consumed=call.job.task.spec.expect.consumed or call.job.spool is not None,  # a spool is printed and deleted
         ends_at_start=_ends_at_start(call, stream),
         has_failed_refresh=any(sink.has_failed_refresh for sink in sinks),
-        is_consumed=call.job.task.spec.expect.consumed or call.job.spool is not None,  # a spool is printed and deleted
-        is_expendable=all(is_expendable(call.job, sink) for sink in sinks),
-        knows_job=any(sink.identity for sink in sinks),
-        is_handed_over=any(_is_handed_over(call, sink) for sink in sinks),
+        has_generation_conflict=has_generation_conflict,
     )
 
 

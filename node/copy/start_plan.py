@@ -13,7 +13,7 @@ from node.copy.report import describe_sink
 from node.copy.start_facts import explain_generation_conflict, gather_bookmark_facts, gather_folder_facts
 from node.core.starts.answers import StartAction, StartReason, TableStart
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import KnownPast, StartFacts
+from node.core.starts.facts import CursorState, KnownPast, LastRun, PlanFacts, SourceState
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.pipeline.bookmarks import SavedState
 from node.terminal.failures import UsageError
@@ -57,7 +57,13 @@ def plan_copy_start(call: CopyCall) -> CopyStart:
 
 def plan_after_source_change(call: CopyCall) -> CopyStart:
     """Decide again, after a resumed run has found that its checkpoints no longer fit the source."""
-    past = KnownPast(has_progress=False, has_unfinished_run=True, has_source_changed=True)
+    past = KnownPast(
+        generation=0,
+        is_published=False,
+        cursor=CursorState.AT_START,
+        source=SourceState.SAME,
+        last_run=LastRun.OUTDATED,
+    )
     facts = {name: replace(known, past=past) for name, known in gather_folder_facts(call).items()}
     return _plan_from_folder(call, facts)
 
@@ -86,7 +92,7 @@ def _plan_from_bookmarks(call: CopyCall) -> CopyStart:
     return CopyStart(action=StartAction.CONTINUE, restores=True, obstacle=obstacle, warnings=warnings)
 
 
-def _plan_from_folder(call: CopyCall, facts: dict[str, StartFacts]) -> CopyStart:
+def _plan_from_folder(call: CopyCall, facts: dict[str, PlanFacts]) -> CopyStart:
     starts = _decide_tables(call, facts)
     warnings = _list_warnings(call, starts)
 
@@ -101,7 +107,7 @@ def _plan_from_folder(call: CopyCall, facts: dict[str, StartFacts]) -> CopyStart
     return CopyStart(action=action, obstacle=explain_generation_conflict(call), warnings=warnings)
 
 
-def _decide_tables(call: CopyCall, facts: dict[str, StartFacts]) -> dict[str, TableStart]:
+def _decide_tables(call: CopyCall, facts: dict[str, PlanFacts]) -> dict[str, TableStart]:
     starts = {name: decide_start(known) for name, known in facts.items()}
     for stream in call.streams:
         start = starts[stream.name]

@@ -14,7 +14,17 @@ from collect_node.plugin.changes import ChangePosition
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, Job
 from node.core.starts.answers import StartAction, StartReason
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import FoundTable, Intent, KnownPast, StartFacts
+from node.core.starts.facts import (
+    CursorState,
+    Intent,
+    KnownPast,
+    LastRun,
+    Owner,
+    PlanFacts,
+    Reading,
+    Request,
+    SourceState,
+)
 from node.execution.host.change_rules import format_owner
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
@@ -100,7 +110,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
     return solo
 
 
-def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogState) -> StartFacts:
+def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogState) -> PlanFacts:
     """Compare the `state` of this run with the one in the `identity` of the sink."""
     job = scoped.facts.job
     assert job.past is not None
@@ -111,40 +121,66 @@ def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogStat
 
     if stored is None or not is_own:
         is_edited = is_own and bool(job.generation)  # an edit has made it follow the log
-        return StartFacts(
-            intent=Intent(follows_log=True, refreshes=is_asked, is_edited=is_edited),
+        refreshes = is_asked or is_edited
+        return PlanFacts(
+            intent=_describe_intent(refreshes=refreshes, accepts_sink=False),
             past=None,
-            table=FoundTable(generation=identity.generation, is_other_copy=not (is_asked or is_edited)),
+            owner=Owner.THIS_JOB if refreshes else Owner.NAMESAKE,
+            generation=identity.generation,
+            is_ahead=False,
+            content=None,
         )
-    if not job.run_policy.tracks_edits:
-        return _gather_command_facts(scoped, identity, is_asked=is_asked)
 
-    is_reset = (state.task_generation, state.reset) != (stored.task_generation, stored.reset)
-    is_outdated = state.task_generation < stored.task_generation or state.reset < stored.reset
-    is_accepted = is_new_run and job.past.accept_sink and job.target in job.targets
-    has_moved = state.address != stored.address and state.template == stored.template
-    return StartFacts(
-        intent=Intent(follows_log=True, is_edited=is_reset, accepts_sink=is_asked if is_outdated else is_accepted),
-        past=KnownPast(generation=identity.generation, has_moved=has_moved),
-        table=FoundTable(generation=identity.generation, is_ahead=is_outdated),
+    if not job.run_policy.tracks_edits:
+        intent = _describe_intent(refreshes=is_asked, accepts_sink=False)
+        past = _recall_command_past(scoped, identity)
+        is_outdated = False
+    else:
+        is_reset = (state.task_generation, state.reset) != (stored.task_generation, stored.reset)
+        is_outdated = state.task_generation < stored.task_generation or state.reset < stored.reset
+        is_accepted = is_new_run and job.past.accept_sink and job.target in job.targets
+        intent = _describe_intent(refreshes=is_reset, accepts_sink=is_asked if is_outdated else is_accepted)
+        has_moved = state.address != stored.address and state.template == stored.template
+        past = _describe_past(identity, CursorState.ADVANCED, SourceState.MOVED if has_moved else SourceState.SAME)
+    return PlanFacts(
+        intent=intent,
+        past=past,
+        owner=Owner.THIS_JOB,
+        generation=identity.generation,
+        is_ahead=is_outdated,
+        content=None,
     )
 
 
-def _gather_command_facts(scoped: JobPlugins, identity: TaskIdentity, *, is_asked: bool) -> StartFacts:
-    """A command has no lasting revisions, and no edit tells of its options. `is_asked`: the user wants a refresh."""
+def _describe_intent(*, refreshes: bool, accepts_sink: bool) -> Intent:
+    return Intent(
+        request=Request.REFRESH if refreshes else Request.NOTHING,
+        reading=Reading.LOG,
+        appends=False,  # no change is read twice: a log without a position starts over
+        states_mode=False,  # only a refresh takes the rows of another job
+        accepts_sink=accepts_sink,
+        min_generation=0,
+    )
+
+
+def _recall_command_past(scoped: JobPlugins, identity: TaskIdentity) -> KnownPast:
+    """A command has no lasting revisions, and no edit tells of its options. So compare those in the `identity`."""
     own = build_log_identity(scoped)
     log = identity.log
-    has_same_options = log is not None and replace(log, key=own.key) == own
     # The checkpoint of a temporary replication slot is useless. A plain mirror loses nothing if it is loaded again.
     gets_lasting_slot = log is not None and log.is_temporary and not own.is_temporary and log.route == own.route
-    is_cursor_lost = gets_lasting_slot and not identity.keeps_rows
-    past = KnownPast(
-        generation=identity.generation,
-        is_cursor_lost=is_cursor_lost,
-        has_moved=not (has_same_options or is_cursor_lost),
+    if gets_lasting_slot and not identity.keeps_rows:
+        return _describe_past(identity, CursorState.LOST, SourceState.SAME)
+
+    has_same_options = log is not None and replace(log, key=own.key) == own
+    return _describe_past(identity, CursorState.ADVANCED, SourceState.SAME if has_same_options else SourceState.MOVED)
+
+
+def _describe_past(identity: TaskIdentity, cursor: CursorState, source: SourceState) -> KnownPast:
+    """Each commit of a log counts as published, and leaves nothing to finish."""
+    return KnownPast(
+        generation=identity.generation, is_published=True, cursor=cursor, source=source, last_run=LastRun.FINISHED
     )
-    table = FoundTable(generation=identity.generation)
-    return StartFacts(intent=Intent(follows_log=True, refreshes=is_asked), past=past, table=table)
 
 
 def _explain_refusal(facts: JobFacts, reason: StartReason) -> str:

@@ -15,10 +15,20 @@ from collect_node.plugin.faults import OTHER_WRITER, Fault
 from collect_node.plugin.remedies import RemedyPart
 from node.core.starts.answers import StartAction, StartReason, TableStart
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import FoundTable, Intent, StartFacts
+from node.core.starts.facts import (
+    CursorState,
+    Intent,
+    KnownPast,
+    LastRun,
+    Owner,
+    PlanFacts,
+    Reading,
+    Request,
+    SourceState,
+)
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.stream_starts import gather_stream_facts
+from node.execution.jobs.stream_starts import find_known_generation, is_refreshed
 from node.execution.pipeline.failed_refresh import has_failed_refresh, roll_back_refresh
 from node.execution.pipeline.sink_check import read_sink_history
 from node.execution.pipeline.task_identity import TaskIdentity
@@ -27,7 +37,7 @@ from node.spec.streams import choose_cursor_field, merge_stream_rules, narrow_sp
 from node.spec.write_modes import find_stated_mode, hash_filter
 from node.targets.states import TargetTableState
 from plugins.capabilities import ListsKeys
-from state.facts import StreamPlan
+from state.facts import StreamPlan, StreamState
 
 
 async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHistory:
@@ -38,9 +48,7 @@ async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHis
     job = plugins.facts.job
     history = await read_sink_history(plugins, 0)
     is_abandoned = job.run_policy.keeps_state_in_sink and has_failed_refresh(plugins.facts, 0, history)
-    table = FoundTable(has_failed_refresh=is_abandoned)
-    start = decide_start(StartFacts(intent=Intent(refreshes=refreshes), past=None, table=table))
-    if start.action is not StartAction.ROLL_BACK:
+    if refreshes or not is_abandoned:
         return history
 
     async with plugins.open_sink(0) as sink:
@@ -93,7 +101,8 @@ class KnownTable:
         # The reload of a task is due until a run has published the table, so a refusal would stop that for good.
         if start.reason is StartReason.WOULD_DOUBLE and not self._facts.job.run_policy.keeps_state_in_sink:
             self._warn(f"it has no key, so it was not reloaded; to replace its rows, {self._facts.suggest_rerun()}")
-            start = decide_start(dataclasses.replace(facts, intent=dataclasses.replace(facts.intent, reloads=False)))
+            intent = dataclasses.replace(facts.intent, request=Request.NOTHING)
+            start = decide_start(dataclasses.replace(facts, intent=intent))
             stream = self._read_from(replace(stream, reload=self.before.stream.plan.reload), self.before.stream.cursor)
 
         if start.action is StartAction.REFUSE:
@@ -116,42 +125,53 @@ class KnownTable:
 
     # ---- the facts
 
-    def _gather_facts(self) -> StartFacts:
+    def _gather_facts(self) -> PlanFacts:
         job = self._facts.job
         stream = self._stream
         state = job.stream_states[stream.name]
-        facts = gather_stream_facts(job, stream, state)
-        assert facts.past is not None
         assert job.past is not None
 
         has_cursor = "incremental" in (stream.mode, state.plan.mode)
         # The user confirms the edit of a task. A command just comes with other options, which must not drop a history.
-        is_edited = stream.generation != state.plan.generation
         compares_rules = not job.run_policy.tracks_edits and state.plan.mode != "full"
         has_other_rules = compares_rules and stream.rules_hash != state.plan.rules_hash
+        is_edited = stream.generation != state.plan.generation and not has_other_rules
+        has_moved = has_other_rules or (has_cursor and self._has_other_source())
         is_refreshed_alone = job.target_resets.get(job.target, 0) > state.plan.reset
 
-        intent = dataclasses.replace(
-            facts.intent,
-            is_edited=is_edited and not has_other_rules,
-            accepts_sink=job.past.accept_sink or is_refreshed_alone,
+        intent = Intent(
+            request=self._find_request(state, is_edited=is_edited),
+            reading=Reading.INCREMENTAL if stream.mode == "incremental" else Reading.FULL,
             appends=has_cursor and not self._upserts,
             states_mode=bool(find_stated_mode(self._facts.task_spec, stream.name, 0)),
-            can_ask=False,
+            accepts_sink=job.past.accept_sink or is_refreshed_alone,
+            min_generation=job.generation,
         )
-        past = dataclasses.replace(
-            facts.past,
-            is_cursor_lost=bool(self._explain_lost_cursor()),
-            has_moved=has_other_rules or (has_cursor and self._has_other_address()),
-            is_same_database=self._is_same_database() and not has_other_rules,
-            has_lost_key_or_cursor=False,  # the plan would have failed
+        past = KnownPast(
+            generation=state.plan.generation,
+            is_published=bool(state.published),
+            cursor=self._describe_cursor(state),
+            source=SourceState.MOVED if has_moved else SourceState.SAME,  # an altered one has failed the plan
+            last_run=LastRun.FINISHED,  # the id of an interrupted run shows whether it can be continued; see `tables`
         )
-        table = dataclasses.replace(
-            facts.table,
+        return PlanFacts(
+            intent=intent,
+            past=past,
+            owner=Owner.NAMESAKE if self._name_other_copy() else Owner.THIS_JOB,
+            generation=find_known_generation(job, stream, state),
             is_ahead=self.identity is not None and state.plan.task_generation > job.generation,
-            is_other_copy=bool(self._name_other_copy()),
+            content=None,
         )
-        return StartFacts(intent=intent, past=past, table=table)
+
+    def _find_request(self, state: StreamState, *, is_edited: bool) -> Request:
+        if is_edited or is_refreshed(self._facts.job, self._stream, state):
+            return Request.REFRESH
+        return Request.RELOAD if self._stream.reload > state.plan.reload else Request.NOTHING
+
+    def _describe_cursor(self, state: StreamState) -> CursorState:
+        if self._explain_lost_cursor():
+            return CursorState.LOST
+        return CursorState.AT_START if state.cursor is None else CursorState.ADVANCED
 
     def _explain_lost_cursor(self) -> str:
         """Say why the stored cursor counts as missing; "" if it does not."""
@@ -164,6 +184,9 @@ class KnownTable:
         if has_other_server and self._facts.job.run_policy.keeps_state_in_sink and self._upserts:
             return "another server answers at its address"
         return ""
+
+    def _has_other_source(self) -> bool:
+        return self._has_other_address() and not self._is_same_database()
 
     def _has_other_address(self) -> bool:
         """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
@@ -182,15 +205,14 @@ class KnownTable:
         if not (job.run_policy.inspects_sinks_first and job.past and identity and has_rows):
             return ""
 
-        is_refreshed = bool(job.stream_resets)
-        has_other_source = self._has_other_address() and not self._is_same_database()
-        if self.before.listing != self.now.listing and has_other_source and not is_refreshed:
+        refreshes = bool(job.stream_resets)
+        if self.before.listing != self.now.listing and self._has_other_source() and not refreshes:
             return "list"
 
         # The earlier copy has kept deleted rows or used another filter, so replacing its rows may lose some.
         row_filter = hash_filter(narrow_spec(self._facts.spec, self._stream, self._facts.registry))
         has_more_rows = identity.keeps_rows or identity.row_filter != row_filter
-        drops_rows = has_more_rows and self._stream.mode == "full" and not is_refreshed
+        drops_rows = has_more_rows and self._stream.mode == "full" and not refreshes
         is_other_request = identity.request != job.past.request and not self._is_same_database()
         return "copy" if not self.is_listed and (is_other_request or drops_rows) else ""
 

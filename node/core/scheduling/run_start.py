@@ -35,9 +35,6 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states, has_separate_streams
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask
-from node.core.starts.answers import StartAction
-from node.core.starts.decide import decide_start
-from node.core.starts.facts import Intent, KnownPast, StartFacts
 from node.spec.effective import EffectiveSpec, compute_lower_bound, find_ranges_to_collect
 from sharding.ownership import Token
 from state import merge
@@ -199,14 +196,9 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
         return
 
     origin = _find_unfinished_run(scheduler, task, run)
-    cursor = find_cursor(task, run.generation)
     # An edit, a refresh or a reload is a command in the ledger, so the generation and the cursor reflect it already.
-    past = KnownPast(generation=run.generation, has_progress=cursor is not None, has_unfinished_run=bool(origin))
-    start = decide_start(StartFacts(intent=Intent(is_incremental=spec.mode == "incremental"), past=past))
-    if not start.keeps_cursor:
-        cursor = None
-
-    if start.action is StartAction.RESUME:
+    cursor = find_cursor(task, run.generation)
+    if origin:
         _resume_from_run(scheduler, task, run, origin)
     elif spec.incremental is not None:
         run.since = compute_lower_bound(spec, cursor)

@@ -4,15 +4,16 @@
 - `answers`: the output: an action, its reason, and the generation in which the run writes
 - `decide`: `decide_start`, the only place that gets from one to the other
 
-A command, a task and a target keep their past in different places, so each gathers the facts in its own way. The rules
-do not know who is asking. To handle a new situation, add a fact and a rule here; the callers only carry out the answer.
+The facts arrive at two times. `SinkFacts` are gathered in one place for commands, tasks and targets, by
+`node.execution.pipeline.sink_facts`. `PlanFacts` come from the place where the job keeps its past:
 
-    `collect copy`                     node.copy.start_facts
-    a table of a task or of a target   node.execution.jobs.stream_starts
-    what only a target has             node.targets.starts, and node.targets.logs for a change stream
-    a task with a single table         node.core.scheduling.run_start
-    any of them, with the source open  node.execution.checks.replaced_server
-    any of them, with the sink open    node.execution.pipeline.lost_rows
+    the bookmarks and the state folder of a command   node.copy.start_facts
+    the ledger of a task with several tables          node.execution.jobs.stream_starts
+    the bookmark of a target                          node.targets.starts
+    the identity of a target that follows a log       node.targets.logs
 
-Whether the user must confirm a start is a separate question, which `node.spec.write_modes` answers.
+A task with a single table has nothing to decide when it is planned: its ledger gives the generation and the cursor.
+
+The rules do not know who is asking. To handle a new situation, add a fact and a rule here; the callers only carry out
+the answer. Whether the user must confirm a start is a separate question, which `node.spec.write_modes` answers.
 """

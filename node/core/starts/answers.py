@@ -13,6 +13,7 @@ class StartAction(enum.Enum):
     RELOAD = "read all rows, and keep those that the table has"
     START_OVER = "read all rows, and replace those that the table has"
     ROLL_BACK = "withdraw a refresh that was never published, and then decide again"
+    TAKE_OVER = "take the table from the deleted tasks that have written it, and then decide again"
     REFUSE = "leave the table alone"
 
 
@@ -20,33 +21,60 @@ class StartReason(enum.Enum):
     """Why the run does that."""
 
     ORDINARY = "nothing special has happened"
-    REQUESTED = "the user has asked for it"
-    EDITED = "the job was edited or reset"
+    REQUESTED = "the user has asked for it, or has edited the job"
+    ACCEPTED = "the user has accepted the sink as it is"
+
+    # The cursor and the source
     NO_CURSOR = "no cursor is known for the rows of the table"
-    COPY_GONE = "the table was dropped or emptied"
-    FAILED_REFRESH = "a refresh or replacement has failed before it was published"
-    OTHER_SERVER = "another server answers for the source"
     GIVEN_START = "the user has said where the rows of the table end"
+    WOULD_DOUBLE = "a reload without a key would store the rows twice"
+    FAILED_REFRESH = "a refresh or replacement has failed before it was published"
+    SOURCE_CHANGED = "the input has changed since the last run was interrupted"
+    MOVED = "the cursor belongs to another address or other options"
+    KEY_OR_CURSOR_LOST = "the source has changed its key, or dropped its cursor column"
+
+    # The table has lost rows
+    COPY_GONE = "the table was dropped or emptied"
     ROWS_ERASED = "the table has fewer rows, but still its newest ones"
     RESTORED = "the newest rows of the table are missing or older"
-    SOURCE_CHANGED = "the input has changed since the last run was interrupted"
-    WOULD_DOUBLE = "a reload without a key would store the rows twice"
-    MOVED = "the cursor belongs to another address or other options"
+    OPEN_GAP = "an earlier run has found that, and has not closed the gap"
+    ROWS_MISSING = "published rows are missing, and the run cannot tell which"
+    SINK_BEHIND = "the sink lacks the last published run"
+    NO_TRACE = "the sink has no trace of the earlier runs"
+
+    # Somebody else has written it
     SINK_AHEAD = "a later version of the job has written the table"
+    UNKNOWN_RUN = "the sink has a run that the job does not know"
+    MISSED_EDIT = "the sink has such a run with other transforms"
+    OVERTAKEN = "another call of the command has moved the cursor"
     OTHER_COPY = "the rows belong to another job with the same name"
+    HANDED_OVER = "a task has taken over the copy"
     TAKEN = "the table belongs to another task"
     ABANDONED = "the table belongs to a task that was deleted"
-    HANDED_OVER = "a task has taken over the copy"
-    KEY_OR_CURSOR_LOST = "the source has changed its key, or dropped its cursor column"
+
+
+class Acceptance(enum.Enum):
+    """What a refused run would do to the rows of the sink if the user accepted it."""
+
+    KEEPS_ROWS = "it adds to them"
+    DELETES_OLDER_ROWS = "it deletes those of older generations, which the source cannot deliver again"
+    REPLACES_ROWS = "it replaces them all, as a full refresh does"
 
 
 @dataclass(frozen=True)
 class TableStart:
-    """How a run begins in one table. `generation`: the one in which it writes; a refusal has none."""
+    """How a run begins in one table.
+
+    Attributes:
+        generation: The one in which it writes. Only a plan chooses it, and a refusal has none.
+        acceptance: Set if the open sink contradicts the job's past, and `--accept-sink` would let the run go on.
+
+    """
 
     action: StartAction
     reason: StartReason
     generation: int = 0
+    acceptance: Acceptance | None = None
 
     @property
     def keeps_cursor(self) -> bool:

@@ -5,197 +5,288 @@ Invariants, which the tests check for every combination of facts:
 - Rows are replaced only if the user has asked for that, or if none is lost that the write mode keeps. The exception is
   a change stream without a position, which its caller must have confirmed.
 - A cursor is never continued past missing rows without a reason that the caller reports.
+- A run writes among the rows of another job only if the user has accepted that, or if it continues their bookmark.
 """
 
-from node.core.starts.answers import StartAction, StartReason, TableStart
-from node.core.starts.facts import KnownPast, Owner, StartFacts
+from node.core.starts.answers import Acceptance, StartAction, StartReason, TableStart
+from node.core.starts.facts import (
+    BookmarkState,
+    CursorState,
+    HistoryState,
+    KnownPast,
+    LastRun,
+    NewestRows,
+    Owner,
+    PlanFacts,
+    Reading,
+    Request,
+    RowLoss,
+    SinkFacts,
+    SourceState,
+    TableContent,
+)
 
 
-def decide_start(facts: StartFacts) -> TableStart:
-    """Decide how the next run begins in one table."""
+def decide_start(facts: PlanFacts | SinkFacts) -> TableStart:
+    """Decide how a run begins in one table. Each run asks when it is planned, and again with its sink open."""
+    if isinstance(facts, SinkFacts):
+        return _decide_with_sink(facts)
+    return _decide_plan(facts)
+
+
+# ---- when the run is planned
+
+
+def _decide_plan(facts: PlanFacts) -> TableStart:
     intent = facts.intent
     past = facts.past
+    content = facts.content
 
     if other_writer := _find_other_writer(facts):
         return TableStart(StartAction.REFUSE, other_writer)
-    if facts.table.owner is not Owner.NONE:
-        return _start_in_taken_table(facts)
-    if intent.refreshes:
+    if intent.request is Request.REFRESH:
         return _start_over(facts, StartReason.REQUESTED)
-    if intent.is_edited:
-        return _start_over(facts, StartReason.EDITED)
     if refusal := _find_refusal(facts):
         return TableStart(StartAction.REFUSE, refusal)
-    if _must_roll_back(facts):
+    if content and _must_roll_back(facts, content):
         return TableStart(StartAction.ROLL_BACK, StartReason.FAILED_REFRESH)
 
-    if past is None or past.is_cursor_lost:
+    if past is None or past.cursor is CursorState.LOST:
         return _start_without_cursor(facts)
-    if _is_copy_gone(facts, past):
-        return _start_without_loss(facts, StartReason.COPY_GONE)
+    if content and _is_copy_gone(past, content):
+        return _start_without_loss(facts, content, StartReason.COPY_GONE)
     if _is_superseded(facts, past):
         return _start_without_cursor(facts)
 
-    if intent.reloads and intent.is_one_off:
+    if intent.request is Request.RELOAD and intent.is_one_off:
         return _start_over(facts, StartReason.REQUESTED)
-    if intent.reloads:
+    if intent.request is Request.RELOAD:
         return _keep_rows(facts, StartAction.RELOAD, StartReason.REQUESTED)
-    return _start_at_cursor(facts, past)
-
-
-def _start_at_cursor(facts: StartFacts, past: KnownPast) -> TableStart:
-    """A cursor is known. Decide whether it still fits the source and the table."""
-    if facts.intent.appends and past.has_progress and past.has_other_server:
-        return _append_from_other_server(facts, past)
-    if _has_lost_rows(facts, past):
-        return _recover_lost_rows(facts)
     return _follow_last_run(facts, past)
 
 
-def _find_other_writer(facts: StartFacts) -> StartReason | None:
+def _find_other_writer(facts: PlanFacts) -> StartReason | None:
     """Return why the rows are not this job's to replace, even by a refresh or an edit; None if they are."""
-    if facts.table.is_ahead and not facts.intent.accepts_sink:
+    if facts.is_ahead and not facts.intent.accepts_sink:
         return StartReason.SINK_AHEAD
-    if facts.table.is_other_copy and not facts.intent.states_mode:
+    if facts.owner is Owner.NAMESAKE and not facts.intent.states_mode:
         return StartReason.OTHER_COPY
     return None
 
 
-def _start_in_taken_table(facts: StartFacts) -> TableStart:
-    """Only a refresh takes the table of a deleted task, because its rows may be a history."""
-    if facts.table.owner is Owner.OTHER:
-        return TableStart(StartAction.REFUSE, StartReason.TAKEN)
-    if facts.intent.refreshes:
-        return _start_over(facts, StartReason.ABANDONED)
-    return TableStart(StartAction.REFUSE, StartReason.ABANDONED)
-
-
-def _find_refusal(facts: StartFacts) -> StartReason | None:
+def _find_refusal(facts: PlanFacts) -> StartReason | None:
     """Return why the run can neither keep the rows of the table nor replace them unasked; None if it can go on."""
-    if facts.intent.reloads and facts.intent.appends:
+    intent = facts.intent
+    reloads = intent.request is Request.RELOAD
+    source = facts.past.source if facts.past else SourceState.SAME
+
+    if reloads and intent.appends:
         return StartReason.WOULD_DOUBLE
-    if facts.table.is_handed_over:
+    if facts.owner is Owner.SUCCESSOR:
         return StartReason.HANDED_OVER
-    if facts.past and facts.past.has_lost_key_or_cursor:
+    if source is SourceState.ALTERED:
         return StartReason.KEY_OR_CURSOR_LOST
-    if facts.past and _may_be_other_database(facts, facts.past):
+    # A mistake in a list of targets would mix the rows of two customers, so not even an upsert goes on unasked.
+    if source is SourceState.MOVED and not (reloads or intent.accepts_sink):
         return StartReason.MOVED
     return None
 
 
-def _may_be_other_database(facts: StartFacts, past: KnownPast) -> bool:
-    """A mistake in a list of targets would mix the rows of two customers, so not even an upsert goes on unasked."""
-    return past.has_moved and not (past.is_same_database or facts.intent.reloads or facts.intent.accepts_sink)
-
-
-def _must_roll_back(facts: StartFacts) -> bool:
+def _must_roll_back(facts: PlanFacts, content: TableContent) -> bool:
     """The state from before a failed refresh still counts. A refresh that was only interrupted is finished instead."""
-    if not facts.table.has_failed_refresh or facts.intent.is_one_off or facts.intent.follows_log:
+    intent = facts.intent
+    if not content.has_failed_refresh or intent.is_one_off or intent.reading is Reading.LOG:
         return False
     past = facts.past
-    is_interrupted = past is not None and past.has_unfinished_run and past.generation >= facts.table.generation
-    return facts.intent.reloads or not is_interrupted
+    is_interrupted = past is not None and past.last_run is not LastRun.FINISHED and past.generation >= facts.generation
+    return intent.request is Request.RELOAD or not is_interrupted
 
 
-def _is_copy_gone(facts: StartFacts, past: KnownPast) -> bool:
-    return past.has_progress and not (facts.table.has_rows or facts.table.is_consumed)
+def _is_copy_gone(past: KnownPast, content: TableContent) -> bool:
+    return past.cursor is CursorState.ADVANCED and not (content.has_rows or content.is_consumed)
 
 
-def _has_lost_rows(facts: StartFacts, past: KnownPast) -> bool:
-    table = facts.table
-    return past.has_progress and not table.is_consumed and (table.has_fewer_rows or table.lacks_newest_rows)
-
-
-def _recover_lost_rows(facts: StartFacts) -> TableStart:
-    """Old rows were erased on purpose, and must not come back. The newest ones are lost by a restore."""
-    if not facts.table.lacks_newest_rows:
-        return _keep_rows(facts, StartAction.CONTINUE, StartReason.ROWS_ERASED)
-    if facts.intent.appends and not facts.intent.accepts_restore:
-        return TableStart(StartAction.REFUSE, StartReason.RESTORED)
-    if facts.table.knows_highest_value:
-        return _keep_rows(facts, StartAction.REWIND, StartReason.RESTORED)
-    action = StartAction.CONTINUE if facts.intent.appends else StartAction.RELOAD
-    return _keep_rows(facts, action, StartReason.RESTORED)
-
-
-def _is_superseded(facts: StartFacts, past: KnownPast) -> bool:
+def _is_superseded(facts: PlanFacts, past: KnownPast) -> bool:
     """Check whether the table has started over since the known runs, which voids their cursor."""
-    return past.is_published and past.generation < facts.table.generation
+    return past.is_published and past.generation < facts.generation
 
 
-def _start_without_cursor(facts: StartFacts) -> TableStart:
+def _start_without_cursor(facts: PlanFacts) -> TableStart:
     """All rows are read. Decide whether they replace those of the table, or join them."""
     intent = facts.intent
-    table = facts.table
+    content = facts.content
     reason = StartReason.NO_CURSOR
 
-    if intent.is_one_off or (intent.replaces and table.has_rows):
+    if intent.is_one_off or (content and content.is_replaced and content.has_rows):
         return _start_over(facts, reason)
-    if intent.reloads:
+    if intent.request is Request.RELOAD:
         return _keep_rows(facts, StartAction.RELOAD, reason)
 
     # A new position in a log needs a new generation. Only the first load can join the rows of others.
-    if intent.follows_log:
-        joins_table = intent.states_mode and not table.knows_job
+    if intent.reading is Reading.LOG:
+        joins_table = intent.states_mode and facts.owner is Owner.NOBODY
         return _keep_rows(facts, StartAction.RELOAD, reason) if joins_table else _start_over(facts, reason)
 
+    if content is None:  # nobody can confirm that an append stores the rows twice
+        if intent.appends:
+            return TableStart(StartAction.REFUSE, reason)
+        return _keep_rows(facts, StartAction.RELOAD, reason)
+
     # A full append or upsert reads all rows each time, so it normally gains nothing from a new generation.
-    if table.is_expendable and (intent.is_incremental or table.has_generation_conflict):
-        return _start_without_loss(facts, reason)
-    if intent.appends and table.ends_at_start:
+    if content.is_expendable and (intent.reading is Reading.INCREMENTAL or content.has_generation_conflict):
+        return _start_without_loss(facts, content, reason)
+    if intent.appends and content.ends_at_start:
         return _keep_rows(facts, StartAction.CONTINUE, StartReason.GIVEN_START)
-    if intent.appends and not intent.can_ask:
-        return TableStart(StartAction.REFUSE, reason)
     return _keep_rows(facts, StartAction.RELOAD, reason)
 
 
-def _append_from_other_server(facts: StartFacts, past: KnownPast) -> TableStart:
-    """An upgraded server has the same rows. One that lies behind the cursor would get new rows below it."""
-    if past.is_source_behind and not facts.intent.accepts_sink:
-        return TableStart(StartAction.REFUSE, StartReason.OTHER_SERVER)
-    return _keep_rows(facts, StartAction.CONTINUE, StartReason.OTHER_SERVER)
-
-
-def _follow_last_run(facts: StartFacts, past: KnownPast) -> TableStart:
+def _follow_last_run(facts: PlanFacts, past: KnownPast) -> TableStart:
     """The past agrees with the table. Decide whether to finish its last run, or to begin the next one."""
     intent = facts.intent
+    accepts_new = intent.request is Request.ACCEPT_NEW
 
     # Only a new run can accept what was held back.
-    if past.has_unfinished_run and not (past.has_source_changed or intent.accepts_new):
+    if past.last_run is LastRun.INTERRUPTED and not accepts_new:
         return _keep_rows(facts, StartAction.RESUME, StartReason.ORDINARY)
 
     if intent.is_one_off:
-        if intent.accepts_new:
+        if accepts_new:
             return _start_over(facts, StartReason.REQUESTED)
-        if past.has_unfinished_run:
+        if past.last_run is LastRun.OUTDATED:
             return _start_over(facts, StartReason.SOURCE_CHANGED)
-        if not intent.compares_runs:
+        if intent.reading is not Reading.COMPARED:
             return _start_over(facts, StartReason.ORDINARY)
     return _keep_rows(facts, StartAction.CONTINUE, StartReason.ORDINARY)
 
 
-# ---- the generation of each answer
+# ---- the generation of a plan
 
 
-def _keep_rows(facts: StartFacts, action: StartAction, reason: StartReason) -> TableStart:
+def _keep_rows(facts: PlanFacts, action: StartAction, reason: StartReason) -> TableStart:
     """Stay in the newest generation."""
     return TableStart(action, reason, _find_newest_generation(facts))
 
 
-def _start_over(facts: StartFacts, reason: StartReason) -> TableStart:
+def _start_over(facts: PlanFacts, reason: StartReason) -> TableStart:
     """Begin a generation above all others. The sink then refuses every earlier run that is still writing."""
     generation = max(_find_newest_generation(facts) + 1, facts.intent.min_generation)
     return TableStart(StartAction.START_OVER, reason, generation)
 
 
-def _start_without_loss(facts: StartFacts, reason: StartReason) -> TableStart:
+def _start_without_loss(facts: PlanFacts, content: TableContent, reason: StartReason) -> TableStart:
     """Start over just above the published rows. Two calls that overlap thus share a generation, and one bookmark."""
-    table = facts.table
-    above_published = 0 if table.published_generation is None else table.published_generation + 1
-    generation = max(above_published, table.generation, facts.intent.min_generation)
+    above_published = 0 if content.published_generation is None else content.published_generation + 1
+    generation = max(above_published, facts.generation, facts.intent.min_generation)
     return TableStart(StartAction.START_OVER, reason, generation)
 
 
-def _find_newest_generation(facts: StartFacts) -> int:
+def _find_newest_generation(facts: PlanFacts) -> int:
     known = facts.past.generation if facts.past else facts.intent.min_generation
-    return max(known, facts.table.generation)
+    return max(known, facts.generation)
+
+
+# ---- with the sink open
+
+
+def _decide_with_sink(facts: SinkFacts) -> TableStart:
+    if facts.owner is Owner.OTHER_TASK:
+        return TableStart(StartAction.REFUSE, StartReason.TAKEN)
+    if facts.owner is Owner.DELETED_TASK:  # its rows may be a history, so only a confirmed refresh takes them
+        action = StartAction.TAKE_OVER if facts.run.may_take_over else StartAction.REFUSE
+        return TableStart(action, StartReason.ABANDONED)
+    if conflict := _find_unknown_writes(facts):
+        return _refuse_unless_accepted(facts, conflict)
+
+    if facts.run.is_full:
+        return TableStart(StartAction.CONTINUE, StartReason.ORDINARY)
+    # The newest rows tell more than the history: they show whether a gap matters, and where it begins.
+    if facts.rows and (recovery := _recover_rows(facts.rows)):
+        return recovery
+    if gap := _find_gap(facts):
+        return _refuse_unless_accepted(facts, gap)
+    return TableStart(StartAction.CONTINUE, StartReason.ORDINARY)
+
+
+def _find_unknown_writes(facts: SinkFacts) -> StartReason | None:
+    """Return why the sink has rows that the plan has not reckoned with; None if it has none."""
+    run = facts.run
+    # A run that continues a bookmark has its past from the sink, whoever has written that.
+    if facts.bookmark is BookmarkState.CONTINUED and facts.history is not HistoryState.LATER_VERSION:
+        return None
+
+    if facts.bookmark is BookmarkState.MOVED and not run.is_full:
+        return StartReason.OVERTAKEN
+    if facts.owner is Owner.NAMESAKE:
+        return StartReason.OTHER_COPY
+    if facts.history is HistoryState.LATER_VERSION:
+        return StartReason.SINK_AHEAD
+    if facts.history is HistoryState.MISSED_EDIT:
+        return StartReason.MISSED_EDIT
+    if facts.history is HistoryState.AHEAD and not (run.is_full or run.deduplicates):
+        return StartReason.UNKNOWN_RUN
+    return None
+
+
+def _find_gap(facts: SinkFacts) -> StartReason | None:
+    """Return why the cursor is past rows that the sink lacks; None if it has them all."""
+    if facts.history is HistoryState.BEHIND:
+        return StartReason.SINK_BEHIND
+    if facts.history is HistoryState.GONE:
+        return None if facts.run.is_consumed else StartReason.NO_TRACE
+    return StartReason.ROWS_MISSING if facts.lacks_rows else None
+
+
+def _recover_rows(rows: NewestRows) -> TableStart | None:
+    """Decide by the newest rows. Returns None for an emptied table that is not copied again, which is a plain gap."""
+    if rows.loss is RowLoss.REWINDING:
+        return TableStart(StartAction.REWIND, StartReason.OPEN_GAP)
+    if rows.loss is RowLoss.EMPTIED:
+        can_refill = rows.refills and not rows.has_begun
+        return TableStart(StartAction.RELOAD, StartReason.COPY_GONE) if can_refill else None
+    if not (rows.has_cursor or rows.appends):  # the upsert brings back whatever is missing
+        return TableStart(StartAction.RELOAD, StartReason.NO_CURSOR)
+
+    if rows.loss is RowLoss.RESTORED:
+        return _recover_restored_table(rows)
+    if rows.loss is RowLoss.ERASED:  # old rows were erased on purpose, and must not come back
+        return TableStart(StartAction.CONTINUE, StartReason.ROWS_ERASED)
+    return TableStart(StartAction.CONTINUE, StartReason.ORDINARY)
+
+
+def _recover_restored_table(rows: NewestRows) -> TableStart:
+    """An upsert reads the lost rows again. An append could store rows twice, so the user must agree."""
+    # A run that has begun would append rows which the next one, going back, would append again.
+    is_too_late = rows.has_begun and rows.knows_highest_value
+    if rows.appends and (is_too_late or not rows.accepts_restore):
+        return TableStart(StartAction.REFUSE, StartReason.RESTORED, acceptance=Acceptance.KEEPS_ROWS)
+
+    if rows.knows_highest_value:
+        return TableStart(StartAction.REWIND, StartReason.RESTORED)
+    action = StartAction.CONTINUE if rows.appends else StartAction.RELOAD
+    return TableStart(action, StartReason.RESTORED)
+
+
+def _refuse_unless_accepted(facts: SinkFacts, reason: StartReason) -> TableStart:
+    acceptance = _choose_acceptance(facts, reason)
+    if acceptance and facts.run.accepts_sink:
+        return TableStart(StartAction.CONTINUE, StartReason.ACCEPTED)
+    return TableStart(StartAction.REFUSE, reason, acceptance=acceptance)
+
+
+def _choose_acceptance(facts: SinkFacts, reason: StartReason) -> Acceptance | None:
+    """Return what accepting the sink would do to its rows; None if the user cannot accept it."""
+    run = facts.run
+    # The run would replace rows that it does not collect again. So require a full refresh, if one is possible.
+    if facts.has_older_generation and run.follows_run and not run.is_full:
+        return None if run.is_replayable else Acceptance.DELETES_OLDER_ROWS
+
+    # The sink itself would refuse a run of an older generation, or one whose bookmark has moved.
+    if facts.history is HistoryState.LATER_VERSION or reason is StartReason.OVERTAKEN:
+        return None
+    # A refresh accepts the sink by itself, but in this generation it would keep the rows with the other transforms.
+    if reason is StartReason.MISSED_EDIT and run.refreshes_table:
+        return None
+
+    if facts.has_older_generation or run.is_full:
+        return Acceptance.REPLACES_ROWS
+    return Acceptance.KEEPS_ROWS

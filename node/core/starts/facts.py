@@ -1,7 +1,44 @@
-"""What is known about one table before a run. Each default describes the ordinary night of an incremental upsert."""
+"""What is known about one table before a run: `PlanFacts` when the run is planned, and `SinkFacts` with its sink open.
+
+No fact has a default, so a caller cannot forget one.
+"""
 
 import enum
 from dataclasses import dataclass
+from typing import Literal
+
+
+class Owner(enum.Enum):
+    """Whose rows the table has."""
+
+    NOBODY = "no job with this name has written there"
+    THIS_JOB = "they are the job's own, or it may share the table"
+    NAMESAKE = "another job with the same name, and so the same id"
+    SUCCESSOR = "a task that has taken over the copy which this command has begun"
+    OTHER_TASK = "a task that needs the table for itself, and exists, is unknown, or cannot be reached"
+    DELETED_TASK = "all tasks that have written it were of this tenant, and are deleted"
+
+
+# ---- when the run is planned
+
+
+class Request(enum.Enum):
+    """What the user has asked of this run. If several apply, the first one counts."""
+
+    REFRESH = "a full refresh, or an edit that makes the earlier rows invalid"
+    RELOAD = "a reload by key"
+    ACCEPT_NEW = "copy the tables or columns that a mask has held back so far"
+    NOTHING = "an ordinary run"
+
+
+class Reading(enum.Enum):
+    """What each run of the job reads."""
+
+    ONE_OFF = "all rows, for a new copy, as a plain `collect copy` does. It keeps its state only to finish that copy"
+    COMPARED = "the same, but the source, such as a crawl, compares its rows with those of the last run"
+    FULL = "all rows, as one of a series of runs"
+    INCREMENTAL = "only what is new"
+    LOG = "a change stream"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -9,39 +46,47 @@ class Intent:
     """What the user has asked for, by the options of the job or for this run alone.
 
     Attributes:
-        refreshes: A full refresh.
-        reloads: A reload by key.
-        accepts_new: The run is to copy tables or columns that a mask has held back so far.
-        accepts_sink: The cursor is to apply, whatever has happened to the sink or to the address of the source.
-        can_ask: The caller can have a start confirmed. A target starts in the middle of a run, so it cannot.
-        accepts_restore: An append may go on although its table was restored.
-        is_edited: The job was reset or edited since its last run, in a way that makes the earlier rows invalid.
-        is_incremental: A run reads only what is new.
-        follows_log: The source is a change stream.
         appends: The rows are added without a key, so a row that is read again is stored twice.
-        replaces: Each run replaces the rows of the table.
         states_mode: The user has named the write mode, or a key.
-        is_one_off: Each call makes a new copy, as a plain `collect copy` does. It keeps its state only to finish that.
-        compares_runs: The source, such as a crawl, compares its rows with those of the last run.
+        accepts_sink: The cursor is to apply, whatever has happened to the sink or to the address of the source.
         min_generation: The generation of the task. No table starts over below it.
 
     """
 
-    refreshes: bool = False
-    reloads: bool = False
-    accepts_new: bool = False
-    accepts_sink: bool = False
-    can_ask: bool = True
-    accepts_restore: bool = False
-    is_edited: bool = False
-    is_incremental: bool = True
-    follows_log: bool = False
-    appends: bool = False
-    replaces: bool = False
-    states_mode: bool = False
-    is_one_off: bool = False
-    compares_runs: bool = False
-    min_generation: int = 0
+    request: Request
+    reading: Reading
+    appends: bool
+    states_mode: bool
+    accepts_sink: bool
+    min_generation: int
+
+    @property
+    def is_one_off(self) -> bool:
+        return self.reading in (Reading.ONE_OFF, Reading.COMPARED)
+
+
+class CursorState(enum.Enum):
+    """How far the earlier runs have read."""
+
+    AT_START = "the next run reads all rows anyway"
+    ADVANCED = "past some rows, which the next run would not read again"
+    LOST = "unknown, for example because the cursor was encrypted with a key that is gone"
+
+
+class SourceState(enum.Enum):
+    """How the source compares with the one that the earlier runs have read."""
+
+    SAME = "it has the same address, or the server's own id shows that it is the same database"
+    MOVED = "it has another address or other options, and no edit of the job has told of that"
+    ALTERED = "it no longer has the key or the cursor column with which they were published"
+
+
+class LastRun(enum.Enum):
+    """How the last run has ended."""
+
+    FINISHED = "it has left nothing to do"
+    INTERRUPTED = "it was interrupted, or has failed in a way that a retry repairs"
+    OUTDATED = "it was interrupted, and the input is no longer the one to which its positions refer"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,85 +96,158 @@ class KnownPast:
     Attributes:
         generation: The one in which they have written.
         is_published: One of them was published in that generation.
-        has_progress: They have moved a cursor past some rows, which the next run would not read again.
-        is_cursor_lost: That cursor is unknown, for example because it was encrypted with a key that is gone.
-        has_moved: They have read another address, or with other options, and no edit of the job has told of that.
-        is_same_database: Only the address differs, and the server's own id shows that it leads to the same database.
-        has_other_server: They have read from a server with another id.
-        is_source_behind: The highest cursor value of the source is below their cursor.
-        has_unfinished_run: The last one was interrupted, or has failed in a way that a retry repairs.
-        has_source_changed: The input is no longer the one to which the positions of that run refer.
-        has_lost_key_or_cursor: The source no longer has the key or the cursor column with which they were published.
 
     """
 
-    generation: int = 0
-    is_published: bool = True
-    has_progress: bool = True
-    is_cursor_lost: bool = False
-    has_moved: bool = False
-    is_same_database: bool = False
-    has_other_server: bool = False
-    is_source_behind: bool = False
-    has_unfinished_run: bool = False
-    has_source_changed: bool = False
-    has_lost_key_or_cursor: bool = False
-
-
-class Owner(enum.Enum):
-    """Whether another task stands in the way of this job."""
-
-    NONE = "the table is the job's own, or may be shared"
-    OTHER = "it belongs to a task that exists, is unknown, or cannot be reached"
-    DELETED = "all tasks that have written it were of this tenant, and are deleted"
+    generation: int
+    is_published: bool
+    cursor: CursorState
+    source: SourceState
+    last_run: LastRun
 
 
 @dataclass(frozen=True, kw_only=True)
-class FoundTable:
-    """What the sink says about the table. A caller that has not looked leaves the defaults: rows that must be kept.
+class TableContent:
+    """What a command has found by inspecting the table before its run.
 
     Attributes:
-        generation: The newest one in which a run has begun to write.
         published_generation: That of the last published run; None if there is none.
         has_rows: The table exists, and is not empty.
+        is_replaced: Each run replaces its rows.
+        is_expendable: Replacing the rows would lose none that the write mode keeps.
+        is_consumed: Another program removes the rows on purpose.
         ends_at_start: Its highest cursor value is the one that the user has given as `incremental.start`.
         has_failed_refresh: The newest generation was never published, and the sink can return to the one before.
-        has_fewer_rows: Somebody else has deleted rows since the last run.
-        lacks_newest_rows: The newest rows that the job has published are missing or older.
-        knows_highest_value: The highest cursor value of the job's own rows is known.
-        is_consumed: Another program removes the rows on purpose.
-        is_expendable: Replacing the rows would lose none that the write mode keeps.
-        knows_job: A job with this name has written there.
-        is_ahead: A later version of the job has written there.
-        is_other_copy: The rows are those of another job with the same name, and the user was not asked about them.
-        owner: See `Owner`.
-        is_handed_over: A task has taken over the copy that this command has begun.
         has_generation_conflict: The tables that start together with this one have no generation in common.
 
     """
 
-    generation: int = 0
-    published_generation: int | None = None
-    has_rows: bool = True
-    ends_at_start: bool = False
-    has_failed_refresh: bool = False
-    has_fewer_rows: bool = False
-    lacks_newest_rows: bool = False
-    knows_highest_value: bool = False
-    is_consumed: bool = False
-    is_expendable: bool = False
-    knows_job: bool = True
-    is_ahead: bool = False
-    is_other_copy: bool = False
-    owner: Owner = Owner.NONE
-    is_handed_over: bool = False
-    has_generation_conflict: bool = False
+    published_generation: int | None
+    has_rows: bool
+    is_replaced: bool
+    is_expendable: bool
+    is_consumed: bool
+    ends_at_start: bool
+    has_failed_refresh: bool
+    has_generation_conflict: bool
 
 
 @dataclass(frozen=True, kw_only=True)
-class StartFacts:
-    """The input of `decide_start`. `past`: None if no earlier run is known, or its state is not that of these rows."""
+class PlanFacts:
+    """What is known when the run is planned. They decide its generation, and where it begins to read.
+
+    Attributes:
+        past: None if no earlier run is known, or its state is not that of these rows.
+        generation: The newest one in which a run is known to have begun to write.
+        is_ahead: A later version of the job has written there.
+        content: None for a task or a target. Its rows must then be kept, and no user is there to confirm a start.
+
+    """
 
     intent: Intent
     past: KnownPast | None
-    table: FoundTable = FoundTable()
+    owner: Literal[Owner.NOBODY, Owner.THIS_JOB, Owner.NAMESAKE, Owner.SUCCESSOR]
+    generation: int
+    is_ahead: bool
+    content: TableContent | None
+
+
+# ---- with the sink open
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunIntent:
+    """The run as it was planned.
+
+    Attributes:
+        is_full: It reads all rows, so it has no cursor that could be behind or ahead of the sink.
+        follows_run: It continues a run that was published in its generation.
+        refreshes_table: It refreshes this table, as one of several.
+        accepts_sink: The user has decided that it continues with the sink as it is.
+        may_take_over: It begins a refresh that the user has confirmed.
+        is_replayable: The source can deliver the sink's rows again.
+        deduplicates: Repeating a run stores nothing twice.
+        is_consumed: Another program removes the rows on purpose.
+
+    """
+
+    is_full: bool
+    follows_run: bool
+    refreshes_table: bool
+    accepts_sink: bool
+    may_take_over: bool
+    is_replayable: bool
+    deduplicates: bool
+    is_consumed: bool
+
+
+class HistoryState(enum.Enum):
+    """How the runs that the sink has published compare with those that the job knows."""
+
+    AGREES = "the sink has the last run that has stored rows, and no unknown one"
+    BEHIND = "its last run is an older one, as after a restore"
+    GONE = "it has no trace of the earlier runs"
+    AHEAD = "it has a later run, which the job does not know"
+    MISSED_EDIT = "it has such a run with other transforms, so the table should have started over"
+    LATER_VERSION = "a newer generation has begun to write there"
+
+
+class BookmarkState(enum.Enum):
+    """What the bookmarks of `collect copy` in the sink mean for the run."""
+
+    NONE = "it has its past from elsewhere"
+    CONTINUED = "it begins where its bookmark says"
+    MOVED = "another call has moved its bookmark since it was planned"
+
+
+class RowLoss(enum.Enum):
+    """What the table has lost of the rows that the job has published."""
+
+    NONE = "nothing, as far as the sink can tell"
+    ERASED = "it has fewer rows, but still its newest ones"
+    RESTORED = "its newest rows are missing or older"
+    EMPTIED = "it has no rows"
+    REWINDING = "an earlier run has found a gap, and no published run has closed it yet"
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewestRows:
+    """What a sink has found by looking up the newest rows, and what the run could do about a gap.
+
+    Attributes:
+        knows_highest_value: It is known up to which cursor value a restored table has all rows of the job.
+        appends: A sink of the job has no key, so a row that is read again is stored twice.
+        has_cursor: The run skips what earlier runs have read.
+        has_begun: It may have stored its plan or its rows, so it can no longer begin elsewhere.
+        accepts_restore: An append may go on although its table was restored.
+        refills: An emptied table is copied again. A command does that, but has not inspected the table of a target.
+
+    """
+
+    loss: RowLoss
+    knows_highest_value: bool
+    appends: bool
+    has_cursor: bool
+    has_begun: bool
+    accepts_restore: bool
+    refills: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class SinkFacts:
+    """What is known with the sink open, before the run writes and again before it is published.
+
+    Attributes:
+        has_older_generation: The published rows are of an older generation, so publishing the run replaces them.
+        lacks_rows: The sink has fewer rows or files than it has published.
+        rows: None unless the run continues published rows, and the sink has looked up the newest ones.
+
+    """
+
+    run: RunIntent
+    owner: Literal[Owner.THIS_JOB, Owner.NAMESAKE, Owner.OTHER_TASK, Owner.DELETED_TASK]
+    history: HistoryState
+    bookmark: BookmarkState
+    has_older_generation: bool
+    lacks_rows: bool
+    rows: NewestRows | None

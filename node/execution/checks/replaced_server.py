@@ -5,9 +5,6 @@ An append cannot read all rows again, so it keeps its cursor. That skips rows if
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.remedies import SetOption
-from node.core.starts.answers import StartAction, StartReason
-from node.core.starts.decide import decide_start
-from node.core.starts.facts import Intent, KnownPast, StartFacts
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.facts import JobFacts
 from node.execution.pipeline.bookmarks import hash_parts
@@ -38,15 +35,10 @@ def check_planned_server(run: PlannedRun) -> None:
     server = hash_parts(run.server_id)
     highest = run.source.highest_cursor
     dismissal = build_dismissal_id(server)
-    past = KnownPast(
-        has_progress=job.cursor is not None,
-        has_other_server=job.notes.get(STATE_KEY, server) != server,
-        is_source_behind=job.cursor is not None and is_below(highest, job.cursor),
-    )
-    intent = Intent(appends=True, accepts_sink=dismissal in list_dismissed(facts))
-    start = decide_start(StartFacts(intent=intent, past=past))
+    is_replaced = job.cursor is not None and job.notes.get(STATE_KEY, server) != server
 
-    if start.action is StartAction.REFUSE:
+    # An upgraded server has the same rows. One that lies behind the cursor would get new rows below it.
+    if is_replaced and is_below(highest, job.cursor) and dismissal not in list_dismissed(facts):
         raise Permanent(
             "it is another server than in the last run, and its highest value is below the cursor",
             code="connection",
@@ -57,7 +49,7 @@ def check_planned_server(run: PlannedRun) -> None:
                 facts.suggest_rerun(stream=facts.stream_name),
             ),
         )
-    if start.reason is StartReason.OTHER_SERVER:
+    if is_replaced:
         run.notices.warn(WARNING)
         if highest is None:  # its rows may still be on their way, so the next run must compare them
             return

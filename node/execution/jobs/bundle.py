@@ -32,7 +32,8 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.jobs.job import build_failure_report
-from node.execution.pipeline.sink_check import SinkConflict, verify_sink
+from node.execution.pipeline.sink_check import verify_sink
+from node.execution.pipeline.sink_conflicts import SinkConflict
 from node.execution.stages.assembly import can_skip_stages
 from node.spec.effective import SpecShape
 from plugins.capabilities import require_capability

@@ -90,12 +90,12 @@ from node.execution.pipeline.owner_names import insert_owner_name
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.sink_check import (
     ShardsLost,
-    SinkConflict,
     needs_fingerprint,
     require_shards,
     store_fingerprint,
     verify_sink,
 )
+from node.execution.pipeline.sink_conflicts import SinkConflict
 from node.execution.stages.assembly import build_pipeline
 from node.extensions import list_extensions, load_extension
 from node.problems import Refused

@@ -52,7 +52,8 @@ from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.owner_names import insert_owner_name
 from node.execution.pipeline.progress import FinalProgress
-from node.execution.pipeline.sink_check import SinkConflict, verify_sink
+from node.execution.pipeline.sink_check import verify_sink
+from node.execution.pipeline.sink_conflicts import SinkConflict
 from node.spec import streams
 from node.spec.effective import compute_lower_bound, has_keys_in_all_sinks
 from node.spec.stream_patterns import is_stream_pattern

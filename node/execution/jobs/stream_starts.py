@@ -11,7 +11,17 @@ from collect_node.plugin import Permanent
 from node.core.protocol.jobs import Job
 from node.core.starts.answers import StartAction
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import FoundTable, Intent, KnownPast, StartFacts
+from node.core.starts.facts import (
+    CursorState,
+    Intent,
+    KnownPast,
+    LastRun,
+    Owner,
+    PlanFacts,
+    Reading,
+    Request,
+    SourceState,
+)
 from node.execution.host.facts import JobFacts
 from state.facts import StreamPlan, StreamState
 
@@ -28,7 +38,7 @@ def plan_stream_start(facts: JobFacts, stream: StreamPlan, state: StreamState | 
         Permanent: If the start is refused.
 
     """
-    start = decide_start(gather_stream_facts(facts.job, stream, state))
+    start = decide_start(_gather_stream_facts(facts.job, stream, state))
     if start.action is StartAction.REFUSE:
         assert state is not None
         raise _build_refusal(facts, stream, state.plan)
@@ -45,39 +55,62 @@ def continue_only_stream(facts: JobFacts, stream: StreamPlan, before: StreamPlan
 
     Its generation and its cursor were chosen before the source was asked for its key.
     """
-    past = KnownPast(has_lost_key_or_cursor=bool(_describe_lost_setting(stream, before)))
-    if decide_start(StartFacts(intent=Intent(), past=past)).action is StartAction.REFUSE:
+    if _describe_lost_setting(stream, before):
         raise _build_refusal(facts, stream, before)
     return _keep_settings(stream, before)
 
 
-def gather_stream_facts(job: Job, stream: StreamPlan, state: StreamState | None) -> StartFacts:
-    """Describe a stream by its state alone. `sink_check` compares that with the sinks before the run writes."""
-    if state is None:
-        return StartFacts(intent=Intent(min_generation=job.generation), past=None)
-
-    before = state.plan
-    is_fixed = _has_fixed_settings(state)
-    has_other_rules = (before.task_generation, before.rules_hash) != (stream.task_generation, stream.rules_hash)
-    is_edited = has_other_rules or not (is_fixed or _has_same_settings(stream, before))
-    refreshes = _asks_for_refresh(job, stream, state) or (is_edited and _is_refresh_pending(state))
+def _gather_stream_facts(job: Job, stream: StreamPlan, state: StreamState | None) -> PlanFacts:
+    """Describe a stream by its state alone. `verify_sink` compares that with the sinks before the run writes."""
+    past = None
+    if state:
+        is_altered = _has_fixed_settings(state) and _describe_lost_setting(stream, state.plan)
+        past = KnownPast(
+            generation=state.plan.generation,
+            is_published=bool(state.published),
+            cursor=CursorState.AT_START if state.cursor is None else CursorState.ADVANCED,
+            source=SourceState.ALTERED if is_altered else SourceState.SAME,
+            last_run=LastRun.FINISHED,  # a retry takes over the plan of its run, so it does not ask
+        )
 
     intent = Intent(
-        refreshes=refreshes,
-        reloads=stream.reload > before.reload,
-        is_edited=is_edited,
-        is_incremental=stream.mode == "incremental",
+        request=_find_request(job, stream, state) if state else Request.NOTHING,
+        reading=Reading.INCREMENTAL if stream.mode == "incremental" else Reading.FULL,
+        appends=False,  # the API has refused a reload that would double rows, and a first run has none to double
+        states_mode=False,
+        accepts_sink=False,
         min_generation=job.generation,
     )
-    past = KnownPast(
-        generation=before.generation,
-        is_published=bool(state.published),
-        has_progress=state.cursor is not None,
-        has_lost_key_or_cursor=is_fixed and bool(_describe_lost_setting(stream, before)),
+    return PlanFacts(
+        intent=intent,
+        past=past,
+        owner=Owner.THIS_JOB if state else Owner.NOBODY,
+        generation=find_known_generation(job, stream, state) if state else 0,
+        is_ahead=False,
+        content=None,
     )
-    # Only a refresh may exceed the generation of a sink that has stopped the stream with a conflict.
-    table = FoundTable(generation=before.sink_generation if refreshes else before.generation)
-    return StartFacts(intent=intent, past=past, table=table)
+
+
+def _find_request(job: Job, stream: StreamPlan, state: StreamState) -> Request:
+    if is_refreshed(job, stream, state) or _is_edited(stream, state):
+        return Request.REFRESH
+    return Request.RELOAD if stream.reload > state.plan.reload else Request.NOTHING
+
+
+def find_known_generation(job: Job, stream: StreamPlan, state: StreamState) -> int:
+    """Only a refresh may exceed the generation of a sink that has stopped the stream with a conflict."""
+    return state.plan.sink_generation if is_refreshed(job, stream, state) else state.plan.generation
+
+
+def is_refreshed(job: Job, stream: StreamPlan, state: StreamState) -> bool:
+    """Check whether a refresh begins now. One that was never published begins again after an edit."""
+    return _asks_for_refresh(job, stream, state) or (_is_edited(stream, state) and _is_refresh_pending(state))
+
+
+def _is_edited(stream: StreamPlan, state: StreamState) -> bool:
+    before = state.plan
+    has_other_rules = (before.task_generation, before.rules_hash) != (stream.task_generation, stream.rules_hash)
+    return has_other_rules or not (_has_fixed_settings(state) or _has_same_settings(stream, before))
 
 
 def _asks_for_refresh(job: Job, stream: StreamPlan, state: StreamState | None) -> bool:

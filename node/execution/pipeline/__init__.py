@@ -8,10 +8,12 @@
     sinks              writes to the sinks of a shard and tracks the position of each
     task_identity      the document with which a task marks a sink as its own
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
+    sink_facts         gathers what a sink says about a table, for `decide_start`
+    sink_conflicts     words the refusals of that decision, and names their remedies
     failed_refresh     returns a sink to its state before a refresh that was never published
     lost_rows          goes on after rows of the sink were erased, or its table was restored
     highest_value      finds the highest cursor value in a sink
-    other_writers      keeps a job out of another task's table, or lets it take that of a deleted task
+    other_writers      finds the tasks that need a job's table for themselves, and whether they were deleted
     owner_names        names the other task in the refusal of a sink
     bookmarks          the state that a command leaves in its sink for its next call
     log_identity       what a command that follows a log leaves there instead

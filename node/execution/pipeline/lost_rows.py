@@ -1,6 +1,6 @@
 """Lets an incremental run go on if somebody has erased rows of its table, or has restored it from a backup.
 
-This module gathers the facts from a sink that `TracksNewestRows`, and carries out what `decide_start` answers.
+`TableReview` looks at a sink that `TracksNewestRows` for `gather_sink_facts`, and then carries out what was decided.
 
 The sink is checked after the source was planned, so that small tables can share their statements. If the run must
 begin at a lower value, `RewindNeeded` therefore makes its job plan again. The cursor itself never moves back.
@@ -20,9 +20,8 @@ from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.spelling import spell_like
 from node.core.protocol.jobs import Job
-from node.core.starts.answers import StartAction, StartReason
-from node.core.starts.decide import decide_start
-from node.core.starts.facts import FoundTable, Intent, KnownPast, StartFacts
+from node.core.starts.answers import StartReason, TableStart
+from node.core.starts.facts import NewestRows, RowLoss
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.highest_value import find_highest_value
 from node.spec.effective import compute_lower_bound, deletes_rows, has_keys_in_all_sinks
@@ -63,14 +62,6 @@ class RewindNeeded(Permanent):
         self.reread = reread
 
 
-class Recovery(msgspec.Struct, frozen=True, kw_only=True):
-    """What a run does about lost rows. `refusal`: why it stops instead. `remedy`: how to close the gap."""
-
-    reread: Reread | None = None
-    refusal: str = ""
-    remedy: str = ""
-
-
 @dataclasses.dataclass(kw_only=True)
 class TableReview:
     """Compares the table of the sink `index` with the cursor of a run.
@@ -101,47 +92,54 @@ class TableReview:
         self._facts = self.plugins.facts
         self._appends = not has_keys_in_all_sinks(self._facts.spec)
         self._run = "" if self.has_begun else self._facts.job.sink_run
+        self._highest: Any = None
+        """The cursor value up to which a restored table has all rows of the job; None if it is unknown."""
 
-    async def choose_recovery(self) -> Recovery | None:
-        """Decide, and warn. Returns None if `find_sink_conflict` has the last word."""
-        if self.pending:
-            return self._announce(await self._renew_reread(self.pending))
-
-        table, highest = await self._inspect_table()
+    async def describe_rows(self) -> NewestRows:
         job = self._facts.job
-        # A run that has begun would append rows which the next one, going back, would append again.
-        accepts_restore = self._dismisses_restore and (highest is None or not self.has_begun)
-        reloads = job.cursor is None and not self._appends
-        intent = Intent(appends=self._appends, reloads=reloads, accepts_restore=accepts_restore)
-        start = decide_start(StartFacts(intent=intent, past=KnownPast(), table=table))
+        loss = await self._inspect_table()
+        return NewestRows(
+            loss=loss,
+            knows_highest_value=self._highest is not None,
+            appends=self._appends,
+            has_cursor=job.cursor is not None,
+            has_begun=self.has_begun,
+            accepts_restore=self._dismisses_restore,
+            refills=job.run_policy.keeps_state_in_sink and bool(job.target),
+        )
 
+    async def carry_out(self, start: TableStart) -> Reread | None:
+        """Warn of what the table has lost, and return the rows that must be read again. `start` is no refusal."""
+        if start.reason is StartReason.OPEN_GAP:
+            assert self.pending is not None
+            return self._announce(await self._renew_reread(self.pending))
         if start.reason is StartReason.COPY_GONE:
-            # A task stops. A command copies all rows again, which for a target can only be arranged here.
-            refills = job.run_policy.keeps_state_in_sink and job.target and not self.has_begun
-            return self._announce(Reread(run=self._run, cause="emptied")) if refills else None
-        if start.action is StartAction.REFUSE:
-            return self._refuse(highest)
+            return self._announce(Reread(run=self._run, cause="emptied"))
         if start.reason is StartReason.RESTORED and not start.keeps_cursor:
-            value = highest if start.action is StartAction.REWIND else None
-            return self._announce(Reread(value=value, run=self._run, cause="unsure" if self._is_unsure else "restored"))
+            cause: Literal["restored", "unsure"] = "unsure" if self._is_unsure else "restored"
+            return self._announce(Reread(value=self._highest, run=self._run, cause=cause))
+
         if start.reason in (StartReason.ROWS_ERASED, StartReason.RESTORED):
             self._warn_of_erased_rows()
-        return Recovery()
+        return None
 
     # ---- the facts
 
-    async def _inspect_table(self) -> tuple[FoundTable, Any]:
-        """Also returns the highest value of the job's own rows, or None. Only a suspicion leads to a scan."""
+    async def _inspect_table(self) -> RowLoss:
+        """Also sets `_highest` for a restored table. Only a suspicion leads to a scan."""
         check = self.check
         cursor = self._facts.job.cursor
+        if self.pending:
+            return RowLoss.REWINDING
         if check.loss and not check.has_rows:
-            return FoundTable(has_rows=False), None
+            return RowLoss.EMPTIED
 
+        by_count = RowLoss.ERASED if check.loss else RowLoss.NONE
         lacks_newest = self.went_back or self._has_lost_marked_row()
         is_first_check = not (self.keeps_marks or self.has_begun or self._appends)
         compares_cursor = not self._has_marks and bool(check.loss or is_first_check)
         if cursor is None or not (lacks_newest or compares_cursor):
-            return FoundTable(has_fewer_rows=bool(check.loss)), None
+            return by_count
 
         highest = await self._find_highest_value()
         if compares_cursor and not lacks_newest:
@@ -152,11 +150,13 @@ class TableReview:
 
         if self._appends and highest is not None and not _is_below(highest, cursor):
             # Other rows have the newest value too, or the user has moved the cursor back.
-            return FoundTable(has_fewer_rows=not _is_below(highest, check.marked_value) and not self.went_back), None
-        table = FoundTable(
-            has_fewer_rows=bool(check.loss), lacks_newest_rows=lacks_newest, knows_highest_value=highest is not None
-        )
-        return table, highest
+            has_moved_back = self.went_back or _is_below(highest, check.marked_value)
+            return RowLoss.NONE if has_moved_back else RowLoss.ERASED
+        if not lacks_newest:
+            return by_count
+
+        self._highest = highest
+        return RowLoss.RESTORED
 
     @property
     def _dismisses_restore(self) -> bool:
@@ -217,38 +217,40 @@ class TableReview:
         options = self._facts.spec.sink[self.index]
         return f"table {options['table']!r}" if "table" in options else f"collection {options.get('collection')!r}"
 
-    def _announce(self, reread: Reread) -> Recovery:
+    def _announce(self, reread: Reread) -> Reread:
         if reread.cause == "emptied":
             self.plugins.notices.warn(f"the earlier copy in {self._table} was gone, so all rows were copied again")
         elif reread.cause == "restored":
             run = "this run" if reread.run == self._facts.job.sink_run else "the next run"
             rows = "all rows again" if reread.value is None else f"again from {self._format_value(reread.value)}"
             self.plugins.notices.warn(f"{self._table} lacked its newest rows, as after a restore; {run} reads {rows}")
-        return Recovery(reread=reread)
+        return reread
 
     def _warn_of_erased_rows(self) -> None:
         """The text has no count, so that the checks before and after a run give one warning."""
         remedy = "" if self._appends else f"; to bring them back, {self._facts.suggest_rerun('reload')}"
         self.plugins.notices.warn(f"rows were deleted from {self._table} since the last run, and stay deleted{remedy}")
 
-    def _refuse(self, highest: Any) -> Recovery:
+    def explain_restore(self) -> tuple[str, str]:
+        """Return why an append stops in a restored table, and how to close the gap; "" if there is no way."""
         facts = self._facts
+        highest = self._highest
         problem = f"published rows are missing: {self._table} lacks its newest rows, as after a restore"
         dismiss = f"{SetOption('expect.dismiss', DISMISS_RESTORED)} once"
         if highest is None and facts.job.run_policy.inspects_sinks_first:
-            return Recovery(refusal=f"{problem}. To accept the gap, {dismiss}")
+            return f"{problem}. To accept the gap, {dismiss}", ""
         if highest is None:  # the error offers --accept-sink
-            return Recovery(refusal=problem)
+            return problem, ""
 
         problem += f", and ends at {self._format_value(highest)}"
         value = ordering.unwrap_cursor(highest)
         if len(facts.spec.sink) > 1:  # the other sinks would get the rows twice
-            return Recovery(refusal=problem)
+            return problem, ""
         if facts.job.run_policy.keeps_state_in_sink or facts.job.target:
-            return Recovery(refusal=problem, remedy=dismiss)
+            return problem, dismiss
         stream = f" --stream {shlex.quote(facts.stream_name)}" if facts.stream_name else ""
         command = f"collect state set {facts.suggest_rerun().task} {shlex.quote(str(value))}{stream}"
-        return Recovery(refusal=problem, remedy=f"run `{command}`")
+        return problem, f"run `{command}`"
 
     def _format_value(self, value: Any) -> str:
         return f"{self._facts.trace_cursor_field()} = {ordering.unwrap_cursor(value)}"

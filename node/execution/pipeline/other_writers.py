@@ -1,4 +1,4 @@
-"""Keeps a job out of a table or folder that another task needs for itself, and lets it take that of a deleted task.
+"""Finds the tasks that need a job's table or folder for themselves, and whether they were deleted.
 
 A sink lists its other writers only to a job that is new there, so an ordinary run asks nothing. The mesh then says
 whether they were deleted. A task that it does not know may be at work in another mesh, so it counts as alive.
@@ -7,22 +7,15 @@ Only a confirmed full refresh takes a table over, because the rows may be a hist
 """
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
-from collect_node.plugin import Permanent, Verifiable, WritesFiles
-from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, Fault
+from collect_node.plugin import SinkHistory, Verifiable
 from collect_node.plugin.tables import MAX_LISTED_WRITERS
-from node.core.starts.answers import StartAction, StartReason
-from node.core.starts.decide import decide_start
-from node.core.starts.facts import FoundTable, Intent, Owner, StartFacts
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.task_identity import decode_identity, is_exclusive
 from plugins.capabilities import require_capability
 from plugins.shared.tables.scopes import name_main_task
-
-
-class SinkTaken(Permanent):
-    """The sink belongs to another task or tenant."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -46,6 +39,22 @@ class OtherWriter:
         return self.tenant is not None and (self.tenant or "default") != facts.spec.tenant
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class OtherOwners:
+    """The tasks that keep a job out of its sink, or whose place it may take.
+
+    Attributes:
+        obstacle: The one that a refusal names. None if the job could join them, but begins a refresh.
+        are_deleted: All of them are deleted, and this kind of job can take a sink over.
+        generation: The newest one in which they have written.
+
+    """
+
+    obstacle: OtherWriter | None
+    are_deleted: bool
+    generation: int
+
+
 async def read_all_writers(plugins: JobPlugins, index: int) -> dict[str, str]:
     """Return the identities of a sink's writers by task id, including the job's own; at most `MAX_LISTED_WRITERS`.
 
@@ -55,13 +64,6 @@ async def read_all_writers(plugins: JobPlugins, index: int) -> dict[str, str]:
     unused_id = f"{plugins.facts.job.key.task}-unused"
     async with plugins.open_sink(index) as sink:
         return (await require_capability(sink, Verifiable).read_history(unused_id)).others
-
-
-def is_exclusive(facts: JobFacts, index: int) -> bool:
-    """Check whether the task replaces the rows of this sink or follows a log."""
-    if facts.spec.mode == "full":
-        return facts.spec.sink[index].get("mode") not in ("append", "upsert")
-    return facts.follows_log
 
 
 def may_take_over(facts: JobFacts) -> bool:
@@ -93,37 +95,67 @@ def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -
     return None
 
 
-async def settle_ownership(
-    plugins: JobPlugins, index: int, sink: Verifiable, task: str, writers: Sequence[OtherWriter]
-) -> bool:
-    """Let the job join the `writers`, or take their place. Returns whether it has taken over. Raises SinkTaken."""
+async def find_other_owners(
+    plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
+) -> OtherOwners | None:
+    """Return None if the sink has no other writers, or if the job simply joins them."""
     facts = plugins.facts
+    writers = await _read_other_writers(plugins, index, sink, task, history)
+    if not writers:
+        return None
+
     obstacle = find_obstacle(facts, index, writers)
     # The sink would refuse this too, but it knows neither the name of the other task nor whether it still exists.
     if is_exclusive(facts, index) and _can_take_over(facts) and (await sink.read_content(task)).has_records:
         obstacle = writers[0]
     if not (obstacle or may_take_over(facts)):
-        return False
+        return None
 
     known = {writer.task: await _look_up_writer(plugins, writer) for writer in writers}
-    are_all_deleted = len(writers) < MAX_LISTED_WRITERS and all(writer.is_deleted for writer in known.values())
-    owner = Owner.OTHER if obstacle else Owner.NONE
-    if are_all_deleted and _can_take_over(facts):
-        owner = Owner.DELETED
+    is_list_complete = len(writers) < MAX_LISTED_WRITERS
+    are_deleted = is_list_complete and all(writer.is_deleted for writer in known.values()) and _can_take_over(facts)
+    if not (obstacle or are_deleted):
+        return None
 
-    intent = Intent(refreshes=may_take_over(facts))
-    start = decide_start(StartFacts(intent=intent, past=None, table=FoundTable(owner=owner)))
-    is_abandoned = start.reason is StartReason.ABANDONED
-    if start.action is StartAction.REFUSE:
-        assert obstacle is not None
-        named = known[obstacle.task]
-        if is_exclusive(facts, index):  # each of them is in the way, so name one that remains
-            named = min(known.values(), key=lambda writer: writer.is_deleted)
-        raise _build_refusal(facts, index, named, is_abandoned=is_abandoned)
+    if obstacle and is_exclusive(facts, index):  # each of them is in the way, so name one that remains
+        obstacle = min(known.values(), key=lambda writer: writer.is_deleted)
+    elif obstacle:
+        obstacle = known[obstacle.task]
+    generation = max(writer.generation for writer in writers)
+    return OtherOwners(obstacle=obstacle, are_deleted=are_deleted, generation=generation)
 
-    if is_abandoned:
-        await sink.take_over(task)
-    return is_abandoned
+
+def list_other_writers(identities: Mapping[str, str]) -> list[OtherWriter]:
+    writers = []
+    for task, text in identities.items():
+        writer = OtherWriter(task=task)
+        if other := decode_identity(text):
+            writer = OtherWriter(
+                task=task,
+                name=other.name,
+                tenant=other.tenant,
+                created_ms=other.created_ms,
+                generation=other.generation,
+                needs_own_table=other.needs_own_table,
+            )
+        writers.append(writer)
+    return writers
+
+
+async def _read_other_writers(
+    plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
+) -> list[OtherWriter]:
+    """List the tasks that a new one meets in its sink.
+
+    A run that has failed may have left an identity, to which the sink lists nobody. So a takeover asks for all writers.
+    """
+    identities = history.others
+    has_only_tried = history.identity and not history.run
+    if has_only_tried and may_take_over(plugins.facts) and (await sink.read_content(task)).is_foreign:
+        identities = await read_all_writers(plugins, index)
+        if len(identities) >= MAX_LISTED_WRITERS:  # some may be missing
+            return []
+    return [writer for writer in list_other_writers(identities) if writer.task != task]
 
 
 async def _look_up_writer(plugins: JobPlugins, writer: OtherWriter) -> OtherWriter:
@@ -133,26 +165,3 @@ async def _look_up_writer(plugins: JobPlugins, writer: OtherWriter) -> OtherWrit
         return writer
     is_deleted = owner.is_deleted and writer.created_ms in owner.created_ms and not writer.is_scope
     return dataclasses.replace(writer, name=owner.name or "", is_deleted=is_deleted)
-
-
-def _build_refusal(facts: JobFacts, index: int, writer: OtherWriter, *, is_abandoned: bool) -> SinkTaken:
-    replaces = is_exclusive(facts, index)
-    code = "folder-taken" if replaces and facts.get_sink_traits(index).has(WritesFiles) else "table-taken"
-    if writer.has_other_tenant(facts):
-        return SinkTaken("it belongs to another tenant; choose another sink", code=code)
-
-    text = f"it belongs to task {writer.name or writer.task}"
-    fault = NO_FAULT
-    if is_abandoned:
-        keep = "choose another sink" if replaces else facts.suggest_rerun("accept-sink")
-        refresh = facts.suggest_rerun(stream=facts.stream_name)
-        text += f", which was deleted; to take it over and replace its rows, {refresh}. To keep them, {keep}"
-        fault = Fault(cause=OTHER_WRITER, remedies=(FULL_REFRESH,) if replaces else (FULL_REFRESH, "accept-sink"))
-    elif replaces:
-        text += ", which is not known to be deleted; choose another sink"
-        text += ", or if that task is gone, remove its copy" if writer.needs_own_table else ", or another write mode"
-    else:
-        text += ", which replaces or mirrors it; choose another sink"
-        if not facts.job.run_policy.inspects_sinks_first:
-            text += f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
-    return SinkTaken(text, code=code, fault=fault)

@@ -28,7 +28,7 @@ from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.records import list_cursor_values, list_first_records
 from node.execution.pipeline.bookmarks import hash_parts
 from node.execution.pipeline.future_times import select_present_values
-from node.execution.pipeline.sink_check import explain_lost_commits
+from node.execution.pipeline.sink_conflicts import explain_lost_commits
 from node.execution.pipeline.sinks import is_same_position
 from node.problems import Refused
 from state.facts import STAGES, Drops, Fields, StageTimes, StreamProfile, merge_drop_counts, merge_fields

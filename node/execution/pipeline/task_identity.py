@@ -8,6 +8,7 @@ import msgspec
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import TaskPast
+from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Provenance
 from node.execution.host.time_zones import NO_RECORD, ZoneRecord
@@ -17,9 +18,6 @@ from node.execution.pipeline.mask_keys import (
     KeyBinding,
     has_mask_keys,
     list_bindings,
-)
-from node.execution.pipeline.other_writers import (
-    is_exclusive,
 )
 from node.spec.write_modes import hash_filter
 from plugins.capabilities import TracksNewestRows
@@ -96,6 +94,13 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         """Tell whether the task stored this identity. A submit that a client repeats after a crash gets a new time."""
         repeated = abs(self.created_ms - past.created_ms[0]) < RESUBMIT_WINDOW_MS
         return self.created_ms in past.created_ms or (repeated and self.request == past.request)
+
+
+def is_exclusive(facts: JobFacts, index: int) -> bool:
+    """Check whether the task replaces the rows of this sink or follows a log."""
+    if facts.spec.mode == "full":
+        return facts.spec.sink[index].get("mode") not in ("append", "upsert")
+    return facts.follows_log
 
 
 def hash_transforms(spec: TaskSpec) -> str:

@@ -32,7 +32,8 @@ from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters
 from node.execution.host.job_calls import ReceiveJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
-from node.execution.pipeline.sink_check import describe_missing_rows, describe_stale_rows
+from node.execution.pipeline.sink_check import describe_stale_rows
+from node.execution.pipeline.sink_facts import describe_missing_rows
 from node.execution.pipeline.sinks import ShardSink
 from node.remote.streams import FrameReader, SessionEnd
 from node.sites.jobs.mirrors import SiteMirrors

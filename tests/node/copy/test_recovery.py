@@ -10,7 +10,16 @@ import duckdb
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_error, read_result, run_copy
-from tests.node.copy.test_cursors import APPEND, GATE, add_row, copy_in_container, expect_rows, read_ids, run_sql
+from tests.node.copy.test_cursors import (
+    APPEND,
+    GATE,
+    add_row,
+    copy_in_container,
+    expect_rows,
+    hide_fields,
+    read_ids,
+    run_sql,
+)
 from tests.node.copy.test_follow import wait_for
 
 pytestmark = pytest.mark.slow
@@ -89,14 +98,18 @@ def test_a_reload_does_not_double_the_rows_of_an_append() -> None:
     assert read_ids() == [1, 2, 3]
 
 
-def test_a_copy_that_has_failed_starts_over_if_its_file_has_changed() -> None:
-    job = ("orders.csv", "dwh.db", "--set", "expect.records=3")
-    Path("orders.csv").write_text("id\n7\n8\n")
-    assert run_copy(*job).returncode == 1
-
-    Path("orders.csv").write_text("id\n1\n2\n3\n")
+def test_a_plain_copy_that_keeps_its_state_still_replaces_its_rows() -> None:
+    job = (*APPEND[:2], "--table", "orders", *hide_fields('mask = { email = "redact" }'))
     read_result(*job)
-    assert read_ids() == [1, 2, 3]
+    for deleted, options in enumerate([(), ("--reload",)], start=1):
+        run_sql("shop.db", f"DELETE FROM orders WHERE id = {deleted}")
+        read_result(*job, *options)
+        assert read_ids() == list(range(deleted + 1, 4))
+
+    run_sql("shop.db", "ALTER TABLE orders ADD extra INTEGER DEFAULT 7")
+    assert "held back" in run_copy(*job).stderr
+    read_result(*job, "--accept-new")
+    assert run_sql("dwh.db", "SELECT extra FROM orders") == [7]
 
 
 def test_a_table_that_has_started_over_alone_costs_the_others_no_row() -> None:

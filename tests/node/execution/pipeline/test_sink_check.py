@@ -3,13 +3,19 @@
 import shutil
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from collect_node.plugin import SinkHistory
-from node.core.protocol.jobs import Job, JobKey, TaskPast
-from node.execution.host.facts import decode_job_spec
-from node.execution.pipeline.sink_check import SinkFacts, find_sink_conflict
+from collect_node.plugin.bookmarks import CURSOR_MOVED
+from collect_node.plugin.data import Bookmark
+from node.core.protocol.jobs import BookmarkDraft, Job, JobKey, TaskPast
+from node.core.starts.answers import StartAction
+from node.core.starts.decide import decide_start
+from node.execution.host.facts import read_job_facts
+from node.execution.pipeline.sink_conflicts import build_sink_conflict
+from node.execution.pipeline.sink_facts import SinkFindings, SinkState, compare_with_sink
 from node.execution.pipeline.task_identity import RESUBMIT_WINDOW_MS, TaskIdentity
 from plugins.files.formats.jsonl import JsonlSink
 from tests.node.execution import conftest, samples
@@ -28,15 +34,27 @@ def get_conflict_code(
     past: TaskPast = PAST,
     kind: str = "plan",
     mode: str = "incremental",
-    **facts: Any,
+    has_leftovers: bool = False,
+    bookmarked_run: str = "",
 ) -> str:
     """Return the code of the conflict for the run "r3" and a sink whose last run is `run`."""
-    new_job = job(spec={"name": "orders"}, key=JobKey("task", "r3", kind), mode=mode)
+    key = JobKey("task", "r3", kind)
+    new_job = job({}, {"plugin": "jsonl", "path": "out"}, spec={"name": "orders"}, key=key, mode=mode, past=past)
     history = SinkHistory(run=run)
-    conflict = find_sink_conflict(
-        new_job, decode_job_spec(new_job.spec), past, SinkFacts(history=history, identity=identity, **facts)
-    )
-    return "" if conflict is None else conflict.code
+    if bookmarked_run:
+        new_job = replace(new_job, is_command=True, bookmarks={"": BookmarkDraft(source="shop")})
+        bookmark = Bookmark(source="shop", run=bookmarked_run, generation=0, after="", state="")
+        history = replace(history, bookmarks=msgspec.json.encode([bookmark]).decode())
+
+    facts = read_job_facts(new_job, samples.registry())
+    state = SinkState(history=history, identity=identity, has_leftovers=has_leftovers, missing="", doubt=None)
+    compared = compare_with_sink(facts, 0, state, owners=None, rows=None)
+
+    start = decide_start(compared)
+    if start.action is not StartAction.REFUSE:
+        return ""
+    findings = SinkFindings(facts=compared, state=state, owners=None, review=None)
+    return build_sink_conflict(facts, 0, findings, start).code
 
 
 def test_a_run_that_the_sink_has_already_counts_only_if_it_began_from_the_same_run() -> None:
@@ -71,6 +89,12 @@ def test_a_sink_without_an_identity_is_adopted_if_the_mesh_knows_its_run() -> No
 
 def test_a_sink_without_runs_has_lost_them() -> None:
     assert get_conflict_code("", None) == "sink-behind"
+
+
+def test_a_command_continues_only_the_bookmark_that_it_has_read() -> None:
+    other_call = replace(OWN_IDENTITY, created_ms=5, request="other", is_command=True)
+    assert get_conflict_code("r2", other_call, bookmarked_run="r2") == ""
+    assert get_conflict_code("r2b", other_call, bookmarked_run="r2b") == CURSOR_MOVED
 
 
 @pytest.fixture(autouse=True)

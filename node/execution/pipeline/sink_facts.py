@@ -1,0 +1,430 @@
+"""Gathers the `SinkFacts` of one table, in the same way for commands, tasks and targets.
+
+`gather_sink_facts` reads the history, the identity, the bookmarks, the other writers and the newest rows of a sink, and
+compares them with the past of the job. It decides nothing. Only a sink that is `Verifiable` can report these facts.
+"""
+
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+
+from collect_node.plugin import Permanent, SinkHistory, Verifiable
+from collect_node.plugin.bookmarks import decode_bookmarks
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import Job, TaskPast
+from node.core.starts.facts import BookmarkState, HistoryState, NewestRows, Owner, RunIntent, SinkFacts
+from node.execution.host.change_rules import holds_mirror
+from node.execution.host.facts import JobFacts, decode_job_spec
+from node.execution.host.notices import JobNotices
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.row_origins import Doubt, Provenance
+from node.execution.pipeline.bookmarks import get_draft
+from node.execution.pipeline.lost_rows import Reread, TableReview
+from node.execution.pipeline.other_writers import (
+    OtherOwners,
+    find_other_owners,
+    may_take_over,
+)
+from node.execution.pipeline.provenance import (
+    can_delete_by_key,
+    needs_provenance,
+    will_track_keys,
+)
+from node.execution.pipeline.task_identity import (
+    TaskIdentity,
+    decode_identity,
+    hash_transforms,
+)
+from node.spec.effective import deletes_rows
+from node.spec.streams import has_several_streams
+from plugins.capabilities import TracksNewestRows, require_capability
+from plugins.shared.tables.row_marks import RowCheck
+from state.facts import FIRST_RUN
+
+
+@dataclass(frozen=True, kw_only=True)
+class SinkState:
+    """What a sink has reported.
+
+    Attributes:
+        has_leftovers: It has no identity, but has commits under the id of a first run that has not begun.
+        missing: Describes published records that are gone; "" if there are none.
+        doubt: See `_check_untracked_rows`.
+
+    """
+
+    history: SinkHistory
+    identity: TaskIdentity | None
+    has_leftovers: bool
+    missing: str
+    doubt: Doubt | None
+
+    @property
+    def newest_generation(self) -> int:
+        return max(self.history.generation, self.identity.generation if self.identity else 0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SinkFindings:
+    """The `facts` for `decide_start`, and the details with which its answer is worded and carried out.
+
+    Attributes:
+        owners: Set if the table belongs to other tasks.
+        review: Set if the sink has looked up its newest rows.
+
+    """
+
+    facts: SinkFacts
+    state: SinkState
+    owners: OtherOwners | None
+    review: TableReview | None
+
+
+async def gather_sink_facts(
+    plugins: JobPlugins, index: int, sink: Verifiable, task: str, *, may_rewind: bool, has_taken_over: bool
+) -> SinkFindings:
+    """Read the sink `index`, for a job that has a `past`.
+
+    If missing rows are accepted, the sink notes its new count. The job adopts the time zones of the table.
+
+    Args:
+        task: The id under which the sink knows the job.
+        may_rewind: The run is about to begin, and its caller can plan it again.
+        has_taken_over: The job has just taken the place of the other writers, so they no longer count.
+
+    Raises:
+        Permanent: If the table would mix two time zones.
+
+    """
+    facts = plugins.facts
+    job = facts.job
+    past = job.past
+    assert past is not None
+    history = await sink.read_history(task)
+    identity = await _find_identity(job, past, sink, task, history)
+
+    continues = _continues_published_rows(job, past, history, identity)
+    # Missing rows are no conflict if the user has accepted the sink, if another program removes them on purpose
+    # (`consumed`), or if `collect copy` (which has `bookmarks`) continues no earlier run.
+    accepts = past.accept_sink or facts.spec.expect.consumed or bool(job.bookmarks and not past.last_run)
+    check = await _check_newest_rows(facts, index, sink, task, history) if continues and not accepts else None
+
+    # This must come before the rows are accepted, which overwrites their recorded count.
+    doubt = await _check_untracked_rows(facts, index, sink, history, identity, check)
+    missing = check.loss if check else ""
+    if continues and check is None:
+        missing = await _find_missing_records(facts, plugins.notices, sink, task, accept=accepts)
+
+    has_leftovers = identity is None and await _has_leftovers(facts, index, sink, past)
+    state = SinkState(history=history, identity=identity, has_leftovers=has_leftovers, missing=missing, doubt=doubt)
+
+    owners = None if has_taken_over else await find_other_owners(plugins, index, sink, task, history)
+    review = None
+    if owners is None:
+        await plugins.get_time_zones(index).adopt_history(history)  # the stored cursor values are in these zones
+        if check:
+            review = _begin_review(plugins, index, sink, state, check, may_rewind=may_rewind)
+
+    rows = await review.describe_rows() if review else None
+    compared = compare_with_sink(facts, index, state, owners=owners, rows=rows)
+    return SinkFindings(facts=compared, state=state, owners=owners, review=review)
+
+
+def compare_with_sink(
+    facts: JobFacts, index: int, state: SinkState, *, owners: OtherOwners | None, rows: NewestRows | None
+) -> SinkFacts:
+    """Compare what was read with the job's past. A commit of several small tables reads their state by itself."""
+    job = facts.job
+    past = job.past
+    assert past is not None
+    run = RunIntent(
+        is_full=job.mode == "full",
+        follows_run=bool(past.last_run),
+        refreshes_table=bool(job.stream and job.stream.refreshes),
+        accepts_sink=past.accept_sink,
+        may_take_over=may_take_over(facts),
+        is_replayable=facts.replayable,
+        deduplicates=deduplicates_rows(facts, index),
+        is_consumed=facts.spec.expect.consumed,
+    )
+    return SinkFacts(
+        run=run,
+        owner=_find_owner(facts, past, state, owners),
+        history=_compare_history(facts, past, state),
+        bookmark=_compare_bookmark(facts, past, state),
+        has_older_generation=bool(state.history.run) and state.history.generation < job.generation,
+        lacks_rows=bool(state.missing),
+        rows=rows,
+    )
+
+
+def deduplicates_rows(facts: JobFacts, index: int) -> bool:
+    """Check whether a repeated run stores nothing twice: the sink merges keys, or the source delivers rows once."""
+    merges_keys = facts.spec.sink[index].get("mode") == "upsert" and not facts.get_sink_traits(index).is_log
+    return merges_keys or not facts.replayable
+
+
+# ---- the owner
+
+
+async def _find_identity(
+    job: Job, past: TaskPast, sink: Verifiable, task: str, history: SinkHistory
+) -> TaskIdentity | None:
+    """Return the identity in the sink, unless it is that of an earlier task which has left no rows."""
+    identity = decode_identity(history.identity)
+    is_unused = identity and _is_unused_identity(job, past, history, identity)
+    if is_unused and not (await sink.read_content(task)).has_records:
+        return None
+    return identity
+
+
+def _is_unused_identity(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity) -> bool:
+    """Check whether an earlier task with this id has stored its identity, but has never published.
+
+    A `collect copy` leaves that behind for a table that fails. Its generation must be lower too: the sink then cannot
+    take its commits for those of this task, and of two tasks that begin at the same time one is still stopped.
+    """
+    is_earlier = identity.created_ms < past.created_ms[0] and identity.generation < job.generation
+    return is_earlier and not history.run and not identity.belongs_to_task(past)
+
+
+async def _has_leftovers(facts: JobFacts, index: int, sink: Verifiable, past: TaskPast) -> bool:
+    """The id of a named task derives from its name, so an earlier task may have left commits under the same ids."""
+    job = facts.job
+    is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
+    if not (facts.spec.name and is_new):
+        return False
+    positions = await sink.verify_shards(facts.build_sink_context(index), ("plan", "0"), discard=False)
+    return any(position is not None for position in positions.values())
+
+
+def _find_owner(
+    facts: JobFacts, past: TaskPast, state: SinkState, owners: OtherOwners | None
+) -> Literal[Owner.THIS_JOB, Owner.NAMESAKE, Owner.OTHER_TASK, Owner.DELETED_TASK]:
+    if owners:
+        return Owner.DELETED_TASK if owners.are_deleted else Owner.OTHER_TASK
+    return Owner.NAMESAKE if _is_foreign(facts, past, state) else Owner.THIS_JOB
+
+
+def _is_foreign(facts: JobFacts, past: TaskPast, state: SinkState) -> bool:
+    """Check whether the sink was written by another task with the same id.
+
+    Ids derive from names, and all first runs have the same id. So the sink would take that task's run for this one.
+    """
+    job = facts.job
+    identity = state.identity
+    if identity is None:
+        # A sink may have no identity. The id of a task without a name is random, so such a sink is its own.
+        return facts.spec.name is not None and (state.has_leftovers or _has_unknown_run(job, past, state))
+    if not identity.belongs_to_task(past):
+        return True
+
+    # A task that takes over a change stream adopts its identity.
+    is_task = not (identity.is_command or identity.is_legacy)
+    return is_task and job.run_policy.keeps_state_in_sink
+
+
+# ---- the history
+
+
+def _compare_history(facts: JobFacts, past: TaskPast, state: SinkState) -> HistoryState:
+    job = facts.job
+    if state.newest_generation > job.generation:
+        return HistoryState.LATER_VERSION
+    if _has_unknown_run(job, past, state):
+        has_missed_edit = state.identity and _has_missed_edit(job, facts.spec, past, state.identity)
+        return HistoryState.MISSED_EDIT if has_missed_edit else HistoryState.AHEAD
+    if _lacks_last_run(job, past, state.history):
+        return HistoryState.BEHIND if state.history.run else HistoryState.GONE
+    return HistoryState.AGREES
+
+
+def _has_unknown_run(job: Job, past: TaskPast, state: SinkState) -> bool:
+    history = state.history
+    identity = state.identity
+    if not has_later_run(job, past, history) or history.run in past.later_runs:
+        return False
+    if history.run != job.sink_run:
+        return True
+    # An earlier attempt may have published this very run, and died before it could report that.
+    if identity is None:
+        return not _has_job_begun(job)
+    return (identity.run, identity.after) != (job.sink_run, past.last_run)
+
+
+def has_later_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
+    """Check whether the sink has published a run after the last one that the task knows.
+
+    The runs of a command with the same name and another source do not count.
+    """
+    is_later = history.generation == job.generation and history.run > past.last_run
+    return is_later and not (get_draft(job) and _find_bookmarked_run(job, history) == past.last_run)
+
+
+def _has_job_begun(job: Job) -> bool:
+    return job.key.kind == "publish" or job.resume is not None
+
+
+def _has_missed_edit(job: Job, spec: TaskSpec, past: TaskPast, identity: TaskIdentity) -> bool:
+    """Check whether a stream should have started over. It cannot, if the plan that has copied it was never recorded."""
+    is_first = bool(job.stream and job.stream.name) and not (past.last_run or job.reload)
+    has_own_rows = identity.keeps_rows and identity.created_ms in past.created_ms
+    return is_first and has_own_rows and identity.transforms != hash_transforms(spec)
+
+
+def _lacks_last_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
+    expected = past.last_run_with_records
+    return bool(expected) and (history.generation, history.run) < (job.generation, expected)
+
+
+# ---- the bookmark
+
+
+def _compare_bookmark(facts: JobFacts, past: TaskPast, state: SinkState) -> BookmarkState:
+    job = facts.job
+    if _continues_bookmark(job, past, state):
+        return BookmarkState.CONTINUED
+    if _find_bookmarked_run(job, state.history) not in ("", past.last_run, job.sink_run):
+        return BookmarkState.MOVED
+    return BookmarkState.NONE
+
+
+def _continues_bookmark(job: Job, past: TaskPast, state: SinkState) -> bool:
+    """Check whether the run begins where the sink says. A command has decided what to do without a bookmark."""
+    history = state.history
+    if history.bookmarks and not (state.identity and state.identity.is_command):
+        return False  # a task has taken them over
+    if get_draft(job) is None:
+        return any(bookmark.run == past.last_run for bookmark in decode_bookmarks(history.bookmarks).values())
+    if job.mode == "full":
+        return decode_job_spec(job.spec).mode == "incremental"
+    return _find_bookmarked_run(job, history) in (past.last_run, job.sink_run)
+
+
+def _find_bookmarked_run(job: Job, history: SinkHistory) -> str:
+    draft = get_draft(job)
+    bookmark = decode_bookmarks(history.bookmarks).get(draft.source) if draft else None
+    return bookmark.run if bookmark and bookmark.generation == job.generation else ""
+
+
+# ---- the rows
+
+
+def _continues_published_rows(job: Job, past: TaskPast, history: SinkHistory, identity: TaskIdentity | None) -> bool:
+    """Check whether the run adds to rows that the sink has published, and that are the task's own or are adopted."""
+    if job.mode == "full" or not history.run or history.generation != job.generation:
+        return False
+    if identity is None or identity.belongs_to_task(past):
+        return True
+    return bool(past.accept_sink or history.bookmarks or job.bookmarks)
+
+
+async def _check_newest_rows(
+    facts: JobFacts, index: int, sink: Verifiable, task: str, history: SinkHistory
+) -> RowCheck | None:
+    """Let the sink look up its newest rows. Returns None if it has not marked any for this kind of job."""
+    if not (isinstance(sink, TracksNewestRows) and facts.choose_marked_field(index)):
+        return None
+    check = await sink.check_rows(task, facts.job.generation)
+    return msgspec.structs.replace(check, is_shared=True) if _has_namesakes(history) else check
+
+
+def _has_namesakes(history: SinkHistory) -> bool:
+    """Check whether jobs with one name, and so one id, fill the table. A full run of the same rows does not count."""
+    bookmarks = decode_bookmarks(history.bookmarks).values()
+    sources = {(bookmark.rows or bookmark.source, bookmark.transforms) for bookmark in bookmarks}
+    cursors = sum(bookmark.after is not None for bookmark in bookmarks)
+    return len(sources) > 1 or cursors > 1
+
+
+def _begin_review(
+    plugins: JobPlugins, index: int, sink: Verifiable, state: SinkState, check: RowCheck, *, may_rewind: bool
+) -> TableReview:
+    job = plugins.facts.job
+    assert job.past is not None
+    identity = state.identity
+    begun_run = identity.run if identity else ""
+    return TableReview(
+        plugins=plugins,
+        index=index,
+        sink=require_capability(sink, TracksNewestRows),
+        check=check,
+        pending=find_pending_reread(job, state.history, identity),
+        went_back=_lacks_last_run(job, job.past, state.history),
+        has_begun=not may_rewind or bool(job.replay) or begun_run == job.sink_run,
+        keeps_marks=bool(identity and identity.keeps_marks),
+        has_deleted=bool(identity and identity.provenance and identity.provenance.has_deleted),
+        is_settled=begun_run == state.history.run,
+    )
+
+
+def find_pending_reread(job: Job, history: SinkHistory, identity: TaskIdentity | None) -> Reread | None:
+    reread = identity.reread if identity and history.generation == job.generation else None
+    return reread if reread and reread.run != history.run else None
+
+
+async def _find_missing_records(
+    facts: JobFacts, notices: JobNotices, sink: Verifiable, task: str, *, accept: bool
+) -> str:
+    """Describe what the sink has lost. The mirrors of several tables only get an alert, so that the others go on."""
+    spec = facts.spec
+    if not (facts.follows_log and holds_mirror(spec, facts.registry) and has_several_streams(spec, facts.source_class)):
+        return await sink.verify_published(task, accept=accept)
+
+    try:
+        missing = await sink.verify_published(task, accept=accept)
+    except Permanent as error:
+        if error.code != "permission":  # that table stops with its next change
+            raise
+        return ""
+
+    if missing:
+        text = describe_missing_rows(facts, missing)
+        notices.warn(text)
+        if facts.job.key.kind != "publish":
+            await notices.raise_alert(text, critical=True)
+    return ""
+
+
+def describe_missing_rows(facts: JobFacts, missing: str) -> str:
+    """Word the warning for a mirror of several tables."""
+    refresh = facts.suggest_rerun().narrow("TABLE", at_site=bool(facts.job.site))
+    return f"published rows are missing: {missing}; unless the task loads it again by itself, {refresh}"
+
+
+async def _check_untracked_rows(
+    facts: JobFacts,
+    index: int,
+    sink: Verifiable,
+    history: SinkHistory,
+    identity: TaskIdentity | None,
+    check: RowCheck | None,
+) -> Doubt | None:
+    """Return a doubt if rows may have been inserted by hand, which a first `on_delete` would take for its own."""
+    if not (identity and history.run and isinstance(sink, TracksNewestRows)):
+        return None
+    before = identity.provenance or Provenance()
+    if before.tracks_keys or not (needs_provenance(facts, index) and can_delete_by_key(facts, index)):
+        return None
+
+    adopts_rows = before.has_untracked_rows and will_track_keys(before, facts, index)
+    if facts.spec.expect.consumed:  # the count of such a table proves nothing
+        return "uncounted" if adopts_rows else None
+
+    # An unfinished run adds rows too. So its table is counted only if this is the last chance.
+    is_between_runs = identity.run == history.run
+    if facts.job.mode == "full":
+        compares_count = is_between_runs and deletes_rows(facts.spec.sink[index])
+    else:
+        follows_full_run = before.has_untracked_rows and not identity.run
+        compares_count = follows_full_run or (is_between_runs and bool(facts.choose_marked_field(index)))
+    if not (compares_count or adopts_rows):
+        return None
+
+    rows = check or await sink.check_rows(facts.job.key.task, facts.job.generation)
+    if rows.has_other_writer:
+        return None
+    if rows.has_added_rows:
+        return "added-rows"
+    return "uncounted" if adopts_rows and rows.is_uncounted else None
