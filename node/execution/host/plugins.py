@@ -361,9 +361,9 @@ class JobPlugins:
     def _prepare_sink_table(self, table: Mapping[str, Any]) -> tuple[type[Sink], PluginContext]:
         plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
         context = self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
-        index = next((index for index, sink in enumerate(self.facts.spec.sink) if sink == table), 0)
-        if index:
-            context = msgspec.structs.replace(context, time_zones=self.get_time_zones(index))
+        sinks = self.facts.spec.sink
+        if table in sinks[1:]:  # the context has the zones of the first sink
+            context = msgspec.structs.replace(context, time_zones=self.get_time_zones(sinks.index(dict(table))))
         return plugin_class, context
 
     async def create_transform(self, index: int, stream: str = "") -> Transform:
