@@ -40,6 +40,7 @@ from node.execution.pipeline.provenance import (
     sweeps_by_keys,
 )
 from node.execution.pipeline.task_identity import decode_identity, encode_identity
+from node.spec.effective import deletes_rows
 from node.spec.kept_history import HISTORY_ID, HISTORY_NOTICE
 from node.spec.streams import find_time_filter
 from plugins.capabilities import DeletesByKey, KeptRows, ListsKeys, RowKeys, TracksNewestRows, require_capability
@@ -73,6 +74,9 @@ def spares_unseen_rows(plugins: JobPlugins, index: int) -> bool:
 async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
     """Apply `on_delete` before a run is published, or say why rows stay. The sink must be verified."""
     facts = plugins.facts
+    if not deletes_rows(facts.spec.sink[index]):
+        return
+
     compares_keys = sweeps_by_keys(facts, index) or (_follows_cursor_runs(plugins, index) and _has_window(facts))
     if compares_keys and not facts.job.has_failed_shards:
         await _KeySweep(plugins, index, sink).run()
