@@ -232,7 +232,7 @@ class TaskLosses:
         Unlike `_has_rows`, this ignores a first run that has not shown a row, because its address may be a mistake.
         """
         reader = self._reader
-        is_forgotten = reader.facts.summaries or (reader.desired.deleted and not reader.facts.runs)
+        is_forgotten = reader.facts.summaries or (self._is_deleted_after_run() and not reader.facts.runs)
         if stream.copied_at or self._spec.sites is not None or is_forgotten:
             return True
         return self._list_write_modes(stream) != {"replace"} and any(run.records.written for run in reader.list_runs())
@@ -627,9 +627,12 @@ class TaskLosses:
         reader = self._reader
         if self._was_always_skipped(stream) and not reader.desired.deleted:
             return False
-        if stream.copied_at or self._spec.sites is not None or reader.facts.summaries or reader.desired.deleted:
+        if stream.copied_at or self._spec.sites is not None or reader.facts.summaries or self._is_deleted_after_run():
             return True
         return any(run.records.written or run.state in ("running", "succeeded") for run in reader.list_runs())
+
+    def _is_deleted_after_run(self) -> bool:
+        return self._reader.desired.deleted and bool(self._reader.list_runs())
 
     def _was_always_skipped(self, stream: StreamDetail) -> bool:
         return stream.state == "skipped" and stream.name in self._uncollected_names
