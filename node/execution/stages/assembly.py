@@ -24,6 +24,7 @@ from node.execution.stages.keyless_appends import KeylessAppendStage, appends_fo
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
 from node.execution.stages.merged_keys import MergedKeysStage
 from node.execution.stages.scoping import ScopeStage
+from node.execution.stages.start_zone import StartZoneStage, reads_from_start
 from node.execution.stages.transforming import TransformStage
 from plugins.capabilities import ReadsParents
 from plugins.traits import TRAITS
@@ -40,6 +41,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         RateLimitStage: facts.needs_rate_limit,
         QuotaStage: job.policy is not None,
         ErrorDocumentStage: may_replace_by_document(facts),
+        StartZoneStage: reads_from_start(facts),
         TransformStage: needs_transforms(plugins),
         MergedKeysStage: bool(list_merged_keys(facts)) and not can_compare_before_run(facts),
         KeylessAppendStage: appends_for_lack_of_key(facts),

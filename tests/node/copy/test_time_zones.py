@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.node.copy.conftest import COMMAND, read_error, read_result
+from tests.node.copy.conftest import COMMAND, read_error, read_result, run_copy
 from tests.node.copy.test_follow_anywhere import catch_up
 from tests.node.copy.test_pass_through import set_defaults
 from tests.node.copy.test_servers import create_database, run_psql
@@ -294,3 +294,27 @@ def test_change_capture_keeps_the_zone_of_its_tables(postgresql_logical: str, *,
         run_psql(shop, f"SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE {own}")
     assert run_psql(copy, LOCAL_TIMES) == run_psql(shop, f"SET TimeZone = '{SHANGHAI}'; {LOCAL_TIMES}")
     assert run_diff(shop, copy) == 0
+
+
+def test_a_start_without_an_offset_is_noted_once(postgresql: str) -> None:
+    shop = create_zoned_database(postgresql, SHANGHAI, ORDERS)
+
+    def list_notes(sink: str, start: str) -> list[str]:
+        result = read_result(shop, sink, *INCREMENTAL, "--set", f'incremental.start="{start}"')
+        return [note for note in result.notes if "incremental.start" in note]
+
+    (note,) = list_notes("utc.db", "2024-10-27")
+    assert "begins at 2024-10-27T08:00:00+08:00" in note
+    assert note.endswith("as in 2024-10-27T00:00:00+08:00")
+    assert not list_notes("utc.db", "2024-10-27")
+    assert not list_notes("local.db", "2024-10-27T00:00:00+08:00")
+
+    run_psql(shop, "CREATE TABLE later AS TABLE orders; ALTER TABLE later ADD PRIMARY KEY (id)")
+    notes = read_result(shop, "all.db", "--incremental", "at", "--set", 'incremental.start="2024-10-27"').notes
+    assert note in notes
+
+
+def test_a_followed_copy_prints_each_note_once(postgresql_logical: str) -> None:
+    shop = create_zoned_database(postgresql_logical, SHANGHAI, f"{ORDERS}; ALTER TABLE orders ADD host inet")
+    printed = run_copy(shop, "m.db", "--follow", "--set", "source.idle_timeout=2").stderr
+    assert printed.count("Stored as another type") == 1, printed

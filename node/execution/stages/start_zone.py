@@ -1,0 +1,51 @@
+"""The stage that says where `incremental.start` lies for a server outside UTC."""
+
+import datetime as dt
+
+from collect_node.plugin import Batch
+from collect_node.plugin.time_zones import UTC, load_zone, normalize_zone, to_local_time
+from node.execution.host.facts import JobFacts
+from node.execution.pipeline.stage import Stage
+from plugins.capabilities import HasTimeZone
+
+
+def reads_from_start(facts: JobFacts) -> bool:
+    """Check whether the job reads a server with a time zone from `incremental.start`, as a first run does."""
+    section = facts.spec.incremental
+    since = facts.job.since
+    if section is None or section.start is None or since is None:
+        return False
+    return since.value == section.start and issubclass(facts.source_class, HasTimeZone)
+
+
+class StartZoneStage(Stage):
+    """A start without an offset is in UTC, although the same text in a filter is in the zone of the server."""
+
+    _has_zoned_cursor = False
+
+    async def apply(self, batch: Batch) -> Batch:
+        since = self.plugins.facts.job.since
+        assert since is not None
+        field = batch.schema.index_fields().get(since.field)
+        self._has_zoned_cursor |= field is not None and field.type.kind == "timestamp"
+        return batch
+
+    def on_source_end(self) -> None:
+        facts = self.plugins.facts
+        since = facts.job.since
+        assert since is not None
+        zone = normalize_zone(facts.spec.data_timezone or "") or self.plugins.source_server.zone or UTC
+        if zone == UTC or not self._has_zoned_cursor:
+            return
+
+        local = to_local_time(since.value, zone)
+        if not isinstance(local, dt.datetime):
+            return
+        start = local.replace(tzinfo=load_zone(zone))
+        midnight = dt.datetime.combine(start, dt.time(), start.tzinfo)
+        # The stored spec has the start in UTC, however it was written. Local midnight shows that it had an offset.
+        if start.utcoffset() and start != midnight:
+            self.plugins.notices.add_task_note(
+                f"reading begins at {start.isoformat()} in the time zone {zone}: incremental.start is taken as UTC "
+                f"unless it has an offset, as in {midnight.isoformat()}"
+            )
