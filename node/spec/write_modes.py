@@ -14,6 +14,8 @@ import msgspec
 from collect_node.schema.spec import TaskSpec
 from node.spec.streams import merge_stream_rules
 
+FORMER_WRITER_NOTICE = "former-writer"
+"""The kind of the warning that starting over has deleted no rows, because a deleted task has written there too."""
 WINDOW_EFFECT = "read all rows again, and delete those that are now too old for its filter"
 """What a reload does to an incremental upsert whose filter uses now()."""
 

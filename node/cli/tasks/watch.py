@@ -18,6 +18,7 @@ from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ids, Ref, Tenant, call_mesh, parse_duration_flag
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import refuse_waiting
+from node.spec.write_modes import FORMER_WRITER_NOTICE
 from node.terminal.failures import (
     FAILED,
     OK,
@@ -138,6 +139,7 @@ def follow_runs(endpoint: Endpoint, tasks: Sequence[Task], output: OutputFormat,
     elif len({stream.name for stream in result.streams}) > 1:
         print(format_table([_build_stream_row(stream, with_task=len(tasks) > 1) for stream in result.streams]))
     _print_held_names(result.tasks)
+    _print_kept_rows(result.tasks)
 
     if timed_out:
         raise CommandError(sanitize_text(timed_out))
@@ -155,6 +157,17 @@ def _print_held_names(tasks: Sequence[Task]) -> None:
                 f"{label}: new tables or columns are held back, because the task hides fields: "
                 f"{', '.join(task.run.held_back)}; mask or drop them, or run `collect run {label}{tenant} --accept-new`"
             )
+
+
+def _print_kept_rows(tasks: Sequence[Task]) -> None:
+    """Print the warnings which say that a run has not replaced the rows, as its confirmation had announced."""
+    for task in tasks:
+        if task.run is None:
+            continue
+        for text in task.run.warnings:
+            notice = task.run.find_notice(text)
+            if notice and notice.kind == FORMER_WRITER_NOTICE:
+                print_warning(f"{get_task_label(task)}: {text}")
 
 
 def _build_stream_row(stream: StreamResult, *, with_task: bool) -> dict[str, object]:

@@ -9,11 +9,13 @@ Only a confirmed full refresh takes a table over, because the rows may be a hist
 import dataclasses
 from collections.abc import Mapping, Sequence
 
-from collect_node.plugin import SinkHistory, Verifiable
+from collect_node.plugin import Permanent, SinkHistory, Verifiable, WritesFiles
+from collect_node.plugin.notices import Notice
 from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.task_identity import decode_identity, is_exclusive
+from node.spec.write_modes import FORMER_WRITER_NOTICE
 from plugins.capabilities import require_capability
 from plugins.shared.tables.scopes import name_main_task
 
@@ -156,6 +158,49 @@ async def _read_other_writers(
         if len(identities) >= MAX_LISTED_WRITERS:  # some may be missing
             return []
     return [writer for writer in list_other_writers(identities) if writer.task != task]
+
+
+async def is_restart_in_shared_table(
+    plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
+) -> bool:
+    """Check whether an append or upsert starts over in a table that may also have the rows of other tasks."""
+    facts = plugins.facts
+    starts_over = bool(history.run) and history.generation < facts.job.generation
+    if not (starts_over and facts.job.key.kind != "publish" and _can_take_over(facts)):
+        return False
+    is_folder = facts.get_sink_traits(index).has(WritesFiles)
+    if is_folder or is_exclusive(facts, index) or facts.spec.sink[index].get("replace_by"):
+        return False
+    return (await sink.read_content(task)).is_foreign
+
+
+async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiable, task: str) -> None:
+    """Tell the user that starting over cannot replace the rows of deleted tasks. Raises Permanent for an append.
+
+    A sink cannot tell an earlier name of this task from a task with another source, whose rows may be the only copy.
+    So the user must empty the table. The task then takes it over, and later refreshes work as usual.
+    """
+    facts = plugins.facts
+    writers = list_other_writers(await read_all_writers(plugins, index))
+    others = [await _look_up_writer(plugins, writer) for writer in writers if writer.task != task]
+    deleted = [writer.name or writer.task for writer in others if writer.is_deleted]
+    if not deleted:
+        return
+
+    is_last_writer = len(deleted) == len(others) and len(writers) < MAX_LISTED_WRITERS
+    if not (await sink.read_content(task)).has_records:
+        if is_last_writer:
+            await sink.take_over(task)
+        return
+
+    cause = f"the deleted task {deleted[0]}, perhaps an earlier name of this one, also wrote there"
+    remedy = "other tasks still do, so choose another table"
+    if is_last_writer:
+        remedy = f"to replace all rows, empty the table and {facts.suggest_rerun(stream=facts.stream_name)}"
+    if facts.spec.sink[index].get("mode") != "upsert":
+        raise Permanent(f"an append cannot start over, because {cause}; {remedy}", code="table-taken")
+    notice = Notice(FORMER_WRITER_NOTICE, facts.stream_name)
+    plugins.notices.warn(notice.attach(f"starting over deletes no rows, because {cause}; {remedy}"))
 
 
 async def _look_up_writer(plugins: JobPlugins, writer: OtherWriter) -> OtherWriter:

@@ -35,7 +35,13 @@ from node.execution.pipeline.mask_keys import (
     recover_bindings,
     warn_of_earlier_keys,
 )
-from node.execution.pipeline.other_writers import find_obstacle, list_other_writers, may_take_over
+from node.execution.pipeline.other_writers import (
+    find_obstacle,
+    is_restart_in_shared_table,
+    list_other_writers,
+    may_take_over,
+    settle_former_writers,
+)
 from node.execution.pipeline.provenance import (
     advance_provenance,
     clear_settled_rewind,
@@ -98,6 +104,8 @@ async def verify_sink(
     state = findings.state
     reread = await _choose_reread(job, findings, start)
 
+    if await is_restart_in_shared_table(plugins, index, sink, task, state.history):
+        await settle_former_writers(plugins, index, sink, task)
     if has_mask_keys(facts):
         await _bind_mask_keys(plugins, index, sink, state, past)
     if state.history.run and isinstance(sink, Sink):

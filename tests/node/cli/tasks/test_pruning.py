@@ -465,3 +465,59 @@ def test_a_task_is_renamed_twice(project: Project, mode: Any, sink: Any, names: 
         project.prune("--yes")
         project.run(name)
     assert project.read_keys("sql") == keys
+
+
+def test_a_refresh_says_that_it_keeps_the_rows_of_an_earlier_name(project: Project) -> None:
+    project.write(new=make_history(project, {}, has_window=False))
+    project.prune("--yes")
+    project.run("new")
+    refresh = ("run", f"{project.name}-new", "--wait", "--full-refresh", "--yes")
+    printed = "".join(run_cli(project.capsys, *refresh))
+    assert f"deletes no rows, because the deleted task {project.name}-old" in printed
+    assert project.read_keys("sql") == [1, 2]
+
+    query_sqlite(project.root / f"{project.name}.db", "DELETE FROM t")
+    assert "deletes no rows" not in "".join(run_cli(project.capsys, *refresh))
+    assert project.read_keys("sql") == [2]
+
+    query_sqlite(project.root / f"{project.name}-in.db", "UPDATE t SET id = 3")
+    project.run("new", "--full-refresh", "--yes")
+    assert project.read_keys("sql") == [3]
+
+
+def test_a_renamed_append_that_returns_names_a_remedy_that_works(project: Project) -> None:
+    task = project.make_copy("sql", table="t") | INCREMENTAL
+    task["sink"]["mode"] = "append"
+    for key, name in enumerate("ab", 1):
+        project.fill_source(key)
+        project.write(**{name: task})
+        project.prune("--yes")
+        project.run(name)
+    project.write(other={})
+    project.prune("--yes")
+
+    project.write(b=task)
+    run_cli(project.capsys, "task", "apply", "tasks/b.json", "--yes")
+    error = "".join(run_cli(project.capsys, "run", f"{project.name}-b", "--wait", code=1))
+    assert f"the deleted task {project.name}-a" in error
+    assert "empty the table" in error
+    assert project.read_keys("sql") == [1, 2]
+
+    query_sqlite(project.root / f"{project.name}.db", "DELETE FROM t")
+    for key in (3, 4):
+        project.fill_source(key)
+        project.run("b", "--full-refresh", "--yes")
+        assert project.read_keys("sql") == [key]
+
+
+@pytest.mark.parametrize("schedule", [YEARLY["schedule"], "manual"])
+def test_a_task_that_never_ran_returns_unasked(project: Project, schedule: str) -> None:
+    task = project.make_copy("sql", table="t") | INCREMENTAL | {"schedule": schedule}
+    task["sink"]["mode"] = "append"
+    project.fill_source(2)
+    query_sqlite(project.root / f"{project.name}.db", "CREATE TABLE t (id INTEGER); INSERT INTO t VALUES (1)")
+    for name in ("a", "other", "a"):
+        project.write(**{name: task if name == "a" else {}})
+        project.prune("--yes")
+    project.run("a")
+    assert project.read_keys("sql") == [1, 2]
