@@ -379,7 +379,8 @@ def _names_own_destinations(task: Table, arguments: CopyArguments) -> bool:
 def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry: Registry) -> None:
     """Keep copies apart that add to the same destination. It stores their positions under the task's name.
 
-    An incremental copy into a table keeps its name, under which the next call finds its cursor.
+    An incremental copy into a table keeps its name, under which the next call finds its cursor. Other such copies
+    get a digest of their source and selection after `name`, which is the default name.
     """
     sink = registry.find_sink_traits(task["sink"])
     if task.get("mode") == "incremental":
@@ -387,11 +388,14 @@ def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry
         selection: list[object] = [arguments.schema, sorted(arguments.tables), arguments.query]
     else:
         is_shared = arguments.write_mode in ("append", "upsert") or bool(arguments.replace_by)
+        # Without `--sink-table`, each table has a destination of its own, so the choice of tables does not count.
         selection = [arguments.schema, arguments.sink_table and arguments.tables, arguments.query, arguments.where]
+    # A name from `--set name=NAME` stays. So does that of a copy of targets, because their table belongs to one name.
     if not is_shared or task["name"] != name or "targets" in task:
         return
 
     source = task["source"]
+    # The name stays the same if the login or the parameters of the URL change.
     place = re.sub(r"(?<=://)[^/]*@|\?.*", "", str(source.get("url") or source.get("path") or source.get("function")))
     if "://" not in place:
         place = os.path.abspath(place)  # noqa: PTH100 -- links keep their names
@@ -800,7 +804,11 @@ def apply_setting(task: Table, setting: str) -> None:
 
 
 def extract_secrets(draft: DraftTask, role: str, table: object, registry: Registry, *, prefix: str) -> None:
-    """Replace each credential of a source or sink by the name of a secret, if the plugin takes a secret there."""
+    """Replace each credential of a source or sink by the name of a secret, if the plugin takes a secret there.
+
+    The values go into `draft.secrets`. The task has not been checked yet, so `table` may be anything that `--set` has
+    put there. It is empty for the list of targets of a task that has none.
+    """
     if not isinstance(table, dict):
         return
     if not (plugin := registry.find_plugin(role, str(table.get("plugin")))):
@@ -809,6 +817,7 @@ def extract_secrets(draft: DraftTask, role: str, table: object, registry: Regist
     for parent, key in list(_find_texts(table)):
         is_secret_header = parent is table.get("headers") and key in draft.secret_headers
         if is_secret_header or rate_credential(key, in_request=True) >= Certainty.POSSIBLE:
+            # A secret's name has at most 64 characters. That leaves room for _2, _3 and so on if the name is taken.
             stem = re.sub(r"[^A-Z0-9]+", "_", f"{prefix}_{role}_{key}".upper())[:60]
             names = [stem, *(f"{stem}_{number + 2}" for number in range(len(draft.secrets)))]
             name = next(name for name in names if name not in draft.secrets)

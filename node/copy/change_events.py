@@ -27,7 +27,7 @@ def choose_event_source(task: dict[str, Any], registry: Registry, *, has_events:
     """
     source = task["source"]
     name = _find_event_source(source)
-    if not name or CHANGE_EVENTS_OPTION in source:
+    if not name or CHANGE_EVENTS_OPTION in source:  # there is no mirror, or the user has set the detection
         return
 
     given = source.keys() - {"plugin", "connection", "connection_url"}
@@ -44,4 +44,6 @@ def choose_event_source(task: dict[str, Any], registry: Registry, *, has_events:
         if follows:  # the mirror itself keeps running
             task.pop("schedule", None)
     elif given <= mirror_options and task.get("mode") == "incremental" and can_sink_mirror:
-        source[CHANGE_EVENTS_OPTION] = True  # the plain source then stops at a change event
+        # The plain source then stops at a change event. That helps only if the mirror can take over. Otherwise events
+        # are copied as plain messages, as when a call only shows some (`--limit`, standard output) and is a full run.
+        source[CHANGE_EVENTS_OPTION] = True

@@ -124,16 +124,19 @@ class Destinations:
     def needs_own_name(self, streams: Sequence[InspectedStream]) -> bool:
         """Check whether a stated upsert shares its default name with another job, and either of them deletes rows.
 
-        A sink tells its writers apart by their names.
+        A sink tells its writers apart by their names, and the default name derives from the source. So two upserts of
+        one source with different `--where` filters would delete each other's rows.
         """
         job = self.job
+        # A reload or a full refresh is meant for the rows that are there, so it keeps the name that has written them.
         if not job.states_mode or job.is_named or self.options.reload or self.options.full_refresh:
             return False
 
+        # A stream with a bookmark (`saved`) has been copied under the present name, and continues under it.
         for sink, write in self._list_writes([stream for stream in streams if stream.saved is None]):
             if sink.identity and sink.upserts and write.content.is_of_other_job:
                 # An upsert deletes the rows that no longer pass its filter, and with `on_delete` those that the source
-                # lacks.
+                # lacks. `keeps_rows` is also false for a job that replaces the table.
                 has_deleted = sink.identity.provenance and sink.identity.provenance.has_deleted
                 other_job_deletes = has_deleted or sink.identity.row_filter or not sink.identity.keeps_rows
                 if write.deletes or other_job_deletes:

@@ -139,16 +139,18 @@ def _name_stream(stream: "InspectedStream") -> str:
 
 
 def describe_sink(table: Mapping[str, Any]) -> str:
-    """Name the place where a sink writes one stream."""
+    """Name the place where a sink writes one stream, such as "table sales.orders of ADDRESS". `table`: its options."""
     if table["plugin"] == CALLER:
         return "an Arrow stream"
     address = re.sub(r"\?.*", "", table.get("url") or "") or shorten_paths(table.get("path") or "")
     if find_url_table(address):  # the URL itself names the table or topic
         return address
+    # Redis writes to a `hash`, a `list` or a `stream`, and RabbitMQ to a `routing_key`.
     for option in (find_table_option(table["plugin"]) or "table", "hash", "list", "stream", "routing_key"):
         if name := table.get(option):
             schema = f"{table['schema']}." if table.get("schema") not in (None, ALL_SCHEMAS) else ""
             return f"{option.replace('_', ' ')} {schema}{name} of {address}"
+    # Files have only a path. A sink that runs a `program`, such as a Singer target, has no address.
     return address or str(table.get("program") or table["plugin"])
 
 

@@ -276,14 +276,16 @@ def _refuse_unless_accepted(facts: SinkFacts, reason: StartReason) -> TableStart
 def _choose_acceptance(facts: SinkFacts, reason: StartReason) -> Acceptance | None:
     """Return what accepting the sink would do to its rows; None if the user cannot accept it."""
     run = facts.run
-    # The run would replace rows that it does not collect again. So require a full refresh, if one is possible.
+    # The sink lacks the runs since the task started over, as after a restore from an earlier backup. This run would
+    # replace the older rows without collecting them again. So require a full refresh, if the source allows one.
     if facts.has_older_generation and run.follows_run and not run.is_full:
         return None if run.is_replayable else Acceptance.DELETES_OLDER_ROWS
 
     # The sink itself would refuse a run of an older generation, or one whose bookmark has moved.
     if facts.history is HistoryState.LATER_VERSION or reason is StartReason.OVERTAKEN:
         return None
-    # A refresh accepts the sink by itself, but in this generation it would keep the rows with the other transforms.
+    # The mesh never recorded the run with the other transforms, so the refresh has got the same generation, and would
+    # keep that run's rows. A refresh counts as accepting the sink, so it must be stopped here.
     if reason is StartReason.MISSED_EDIT and run.refreshes_table:
         return None
 

@@ -126,7 +126,7 @@ class TableReview:
     # ---- the facts
 
     async def _inspect_table(self) -> RowLoss:
-        """Also sets `_highest` for a restored table. Only a suspicion leads to a scan."""
+        """Return what the table has lost, and set `_highest` if it was restored. Only a suspicion leads to a scan."""
         check = self.check
         cursor = self._facts.job.cursor
         if self.pending:
@@ -136,6 +136,7 @@ class TableReview:
 
         by_count = RowLoss.ERASED if check.loss else RowLoss.NONE
         lacks_newest = self.went_back or self._has_lost_marked_row()
+        # The last run has left no marks, as those of version 3.1.0 do, so an upsert compares with its cursor instead.
         is_first_check = not (self.keeps_marks or self.has_begun or self._appends)
         compares_cursor = not self._has_marks and bool(check.loss or is_first_check)
         if cursor is None or not (lacks_newest or compares_cursor):
@@ -149,7 +150,8 @@ class TableReview:
             highest = None
 
         if self._appends and highest is not None and not _is_below(highest, cursor):
-            # Other rows have the newest value too, or the user has moved the cursor back.
+            # The table reaches the cursor, so there is no gap to read again. Either the user has moved the cursor back
+            # after a restore (NONE), or a row was erased while others still have the newest value (ERASED).
             has_moved_back = self.went_back or _is_below(highest, check.marked_value)
             return RowLoss.NONE if has_moved_back else RowLoss.ERASED
         if not lacks_newest:

@@ -401,29 +401,36 @@ async def _check_untracked_rows(
     identity: TaskIdentity | None,
     check: RowCheck | None,
 ) -> Doubt | None:
-    """Return a doubt if rows may have been inserted by hand, which a first `on_delete` would take for its own."""
+    """Return a doubt if rows may have been inserted by hand, which a first `on_delete` would take for its own.
+
+    The sink records the keys of a job only once that has had both a cursor and `on_delete`. Until then, only a count
+    above that of the last publish shows such rows, and each publish overwrites that count.
+    """
     if not (identity and history.run and isinstance(sink, TracksNewestRows)):
         return None
     before = identity.provenance or Provenance()
     if before.tracks_keys or not (needs_provenance(facts, index) and can_delete_by_key(facts, index)):
         return None
 
+    # This run begins to record keys, and from then on the rows that are already there count as the job's own.
     adopts_rows = before.has_untracked_rows and will_track_keys(before, facts, index)
     if facts.spec.expect.consumed:  # the count of such a table proves nothing
         return "uncounted" if adopts_rows else None
 
-    # An unfinished run adds rows too. So its table is counted only if this is the last chance.
+    # An unfinished run adds rows too. So its table is counted only if this is the last chance (`adopts_rows`).
+    # A full run leaves `identity.run` empty, so `is_between_runs` holds only after a published incremental run.
     is_between_runs = identity.run == history.run
     if facts.job.mode == "full":
         compares_count = is_between_runs and deletes_rows(facts.spec.sink[index])
     else:
         follows_full_run = before.has_untracked_rows and not identity.run
+        # With a marked field, `check` normally has the count already.
         compares_count = follows_full_run or (is_between_runs and bool(facts.choose_marked_field(index)))
     if not (compares_count or adopts_rows):
         return None
 
     rows = check or await sink.check_rows(facts.job.key.task, facts.job.generation)
-    if rows.has_other_writer:
+    if rows.has_other_writer:  # another task may have added the rows
         return None
     if rows.has_added_rows:
         return "added-rows"
