@@ -103,11 +103,12 @@ class CopyArguments:
             given = getattr(self, f"{role}_format")
             if named and given not in ("", named):
                 raise UsageError(f"{role}: the address says {named}, but the format is {given}; change one of them")
+            # An existing local table shows its format by its files, so `lake/orders` needs no `delta:` before it.
             if actual := detect_lake_format(address):
                 if (named or given) in set(addresses.LAKE_FORMATS) - {actual}:
                     raise UsageError(f"{role}: {address} is a table of the format {actual}, not {named or given}")
                 named = actual
-                address = address.rstrip("/")
+                address = address.rstrip("/")  # with the slash, it would mean a folder of tables
             elif role == "source":
                 address, named = _resolve_folder(address, given or named)
             object.__setattr__(self, role, address)
@@ -125,7 +126,11 @@ def _resolve_folder(address: str, file_format: str) -> tuple[str, str]:
 
 
 def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
-    """Return a copy for each chosen table, if the source is a local folder of tables. Raises UsageError."""
+    """Split the copy of a local folder of tables into one copy for each chosen table. Raises UsageError.
+
+    An earlier copy writes such a folder, as in `collect copy shop.db lake/`. Returns table name -> arguments, which is
+    empty for any other source.
+    """
     if not (folders := list_table_folders(arguments.source)):
         return {}
     for pattern in arguments.tables:
@@ -136,11 +141,12 @@ def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
 
     if len(names) > 1:
         sink = _build_endpoint("sink", resolve_address("sink", arguments.sink), arguments.sink_format)
-        if sink["plugin"] == CALLER:
+        if sink["plugin"] == CALLER:  # `collect_node.read` returns a single table
             raise explain_folder(arguments.source)
         _name_destination(sink, STREAM_PLACEHOLDER, arguments, address=arguments.sink)  # refuses a sink for one table
 
-    # A lake sink that ends with "/" gets a subfolder for each table; see `_name_destination`.
+    # Each copy has only one table, and would take `delta:out` for that table itself. With "/" at its end, the sink gets
+    # a subfolder for each table; see `_name_destination`.
     has_lake_format = arguments.sink_format in addresses.LAKE_FORMATS
     names_one_table = len(names) == 1 and not arguments.sink.endswith("/")
     is_lake = has_lake_format and STREAM_PLACEHOLDER not in arguments.sink and not names_one_table
@@ -184,19 +190,25 @@ class DraftTask:
 
 
 def resolve_address(role: str, address: str) -> ConnectionSpec:
-    """Look up `NAME` or `NAME:PATH`, or complete an address with the caller's user and password. Raises UsageError."""
+    """Return the URL and the credentials for an address of the command line. Raises UsageError.
+
+    The address is a named connection (`shop`), a named connection with a path (`api:items`), or a URL or a path. A URL
+    is completed with the caller's user and password. `role` begins the text of an error.
+    """
     address = addresses.normalize_address(address)
     name, _, path = address.partition(":")
     try:
+        # The text before the colon is no connection name in `postgresql://host/shop` or in `C:/data/sales.csv`.
         is_name = re.fullmatch(NAME_PATTERN, name) and not (addresses.get_scheme(address) or has_drive(address))
         connection = find_connection(name, asks_mesh=not os.path.lexists(address)) if is_name else None
         if connection is None:
+            # Only a source must exist. An unknown name as the sink may be a path that the copy creates.
             if is_name and role == "source" and not path and not os.path.lexists(address):
                 raise UsageError(f"{name} is neither a file nor a connection; `collect connections list` names these")
             return complete_connection(ConnectionSpec(url=address))
 
         url = connection.spec.url
-        if path and not url.startswith(BASE_SCHEMES):
+        if path and not url.startswith(BASE_SCHEMES):  # only HTTP and file stores, such as S3, have paths
             raise UsageError(f"the connection {name} takes no path; choose a table with --table or --sink-table")
         return replace(connection.spec, url=join_address(url, path) if path else url)
     except UsageError as error:
@@ -206,7 +218,12 @@ def resolve_address(role: str, address: str) -> ConnectionSpec:
 def build_task(
     arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry, *, has_events: bool = False
 ) -> DraftTask:
-    """Build the task. Its credentials become secrets. Raises UsageError. `has_events`: see `change_events`."""
+    """Build the task that the arguments describe. Its credentials become secrets. Raises UsageError.
+
+    `connections`: "source" and "sink" -> the result of `resolve_address`. `has_events`: the source is a queue that is
+    known to hold change events; see `node.copy.change_events`.
+    """
+    # A Delta or Iceberg table is read as a folder. Other folders need a wildcard, or the name of one table.
     if is_local_folder(connections["source"].url) and arguments.source_format not in addresses.LAKE_FORMATS:
         raise explain_folder(arguments.source)
     arguments = _take_url_tables(arguments, connections)
@@ -249,7 +266,7 @@ def build_task(
     _choose_hash_or_list(sink, arguments.sink_table or table)
     _keep_row_order(task, source, sink)
     plugin = registry.find_source(str(source["plugin"]))
-    if plugin and plugin.modes == {"incremental"}:
+    if plugin and plugin.modes == {"incremental"}:  # such as RabbitMQ, or a Redis list
         task.setdefault("mode", "incremental")
     _refuse_partial_replacement(task, arguments)
     _make_name_unique(task, name, arguments, registry)
@@ -269,6 +286,7 @@ def _route_tables(task: Table, arguments: CopyArguments, stem: str, *, address: 
     """
     source, sink = task["source"], task["sink"]
     has_name = arguments.sink_table or arguments.tables
+    # Data that a Python program passes to `collect_node.copy` has no file name to name a table after.
     if source["plugin"] == CALLER and find_table_option(sink["plugin"]) and not has_name:
         raise UsageError('the data has no name; name its table, as with sink_table="orders"')
     table = _select_tables(task, arguments, stem)
@@ -278,11 +296,13 @@ def _route_tables(task: Table, arguments: CopyArguments, stem: str, *, address: 
     if names_destination and get_traits(sink).has_dialect:
         arguments = dataclasses.replace(arguments, sink_table=arguments.sink_table or table)  # it may name a schema
 
+    # `--follow` to standard output prints the changes of all tables as one stream.
     if arguments.follow and table == STREAM_PLACEHOLDER and address == addresses.STANDARD_STREAM:
         task["combine_streams"] = True
     elif not _names_own_destinations(task, arguments):
         _name_destination(sink, table, arguments, address=address)
 
+    # In a copy of all schemas, `sales.notes` goes into the schema `sales` of a sink that has schemas.
     if source.get("schema") == ALL_SCHEMAS and has_schemas(sink) and not arguments.sink_table:
         sink.setdefault("schema", ALL_SCHEMAS)
     return table, arguments
@@ -377,7 +397,7 @@ def _names_own_destinations(task: Table, arguments: CopyArguments) -> bool:
 
 
 def _make_name_unique(task: Table, name: str, arguments: CopyArguments, registry: Registry) -> None:
-    """Keep copies apart that add to the same destination. It stores their positions under the task's name.
+    """Give different task names to copies that add to one destination, which stores their positions by name.
 
     An incremental copy into a table keeps its name, under which the next call finds its cursor. Other such copies
     get a digest of their source and selection after `name`, which is the default name.
@@ -493,6 +513,7 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     if role == "source" and not file_format:
         if MARK not in connection.url and is_function_address(connection.url):
             return {"plugin": "python", "function": connection.url}
+        # With `--targets`, an address such as `{target.url}/items` has no scheme yet to choose the plugin by.
         if _is_listed_url(connection.url):
             return {"plugin": "http", "url": connection.url}
 
@@ -501,8 +522,10 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     try:
         table = addresses.build_database_file(connection.url, engine) if engine else build(connection.url, file_format)
     except (addresses.InvalidAddress, ValueError) as error:
+        # The login and the query of the URL may hold credentials.
         shown = re.sub(r"(?<=://).*@|\?.*", "", connection.url)
         raise UsageError(f"{role} {shown}: {error}") from None
+    # SQLite, DuckDB, Delta and Iceberg are valid formats too, although their plugins are not for plain files.
     if file_format and not get_traits(table).is_file and file_format not in _OTHER_FORMATS:
         flag = "--source-format" if role == "source" else "--format"
         raise UsageError(f"{flag} applies to files, not to this {role}")
@@ -534,21 +557,29 @@ def _is_listed_url(address: str) -> bool:
 
 
 def _name_connection(role: str, table: Table, address: str, spec: ConnectionSpec) -> Connection | None:
-    """Let the table use a connection if its address names one. TLS files and a tunnel need one too."""
+    """Make the options in `table` refer to a connection, and return it; None if they need none. Raises UsageError.
+
+    `address` is what the user has typed, and `spec` what it has resolved to. If the address names a connection, as
+    `shop` and `api:items` do, that one is used. A URL with TLS files or an SSH tunnel gets a connection that is named
+    after `role`, because only a connection can hold these.
+    """
     name, _, path = address.partition(":")
     local_schemes = ("", *addresses.DATABASE_FILES)
+    # Only a connection's name resolves from no scheme to a remote URL. A local file is opened by its path instead.
     is_named = not addresses.get_scheme(address) and addresses.get_scheme(spec.url) not in local_schemes
     if not (is_named or spec.tls or spec.ssh):
         return None
+    # A URL such as `postgresql://{target.host}/shop` stands for several servers.
     if MARK in spec.url and not is_named:
         raise UsageError(
             "source: TLS files belong to one server; add a connection for each target, and name them in a task file, "
             'as connection = "shop-{target.id}"'
         )
 
+    # For `api:items`, the connection has the URL without `items`.
     base = spec.url.removesuffix(path.removeprefix("/")) if is_named else spec.url
     connection = check_local_connection(name if is_named else role, replace(spec, url=base))
-    for option in (*spec.options, "password"):
+    for option in (*spec.options, "password"):  # the connection supplies them from now on
         table.pop(option, None)
     info = connection.info
     table |= {"connection": info.name, "connection_url": f"{info.url}#{info.fingerprint}"}
@@ -556,18 +587,23 @@ def _name_connection(role: str, table: Table, address: str, spec: ConnectionSpec
 
 
 def _name_source(address: str) -> str:
-    """Name the data at an address: its file without suffixes, its folder, its database or its host."""
+    """Name the data at an address: its file without suffixes, its folder, its database or its host.
+
+    The result is the default name of the task, and of a table that has no name of its own. For example,
+    `exports/sales.csv.gz` gives `sales`, and `postgresql://host/shop` gives `shop`.
+    """
     if address == addresses.STANDARD_STREAM:
         return "stdin"
     if parse_caller_address(address):
         return "data"
-    if is_function_address(address):
+    if is_function_address(address):  # `jobs/orders.py:fetch` gives `orders`
         return re.split(r"[./]", address.rpartition(":")[0].removesuffix(".py"))[-1] or "data"
-    if MARK in address:  # the last part that all targets have in common
+    if MARK in address:  # the last part without a placeholder: `{target.folder}/items.csv` gives `items`
         parts = re.sub(r"^.*://[^/]*|\?.*", "", address).split("/")
         return _name_source(next((part for part in reversed(parts) if part.strip(".") and MARK not in part), "data"))
 
-    # A folder that a copy has written is read through its manifests, and is named after the folder.
+    # A folder that a copy has written is read through its manifests, and is named after the folder. A copy with
+    # `--targets` leaves one manifest for each target, as in `orders/*/_manifest.json`.
     table = address.removesuffix(f"*/{MANIFEST_FILE}")
     if table != address and is_table_of_targets(Path(os.path.expanduser(table))):  # noqa: PTH111 -- never raises
         address = table + MANIFEST_FILE
@@ -579,6 +615,7 @@ def _name_source(address: str) -> str:
         url = urlsplit(address)
         # A path of only digits, such as the number of a Redis database, makes no useful name.
         address = unquote(url.path).strip("/") if url.path.strip("/0123456789") else url.scheme
+    # `sales/*.csv` is named after its folder. An existing file, such as `sales[1].csv`, is not taken for a pattern.
     if is_pattern(address.rpartition("/")[2]) and not os.path.exists(address):  # noqa: PTH110 -- never raises
         address = os.path.abspath(get_fixed_prefix(address))  # noqa: PTH100 -- links keep their names
     name = address.removesuffix(STREAM_PLACEHOLDER).rstrip("/").rpartition("/")[2]
@@ -586,7 +623,11 @@ def _name_source(address: str) -> str:
 
 
 def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
-    """Tell the source what to read. Returns the name of its only table, or `{stream}` for several."""
+    """Apply `--table`, `--schema` and `--query` to the source. Raises UsageError.
+
+    Returns the name of its only table, or `{stream}` for several. `stem`: the name to use if the source has no tables,
+    as with a CSV file.
+    """
     source = task["source"]
     tables = arguments.tables
     if get_traits(source).has_foreign_driver and arguments.query:
@@ -602,7 +643,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
         return _name_only_table(source, arguments, stem)
 
     schema = arguments.schema
-    if option == "table":
+    if option == "table":  # in a topic, a collection or a sheet, a dot does not separate a schema
         schema, tables = _choose_schema(source, arguments)
     if schema:
         source["schema"] = schema
@@ -610,6 +651,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
         source[option] = tables[0]
         return tables[0]
 
+    # The source lists all its tables, and the rules in `streams` skip those that `--table` does not name.
     if get_traits(source).has_dialect:
         _select_schema(source, schema)
     if tables:
@@ -700,15 +742,23 @@ def _takes_several_tables(sink: Table, arguments: CopyArguments) -> bool:
 
 
 def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[str, ...]]:
-    """Return the option `schema` of the source, and the names that the tables of `--table` have with it."""
+    """Return the option `schema` of the source, and the names that the tables of `--table` have with it.
+
+    In MySQL, `--table shop.orders` gives the schema `shop` and the table `orders`. In PostgreSQL, `--table sales.notes`
+    gives `ALL_SCHEMAS` and `sales.notes`, so that the table keeps its qualified name in the sink. The schema "" means
+    the default one. Raises UsageError.
+    """
     tables = arguments.tables
+    # Names are not split if `--schema` names a schema, or if they have a placeholder with a dot, such as {target.id}.
     if arguments.schema not in ("", ALL_SCHEMAS) or MARK in "".join(tables):
         return arguments.schema, tables
 
     schemas = {name.partition(".")[0] if "." in name else "" for name in tables}
     if has_schemas(source):  # PostgreSQL or DuckDB, where one copy can read several schemas
         default = find_default_schema(source)
+        # With `--table sales.notes --sink-table notes`, the sink does not need the qualified name.
         is_renamed = bool(arguments.sink_table) and len(schemas) == 1 and not is_stream_pattern(min(schemas))
+        # Read all schemas for `--schema '*'`, without `--table`, or for a table outside the default schema.
         if arguments.schema or not (schemas in ({""}, {default}) or is_renamed):
             return ALL_SCHEMAS, tuple(_shorten_name(name, default) for name in tables)
     elif "url" not in source or "" in schemas or not tables:  # a database file, or not all tables name a schema
@@ -743,7 +793,10 @@ def find_default_schema(table: Mapping[str, Any]) -> str:
 
 
 def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, address: str) -> None:
-    """Tell the sink where the table goes: into a table, a subfolder, or the single file."""
+    """Tell the sink where the table goes: into a table, a subfolder, or the single file. Raises UsageError.
+
+    `table`: the name of the source's only table, or `{stream}` for several. `address`: that of the sink.
+    """
     if unknown := re.search(r"\{\w+\}", arguments.sink_table.replace(STREAM_PLACEHOLDER, "")):
         raise UsageError(
             f"--sink-table {arguments.sink_table}: {unknown[0]} is not filled in; did you mean {STREAM_PLACEHOLDER}?"
@@ -754,6 +807,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
 
     is_several = table == STREAM_PLACEHOLDER
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
+    # Whether a Delta or Iceberg address is a folder of tables, as `delta:lake/` is. `delta:lake/orders` is one table.
     is_lake = get_traits(sink).is_lake and bool(is_several or arguments.sink_table or address[-1] == "/")
     is_file = get_traits(sink).is_file
     holds_one_table = STREAM_PLACEHOLDER not in name or (is_file and is_single)
@@ -763,7 +817,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
     if option := find_table_option(sink["plugin"]):
         _name_sink_table(sink, option, name, arguments)
     elif is_lake or (is_file and not is_single):
-        if STREAM_PLACEHOLDER not in address:
+        if STREAM_PLACEHOLDER not in address:  # `lake/{stream}/raw` says itself where the name goes
             folder = name if STREAM_PLACEHOLDER in name else name_stream_folder(sink, name)
             sink["path"] = f"{sink['path'].rstrip('/')}/{folder}"
     elif arguments.sink_table and not get_traits(sink).has_hashes:  # Redis uses the name for its keys
@@ -788,7 +842,7 @@ def _name_sink_table(sink: Table, option: str, name: str, arguments: CopyArgumen
 
 
 def apply_setting(task: Table, setting: str) -> None:
-    """Apply one `--set KEY=VALUE`. Raises UsageError."""
+    """Apply one `--set KEY=VALUE`, such as `source.delimiter=;`, to the task. Raises UsageError."""
     key, equals, text = setting.partition("=")
     *parents, last = (quoted or plain for quoted, plain in _KEY_PART.findall(key))
     if not (equals and last):
@@ -798,7 +852,8 @@ def apply_setting(task: Table, setting: str) -> None:
         if not isinstance(task := task.setdefault(part, {}), dict):
             raise UsageError(f"--set {key}: {part} is not a table")
 
-    # A password such as 1234 must not become a number.
+    # A password such as 1234 must not become a number. A table such as {secret = "NAME"}, a quoted string and a
+    # boolean are still parsed.
     is_text = is_credential(last) and not text.startswith(("{", '"')) and text not in ("true", "false")
     task[last] = text if is_text else parse_value(text)
 

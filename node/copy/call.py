@@ -126,6 +126,11 @@ class CopyCall:
         return call
 
     async def _run_inspection(self, call: InspectJob | SinkChange) -> list[InspectedStream]:
+        """Run the job in a worker, and return the streams that it has found. Raises CopyFailed.
+
+        Only a busy server is tried again, as after HTTP status 429. Other errors, such as a wrong address, fail at
+        once.
+        """
         for attempt in range(1, INSPECT_ATTEMPTS + 1):
             report = await self.node.run_call(call)
             if report.state == "done":
@@ -138,6 +143,8 @@ class CopyCall:
         inspection = InspectJob.read_result(report)
         self.result.warnings += inspection.warnings
         streams = inspection.streams
+        # An incremental copy of `inbox/*.xlsx` has no sheets until the first file arrives, which is no error. A full
+        # refresh does need a file.
         may_be_empty = inspection.awaits_files and not self.options.full_refresh
         if not streams and not may_be_empty:
             raise CopyFailed("source: no table matches; check --table", "source-missing")

@@ -191,15 +191,17 @@ class SendingCopier(_CallerCopier):
         has_one_schema = self._has_one_schema()
         while True:
             outbox = read_outbox(self._call.job.scratch)
+            # Otherwise later rows may add a column or widen a type, and an Arrow stream cannot change its schema.
             has_final_columns = has_one_schema and outbox.parts and not outbox.may_change
             if self._has_succeeded or has_final_columns:
                 break
             await asyncio.sleep(POLL_INTERVAL)
 
+        # This file makes the sink wait while the caller is behind. After the run, `_release_sink` has removed it.
         if self._is_running:
             (self._call.job.scratch / SENDING).touch()
         try:
-            await self._send_part(None, outbox.columns)
+            await self._send_part(None, outbox.columns)  # only the schema, which an empty result needs too
             sent = 0
             while True:
                 if sent < read_outbox(self._call.job.scratch).parts:

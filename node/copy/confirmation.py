@@ -45,8 +45,10 @@ class WriteConfirmation:
     async def confirm_writes(self, *, replaces: bool, obstacle: str = "", only: Sequence[str] = ()) -> set[Decision]:
         """Ask or refuse as `decide_write` says, and take over the destinations that the run replaces.
 
-        `replaces`: it begins a new generation. `obstacle`: why it cannot keep rows. `only`: in these streams.
+        `replaces`: the run begins a new generation. `obstacle`: why it cannot keep rows. `only`: the tables of
+        `--follow --full-refresh --stream NAME`. Returns the decisions for all destinations that were checked.
         """
+        # If all tables share one destination, there is a single stream, whose name is "".
         streams = [stream for stream in self._call.streams if not only or stream.name in ("", *only)]
         destinations = Destinations(
             job=self._call.job,
@@ -61,6 +63,7 @@ class WriteConfirmation:
 
         if questions := decisions - {Decision.GO_ON, Decision.RELOAD, *self._confirmed}:
             if self._call.options.confirm:
+                # A question says how many rows it concerns. They are counted only if there is a question.
                 counted = await self._inspect_task(InspectJob(count=True))
                 self._call.options.confirm(
                     destinations.list_questions(streams, counted), questions == {Decision.ASK_MODE}
@@ -70,10 +73,12 @@ class WriteConfirmation:
                 self._call.result.warnings.append(DUPLICATES_WARNING)
 
         replaced = self._call.list_sinks()
+        # A run that continues may still replace some destinations, such as that of a table without the cursor column.
         if not replaces:
             replaced = [sink for sink in replaced if sink.is_always_replaced and not sink.has_cursor]
         await self._protect_cursors(replaced)
-        # The rows of a foreign destination can be replaced only after the task has become its owner.
+        # The rows of a foreign destination can be replaced only after the task has become its owner. A take-over
+        # applies to all destinations, so a refresh of only some tables does without it.
         if not only and any(sink.content.is_foreign for sink in replaced):
             await self._call.change_sinks(TakeOverJob(keeps_rows=not replaces))
         return decisions
@@ -87,7 +92,11 @@ class WriteConfirmation:
         self._call.releases_history = options.reload and (bool(tables) or options.yes)
 
     def _confirm_window_loss(self, streams: Sequence[InspectedStream]) -> None:
-        """Ask before a reload deletes the rows that passed a filter with now() when they were copied."""
+        """Ask before a reload deletes the rows that passed a filter with now() when they were copied.
+
+        For example, an incremental upsert whose filter selects the last 30 days accumulates older rows over time.
+        `--reload` reads them again, and deletes them because they now fail the filter, unless `on_delete` is `keep`.
+        """
         options, spec = self._call.options, self._call.job.task.spec
         if not (options.reload and options.confirm and self._call.is_incremental):
             return

@@ -222,18 +222,23 @@ class Copier:
         self._call.node.start_scheduling()
 
     async def _wait_for_run(self) -> tuple[Task, str]:
-        """Return the task when its run has ended, with the code of its error. The code is "" if there is none."""
+        """Show the progress until the run ends, and return the task with its error code, which is "" for none.
+
+        Raises CopyFailed for an error that a node would retry but a command reports at once, such as a wrong password.
+        """
         with self._create_display() as bars:
             while True:
                 self._call.node.changed.clear()
                 reader = self._call.node.open_task()
                 task = describe_with_streams(reader)
+                # Leave out dead letters, and errors of the task's `steps`, which `find_error_code` checks separately.
                 errors = [error for error in reader.list_errors() if error.step in ("shard", "plan", "publish", "run")]
                 if run := reader.live_run:
                     self._call.run = run.origin or run.name  # a retry writes under the id of the run that it continues
                 retried = run.find_retried_shard() if run else None
                 fatal = None if task.state in TERMINAL else self._find_fatal_error(task, errors)
 
+                # While a failed attempt waits for its retry, the display shows its error.
                 bars.update(task, retried.error if retried and retried.retry_ms and not fatal else "")
                 if self._call.options.on_progress:
                     self._call.options.on_progress(bars.describe_totals(task))

@@ -50,7 +50,11 @@ def has_rows_of_others(job: CopyJob, sink: InspectedSink) -> bool:
 
 
 def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
-    """Say what a destination holds. The messages of others in a log are never touched, so they do not count."""
+    """Say what a destination holds, as this job sees it.
+
+    A log, such as a Kafka topic, is only appended to. The messages of others are never touched, so they do not count.
+    """
+    # The inspection sees only the work folder of a single file such as `out.csv`, so check the file itself.
     if destination := _find_unbuilt_file(job, sink):
         return _classify_file(job, destination)
     # The files of a `spool` are only a buffer for standard output.
@@ -58,6 +62,7 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
         return Content.NOTHING
 
     identity = sink.identity
+    # A whole copy and a sample (`--limit`) of one source have different origins. Both count as this source.
     origins = {hash_request(PRIVATE_MESH_ID, origin): origin for origin in (job.origin, job.other_origin)}
     is_only_taken_over = sink.content.history.run == "0"  # the run that was to replace the rows has failed
     if identity is None or identity.request not in origins or is_only_taken_over:
@@ -67,6 +72,7 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
 
     # An earlier call has copied the same source there.
     is_sample = origins[identity.request].endswith(SAMPLE_SUFFIX)
+    # A sample must not replace a whole copy without a question. An earlier sample may have had any filter.
     if job.task.spec.limit and not is_sample:
         return Content.COMPLETE_COPY
     if sink.has_other_filter and not is_sample:
@@ -159,18 +165,23 @@ class Destinations:
         return decisions
 
     def list_questions(self, streams: Sequence[InspectedStream], counted: Sequence[InspectedStream]) -> list[Loss]:
-        """Return each question once, with its destinations. `counted`: an inspection that has counted their rows."""
+        """Return the questions for the user. Destinations with the same effect and remedy share one question.
+
+        `counted`: the streams of an inspection that has counted the rows of the destinations.
+        """
         counts = {describe_sink(sink.table): sink.content.records for stream in counted for sink in stream.sinks}
         owners = {stream.name: f", for {stream.owners}," for stream in counted if stream.owners}
         questions: dict[tuple[str, str | None], dict[str, int]] = {}
         for stream in streams:
             for sink, write in self._list_writes([stream]):
                 if effect := describe_question(write):
+                    # A start at the end of a log reads no old rows, so the risk is a gap, not duplicates.
                     if self.job.skips_existing_rows and decide_write(write) is Decision.ASK_DUPLICATES:
                         effect = "skip all changes since the last call: it has no cursor, and initial_snapshot is false"
                     effect = f"the copy would{owners.get(stream.name, '')} {effect}"
                     name = describe_sink(sink.table)
                     remedy = self._offer_remedy(stream.name, sink, write)
+                    # The highest cursor value in the destination is known, so the user can start from it.
                     if stream.highest is not None and decide_write(write) is Decision.ASK_DUPLICATES:
                         remedy = f"{_offer_start(stream, is_alone=len(streams) == 1)}; {remedy}"
                     questions.setdefault((effect, remedy), {})[name] = counts.get(name) or 0
@@ -179,6 +190,7 @@ class Destinations:
             Loss(
                 effect=effect,
                 tables=tuple(rows),
+                # 0 stands for a destination that could not be counted, so the total is unknown.
                 rows=sum(rows.values()) if all(rows.values()) else None,
                 alternative=remedy,
             )
@@ -199,12 +211,16 @@ class Destinations:
         content = self._judge_content(sink, continues=continues)
 
         is_incremental = self.job.task.spec.mode == "incremental"
+        # An incremental upsert deletes the rows that a transform such as `--where` drops, unless `on_delete` is `keep`.
         drops_rows = is_incremental and not (keeps_rows(sink.table) or all(step.keeps_rows for step in self._steps))
         deletes = drops_rows or deletes_rows(sink.table)
-        if content is Content.EDITED:  # the sink `sql` knows the keys that it has written
+        # Here only the rows that somebody else has written matter. The sink `sql` leaves them alone, because it knows
+        # the keys that it has written.
+        if content is Content.EDITED:
             deletes = sink.is_edited and not (sink.keeps_rows or get_traits(sink.table).has_dialect)
 
         refreshes = self.replaces and sink.can_replace and sink.mode != "replace"
+        # `--reload` and `--full-refresh` ask for all rows, so they need no cursor.
         lacks_cursor = is_incremental and not (continues or self.options.reload or self.options.full_refresh)
         return PlannedWrite(
             mode=sink.mode,
@@ -212,19 +228,26 @@ class Destinations:
             content=content,
             refreshes=refreshes,
             lacks_cursor=lacks_cursor,
+            # Without an identity, no job has written the present rows, so the upsert cannot take them for its own.
             deletes=sink.upserts and sink.identity is not None and deletes,
             is_blocked=not continues and bool(self._explain_obstacle(sink, content)),
         )
 
     def _judge_content(self, sink: InspectedSink, *, continues: bool) -> Content:
-        """Correct `_classify_content` by what only this call knows."""
+        """Return what a destination holds, given how this call starts. `_classify_content` knows only the job.
+
+        `continues`: the run continues there from its cursor.
+        """
         content = _classify_content(self.job, sink)
+        # When a job continues, the rows of others matter only if it would not keep them, as in a table that it
+        # replaces.
         if continues and (sink.keeps_rows or not (content.is_of_other_job or sink.is_edited)):
             return Content.OWN_COPY
         if self._follows and get_traits(sink.table).is_file and content is not Content.FOREIGN:
             return Content.NOTHING  # a history of changes is never replaced
         if self._follows and content is Content.OWN_COPY and not self.options.full_refresh:
             return Content.HISTORY  # only the lost state could tell whether others have added rows to the mirror
+        # `--reload` with a changed `--where` is meant for the rows that are there, so they are not another job's.
         return Content.HISTORY if self.options.reload and content is Content.OTHER_FILTER else content
 
     def _list_writing_tasks(self, sink: InspectedSink) -> list[TaskIdentity]:
@@ -235,14 +258,21 @@ class Destinations:
         return [writer for writer in writers if writer.tenant and not writer.is_command]
 
     def _explain_obstacle(self, sink: InspectedSink, content: Content) -> str:
-        """Say why the copy cannot add to the rows of this destination; "" if it can."""
+        """Say why the copy cannot add to the rows of this destination; "" if it can.
+
+        The text follows the words "DESTINATION has rows, but" in an error.
+        """
         if not self.options.full_refresh and any(task.is_exclusive for task in self._list_writing_tasks(sink)):
             return "they belong to a task that replaces or mirrors them; choose another table"
+        # The other obstacles concern a copy that keeps the rows, in a sink where `--full-refresh` could replace them.
         if sink.mode == "replace" or not sink.can_replace:
             return ""
+        # A file such as `out.csv` is rebuilt from the parts in its work folder. Rows that these lack would be lost.
         if _find_unbuilt_file(self.job, sink):
             return "a single file grows only if each copy into it appends; copy into a folder"
 
+        # Without a cursor, an incremental upsert reads all rows again, and keeps those that the source no longer has.
+        # If a mask was added since, these rows would stay unmasked. An explicit `--reload` is allowed all the same.
         is_reload = sink.upserts and self.job.task.spec.mode == "incremental" and not self.options.reload
         had_other_transforms = sink.has_other_transforms and content is not Content.FOREIGN
         if is_reload and had_other_transforms and any(step.hides for step in self._steps):
@@ -251,11 +281,14 @@ class Destinations:
 
     def _offer_remedy(self, stream: str, sink: InspectedSink, write: PlannedWrite) -> str | None:
         """Return the alternative that is shown with the question about this destination, if there is one."""
+        # `--follow` into a broker such as Kafka, where an earlier copy under this name has written already.
         if self._follows and sink.is_log and not get_traits(sink.table).is_file:
             return "to continue the earlier copy, repeat its options; to run beside it, add --set name=NAME"
         if self._follows:
             return "the history in this folder is kept" if get_traits(sink.table).is_file else None
 
+        # Offer only the modes that can work. An incremental copy cannot replace, and a single file such as `out.csv`
+        # grows only if each copy into it has appended.
         modes = {
             "replace": sink.can_replace and self.job.task.spec.mode == "full",
             "append": sink.can_replace and not files.find_destination(sink.table.get("path")),
@@ -274,8 +307,9 @@ class Destinations:
         if write.mode == "replace" and self.job.adds_records and stream:
             option = suggest_stream_option(stream, "mode", "replace")
             return f"it lacks the key or the cursor column; to say what you mean, {option} (or {choices})"
+        # With a stated mode, the upsert gets a name of its own and spares the other job's rows; see `needs_own_name`.
         if write.content.is_of_other_job and not (self.job.states_mode or self.job.is_named or self.options.reload):
-            remedies[Decision.ASK_DELETES] = f"to keep them, {state_mode} upsert"  # see `needs_own_name`
+            remedies[Decision.ASK_DELETES] = f"to keep them, {state_mode} upsert"
         return remedies[decide_write(write)]
 
     @property
