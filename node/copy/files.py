@@ -252,9 +252,14 @@ def print_files(files: list[Path]) -> None:
 
 
 def remove_unused_database(path: Path, tables: set[str]) -> None:
-    """Remove a database file that has only the sink's own tables, unless a copy into other `tables` has begun there."""
+    """Remove the SQLite or DuckDB file that a failed copy has created, unless it is in use or has a user's table.
+
+    `tables`: the destinations of the failed copy.
+    """
     with contextlib.suppress(OSError, sqlite3.Error), _lock_database(path) as db:
         names = {name for (name,) in db.execute("SELECT tbl_name FROM sqlite_master").fetchall()}
+        # Another copy may have begun to write into the same file. It has recorded its destination, even if that table
+        # does not exist yet.
         queries = [f"SELECT target FROM {table}" for table in _list_identity_tables(db, names)]  # noqa: S608 -- quoted
         destinations = [row for query in queries for row in db.execute(query).fetchall()]
         if all(name.startswith(INTERNAL_PREFIX) for name in names) and all(

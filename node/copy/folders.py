@@ -25,8 +25,14 @@ def is_local_folder(address: str) -> bool:
 
 
 def locate_manifest(address: str, file_format: str) -> tuple[str, str]:
-    """Return the source and its format. For the folder of one table, the source is its manifest, or its targets'."""
+    """Return the path and the format with which to read a source that may be the folder of one copied table.
+
+    Such a folder is read through its manifest, which lists the published files. A copy with `--targets` has a manifest
+    in the subfolder of each target. Any other address is returned unchanged. `file_format`: "" if none was given.
+    Raises UsageError if the files have another format.
+    """
     manifest = f"{address.rstrip('/')}/{MANIFEST_FILE}"
+    # A remote folder is not inspected here, so the user must name its format: `s3://b/orders/ --source-format csv`.
     if addresses.get_scheme(address) in STORE_OPTIONS and address.endswith("/") and file_format in PART_FORMATS:
         return manifest, file_format
 
@@ -34,6 +40,7 @@ def locate_manifest(address: str, file_format: str) -> tuple[str, str]:
     if not pattern:
         return address, file_format
 
+    # This is "" if no manifest lists a file, as for an empty table.
     actual = next(filter(None, map(_detect_part_format, _to_path(address).glob(pattern))), "")
     if actual and file_format not in ("", actual):
         raise UsageError(f"source: {address} has files of the format {actual}; leave out --source-format")

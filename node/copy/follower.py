@@ -148,11 +148,15 @@ class FollowDisplay(StatusDisplay):
             self.print_status(f"Following: {written - self.loaded:,} changes, {lag}")
 
     def _describe_lag(self, task: Task, *, is_retrying: bool, is_waiting: bool) -> str:
-        """Return the end of the status line: the lag, the tables that are behind, and what the sink writes."""
+        """Return the end of the status line: the lag, the tables that are behind, and what the sink writes.
+
+        `is_waiting`: a lake sink, such as Delta Lake, delays its commits to stay within `rewrite_gb_per_day`.
+        """
         age = time.time() - self.position.at
         lag = self.position.lag
         if age > STALE_SECONDS or is_retrying:
             lag += age  # the last position may be out of date
+        # The position says only how far the source has been read. The task's lag includes the delay in the sink.
         if is_waiting and task.changes:
             lag = max(lag, task.changes.lag_s or 0)
 
@@ -175,7 +179,10 @@ class FollowDisplay(StatusDisplay):
             self.print_problem(f"warning: {self.replication_slot_warning}")
 
     def _report_loads(self, written: int) -> None:
-        """Print which tables have stopped, have begun to load or have been loaded since the last update."""
+        """Print which tables have stopped, have begun to load or have been loaded since the last update.
+
+        Also sets `loaded` once no table is loading. `written`: the records that the run has written so far.
+        """
         tables = self.position.tables
         # `code`: an error has stopped the table. It stays set while a new load tries whether the cause is gone.
         loading = {name for name, state in tables.items() if state.load and not state.code}
@@ -188,6 +195,7 @@ class FollowDisplay(StatusDisplay):
             for name in sorted(loading - self._loading):
                 self.print_event(f"Loading {name}, because {tables[name].reason or 'it is new'}")
             for name in sorted((self._loading | self._stopped) - loading):
+                # `live`: its copy gets the changes. A table that has stopped or was dropped is not reported as loaded.
                 if name in tables and tables[name].live:
                     self.print_event(f"Loaded {name}")
 
@@ -196,6 +204,7 @@ class FollowDisplay(StatusDisplay):
             done = f"The first load is done: {format_count(written, 'row')}"
             if self._continues:
                 done = "Continuing where the last call ended"
+            # `_ends_at_once`: the copy ends by itself at the end of the source, so it needs no Ctrl-C.
             if not self._ends_at_once:
                 self.print_event(f"{done}. Following changes; press Ctrl-C to stop.")
 
@@ -215,11 +224,13 @@ class Follower(Copier):
     """An earlier call has finished the first load, and this one goes on from its position."""
 
     async def copy(self) -> None:
+        """Follow the source until a signal, such as Ctrl-C, cancels the call or the run ends. Raises CopyFailed."""
         try:
             await super().copy()
         except asyncio.CancelledError:
             if self._display is None:  # the run has not begun
                 raise
+            # Tables are still loading, so the copy is incomplete. After that, a signal is the normal end.
             if self._display.loaded is None:
                 self._summary.save_dead_letters()
                 outcome = "starts it again" if self._has_temporary_slot else "continues it"
@@ -322,13 +333,19 @@ class Follower(Copier):
                 print_event(f"warning: {format_message(warning)}")
 
     def _refuse_shared_tables(self, reason: str) -> None:
-        """Raise UsageError if a start-over would delete rows that the stated mode keeps. `--yes` does not lift this."""
+        """Raise UsageError if starting over would delete the rows of other writers. `--yes` does not lift this.
+
+        This applies if the user has given `--write-mode` or `--key`, and so expects those rows to stay.
+        `reason`: why the call starts over, for the message.
+        """
         job = self._call.job
         if not job.states_mode or job.is_embedded or self._call.options.full_refresh:
             return
+        # With `--keep-slot`, an upsert can add to a table of others, unless it has the identity of an earlier copy.
         can_join = all(sink.upserts and not sink.identity for sink in self._call.list_sinks())
         remedy = "add --keep-slot" if can_join else "choose another table"
         for sink in self._call.list_sinks():
+            # A history in a folder of files is kept: each table gets a `reload` record, and then all its rows.
             if sink.can_replace and not get_traits(sink.table).is_file and has_rows_of_others(job, sink):
                 raise UsageError(
                     f"{describe_sink(sink.table)} has rows from elsewhere; {reason} and would delete them. "
@@ -336,13 +353,18 @@ class Follower(Copier):
                 )
 
     async def _restore_state(self) -> bool:
-        """Replace a state folder that disagrees with the sink. Returns whether the sink's position is continued."""
+        """Replace a state folder that disagrees with the sink. Returns whether the sink's position is continued.
+
+        For example, the folder is missing in a fresh container, or is out of date because the last call ran on another
+        host. With a temporary replication slot, there is no position to continue.
+        """
         saved = self._call.saved_log
         if saved is None or self._has_temporary_slot:
             return False
 
         is_current = self._is_state_current(saved)
         if not is_current:
+            # The sink's position may belong to a copy with another `topic_prefix`, so the folder stays as it is.
             if self._is_prefix_unknown:
                 return False
             await self._call.discard_state()
@@ -356,13 +378,14 @@ class Follower(Copier):
         await self._call.node.submit_task()
         commands: list[Command] = [ReplaceSpec(self._call.job.task.data, added_generations=identity.generation)]
         run = self._starter.name_run("run") if identity.run == saved.published else identity.run
+        # Submitting the task has started FIRST_RUN. Any other run must take its place.
         if run != FIRST_RUN:
             commands += [AbandonRun(FIRST_RUN), StartRun(run, refreshes=identity.generation or None)]
         await self._call.node.write_commands(commands, summarize_log(saved))
 
         for sink in self._call.list_sinks():
             sink.has_cursor = True
-        # A later load of a table has a `reason`.
+        # A table that is loaded again has a `reason`. A load without one counts as part of the first load.
         is_in_first_load = any(table.load and not table.reason for table in saved.position.tables.values())
         if not is_in_first_load:
             self._loaded_mark.touch()
@@ -371,17 +394,25 @@ class Follower(Copier):
     def _is_state_current(self, saved: SavedLog) -> bool:
         """Check whether the folder has the run that the sink has seen last, or has started over since."""
         reader = self._call.node.find_task()
+        # The folder is new or has never begun a run, or another task has written to the sink since.
         if reader is None or not (reader.facts.runs and self._call.is_own(self._call.streams[0].sinks[0])):
             return False
+        # Starting over raises the generation. If the sink's is higher, a call with another folder has started over.
         if reader.effective.generation != saved.identity.generation:
             return reader.effective.generation > saved.identity.generation
 
+        # The sink knows a retry by the id of the run that it continues, its `origin`.
         facts = {name: merge.pick_run_fact(run.facts) for name, run in reader.facts.runs.items()}
         runs = [(fact and fact.origin) or name for name, fact in sorted(facts.items())]
+        # If the folder has a later run than the sink, as after a restore of the sink, the sink's position decides.
+        # If that position cannot be continued, it is enough that the folder knows the sink's run.
         return saved.identity.run in (runs[-1:] if saved.can_continue else runs)
 
     def _has_copies(self, position: ChangePosition) -> bool:
-        """Check that the position is that of these tables, and that their mirror was not dropped or emptied."""
+        """Check that the position covers at least one table of this call, and that the sink still has the rows.
+
+        If the user has dropped or emptied the mirror, continuing from the position would leave out its earlier rows.
+        """
         spec = self._call.job.task.spec
         names = {stream.name for stream in self._call.streams}
         tables = [table for name, table in position.tables.items() if names & {"", name}]  # "": one destination for all
@@ -390,6 +421,7 @@ class Follower(Copier):
             return bool(tables)
 
         is_empty = all(sink.upserts and not sink.content.has_records for sink in self._call.list_sinks())
+        # A table from which no `records` were read is rightly empty.
         has_lost_rows = is_empty and any(table.live and table.records for table in tables)
         return bool(tables) and not has_lost_rows
 

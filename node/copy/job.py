@@ -187,7 +187,12 @@ class CopyJob:
 def prepare_jobs(
     draft: DraftTask, registry: Registry, scratch: Path, *, piped: Path | None = None, channel: int | None = None
 ) -> list[CopyJob]:
-    """Check the task, and return a job for each of its `sinks`. `piped`: holds standard input. Raises UsageError."""
+    """Check the task, and return a job for each entry of its `sinks`, or a single job. Raises UsageError.
+
+    Until `_check_task`, the task may have any shape that a file or `--set` has given it.
+
+    `scratch`, `channel`: see `CopyJob`. `piped`: the file in which standard input or a pipe has been saved.
+    """
     config = _build_config(draft)
     table = {key: copy.deepcopy(value) for key, value in draft.table.items() if key not in MESH_KEYS}
     table = {"name": "copy"} | table
@@ -203,9 +208,10 @@ def prepare_jobs(
     lasting = files.locate_state_folder() / "copies" / _hash_task(table, config, registry)
     printed = [sink for sink in sinks if sink.get("path") == addresses.STANDARD_STREAM]
     continues = table.get("mode") == "incremental" or "incremental" in table
-    # The rows go to the calling Python program (`CALLER`), or to standard output.
+    # Rows that went to the calling Python program (`CALLER`) or to standard output cannot be taken back, so the state
+    # ends with the command. An incremental copy to standard output keeps it, because the next call needs the cursor.
     is_delivered = any(sink.get("plugin") == CALLER for sink in sinks) or (printed and not continues)
-    folder = scratch / lasting.name if is_delivered else lasting  # what was delivered cannot be continued
+    folder = scratch / lasting.name if is_delivered else lasting
 
     if piped and isinstance(source, dict):
         source["path"] = files.to_node_path(piped)
@@ -280,7 +286,10 @@ def _name_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
 
 
 def _hash_task(table: Table, config: Config, registry: Registry) -> str:
-    """Name the state of a copy. Settings that do not affect the result may differ between its calls."""
+    """Return the digest that names the state folder of a copy. Calls with the same digest continue each other.
+
+    Settings that do not affect the result, such as `limits` and `retry`, are left out.
+    """
     load = {key: value for key, value in table.items() if key not in OPERATIONAL_KEYS}
     for role in ("source", "sink", "transform"):
         load[role] = _reduce_plugin_tables(load.get(role), role, registry)
@@ -294,6 +303,7 @@ def _hash_task(table: Table, config: Config, registry: Registry) -> str:
         load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
         if not load["expect"]:
             del load["expect"]
+    # The task names its Python functions, as in `--transform clean.py:fix`, but does not contain their code.
     if digests := list_digests(config.exec, table):
         load["digests"] = digests
     return files.hash_value(load)
@@ -399,7 +409,11 @@ def _is_below_connection(section: Table) -> bool:
 
 
 def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: bool) -> str:
-    """Return the option `path` as the private node needs it. `is_moved`: a single file is built in a work folder."""
+    """Return the option `path` of a source or sink as the private node needs it. Raises UsageError.
+
+    `is_moved`: if the path names a single file, such as `out.csv`, that is built in a work folder and then moved into
+    place. `has_roots`: the task comes from a file, so the roots of `node.toml` apply.
+    """
     path = addresses.normalize_address(section["path"])
     if path == addresses.STANDARD_STREAM:
         return path
@@ -407,6 +421,7 @@ def _resolve_path(section: Table, config: Config, *, is_moved: bool, has_roots: 
     suffix, compression = addresses.split_suffix(path)
     is_single = is_moved and get_traits(section).is_file and suffix in addresses.SUFFIXES
     is_remote = "://" in path
+    # A path such as `out/{stream}.csv` stands for several files. Like a remote file, they get no work folder.
     is_file_per_stream = is_single and STREAM_PLACEHOLDER in path.rpartition("/")[2]
     if is_single and compression and (is_remote or is_file_per_stream):
         raise UsageError(f"sink {path}: only a single local file can be compressed; remove {compression}")
@@ -488,19 +503,26 @@ def _choose_shards(table: Table) -> int | None:
 
 
 def _hash_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
-    """Digest what is copied. It is the same for one table and for all, as long as each keeps its name in the sink."""
+    """Return a digest of what the task reads, by which a later call recognises its own rows in a destination.
+
+    It is the same for one table and for all, as long as each keeps its name in the sink. So a copy of the whole
+    database can follow one with `--table orders`.
+    """
     source: dict[str, Any] = task.spec.source
+    # A folder of lake tables has the path `lake/{stream}`, and its option `stream` chooses one of them.
     is_lake = STREAM_PLACEHOLDER in str(source.get("path"))
     table_option = find_table_option(source["plugin"])
     table = source.get(table_option) or (is_lake and source.get("stream")) or STREAM_PLACEHOLDER
     names = [sink.get(find_table_option(sink["plugin"]) or "table") or str(sink.get("path")) for sink in task.spec.sink]
     keeps_names = all(_keeps_name(table, str(name), sink) for name, sink in zip(names, task.spec.sink, strict=True))
+    # With `--sink-table`, different tables of one source may go to the same destination. Then the names count too.
     is_renamed = (is_lake or table_option) and not keeps_names
 
     selection = [source.get(option) for option in ("query", "params", "body")]
     if function := locate_source(config.exec, source):
         selection += [function, source.get("config")]
 
+    # Piped input is saved under a new path in each call.
     place = "-" if piped else locate_endpoint(source)
     if source["plugin"] == CALLER:
         place = CALLER
@@ -518,21 +540,27 @@ def _keeps_name(table: str, destination: str, sink: Table) -> bool:
 
 
 def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return what tells the place of a source or sink from others: its address, the route to it, and its schema."""
+    """Return the address of a source or sink, the route to it, and its schema. `table`: its options.
+
+    Equal results mean the same place. The result is part of `CopyJob.origin`, which sinks store as a digest.
+    """
     address = str(table.get("url") or table.get("path") or table.get("program"))
 
-    # The same URL leads to another database through another SSH server or socket.
+    # The same URL leads to another database through another SSH server or socket. Likewise, the same path leads to
+    # other files at another S3 `endpoint` or in another Azure `account`.
     connections = Secrets(None).list_connections().values()
     tunnel = next((info.ssh for info in connections if info.name == table.get("connection")), None)
     store = table.get(get_store_option(address)) or {}
     route = (tunnel or "") + address.partition("socket=")[2] + str(store.get("endpoint") or store.get("account") or "")
+    # The parameters of an HTTP URL select the data, so they stay. Others, such as `sslmode`, are dropped.
     if "url" in table and not address.startswith(("http://", "https://")):
         address = address.partition("?")[0]  # these parameters only say how to connect
 
+    # Naming the default schema, as in `--schema public`, gives the same place as naming none.
     # The stored places of the sink `sqlite`, which belongs to no system, have no schema.
     has_default = get_traits(table).has_dialect and find_table_option(table["plugin"])
     schema = table.get("schema") or (find_default_schema(table) if has_default else table.get("database"))
-    if schema == ALL_SCHEMAS:  # its tables have the same names there
+    if schema == ALL_SCHEMAS:  # the tables of the default schema have the same names in a copy of all schemas
         schema = find_default_schema(table)
     return address, route, str(schema or "")
 

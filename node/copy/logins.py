@@ -19,8 +19,9 @@ _LOGIN_KEYS = frozenset({"connection", "password", "auth", "login"})
 
 
 def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
-    """Return the task with the credentials that its URLs would get as arguments. Raises UsageError.
+    """Return a copy of a task from a file, with the caller's credentials for its URLs. Raises UsageError.
 
+    They are found as for a URL on the command line, for example in `~/.pgpass` or `~/.aws/credentials`.
     Keeps the login of each URL in `draft.connections`, where a password from a prompt can replace it.
     """
     completed = DraftTask(table=copy.deepcopy(draft.table), file=draft.file)
@@ -33,8 +34,10 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
         plugin = registry.find_plugin(role, str(table.get("plugin")))
         if plugin and "://" in address:
             options = _find_login_options(table, address, draft.connections)
+            # An option that the plugin does not have would make the task invalid.
             if options and options.keys() <= set(plugin.Options.__struct_fields__):
                 table.update(options)
+                # All secrets go into one environment, so each address needs names of its own.
                 extract_secrets(completed, role, table, registry, prefix=f"login_{hash_value(address)}")
     return completed
 
@@ -48,13 +51,16 @@ def _find_login_options(table: Table, address: str, logins: dict[str, Connection
     if not all(isinstance(value, dict) for value in given.values()):
         return {}  # the check of the task reports it
 
+    # After a refused login, `logins` has the password that the user has entered.
     password = logins[address].password if address in logins else None
     login = logins[address] = complete_connection(ConnectionSpec(url=address, password=password, options=given))
     options = {name: value for name, value in login.options.items() if value and value != given.get(name)}
     if login.password:
         options["password"] = login.password
+        # The URL names no user, and one was found elsewhere, for example in PGUSER.
         if "@" in login.url and "@" not in address:
             options["url"] = f"{login.url.partition('@')[0]}@{address.partition('://')[2]}"
+            # The prompt stores its password under the URL with the user, so that entry comes first.
             options["password"] = logins.setdefault(options["url"], login).password
     return options
 

@@ -90,16 +90,21 @@ def format_message(text: str) -> str:
 
 
 def format_problems(items: Sequence[ProblemItem], file: str) -> str:
-    """Describe the errors of a task, one on each line."""
+    """Describe the errors of a task, one on each line, by the key or the argument that the user has written.
+
+    `file`: the name of the task file; "" if the task was built from the arguments of the command.
+    """
     lines = []
     for item in items:
         key = item.pointer[1:].replace("/", ".")
         label = f"{file}: {key}" if file else _ARGUMENTS.get(item.pointer, f"--set {key}")
+        # `--where` and `--compute NAME=EXPRESSION` become options of the first transform.
         expression = None if file else re.fullmatch(r"/transform/0/(where|compute)/?(.*)", item.pointer)
         if expression:
             label = f"--{expression[1]} {expression[2]}".strip()
 
         shown = item.value if isinstance(item.value, str) else format_json(item.value)
+        # A remedy that only says "add NAME" is put in terms of `--set`. One that gives examples is kept.
         has_plain_remedy = item.remedy == ADD_OPTION.format(name=key.rpartition(".")[2])
         if item.code == "missing" and label == f"--set {key}" and has_plain_remedy:
             lines.append(f"{key} is missing; add --set {key}=VALUE")

@@ -57,19 +57,24 @@ def suggest_remedies(
 
 
 def _describe_definitions(result: CopyResult) -> list[str]:
-    """Return the lines that say how the copy differs from its source besides rows."""
+    """Return the lines that say which objects of the source the copy lacks, and which types it has replaced.
+
+    For example: "Left out: 1 view (totals), 3 indexes".
+    """
     objects = []
     for kind in get_args(ObjectKind):
         if names := result.left_out.get(kind):
             suffix = ""
             if len(names) != 1:
                 suffix = "es" if kind.endswith("index") else "s"
+            # Most parts of a table, such as indexes and defaults, are only counted.
             is_named = kind in (*STANDALONE_KINDS, "full-text rowid", "primary key")
             examples = f" ({abbreviate_names(names)})" if is_named else ""
             objects.append(f"{len(names):,} {kind}{suffix}{examples}")
 
     changes = [f"{change} ({abbreviate_names(names, 1)})" for change, names in result.replaced_types.items()]
     lines = [f"Left out: {', '.join(objects)}"] if objects else []
+    # The source hides some kinds of objects from a user without a privilege, such as triggers without TRIGGER.
     if result.unlisted:
         kinds = " and ".join(f"{kind}s" for kind in result.unlisted)
         privileges = " and ".join(result.unlisted.values())

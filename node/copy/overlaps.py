@@ -34,24 +34,34 @@ class OverlapGuard:
         self._attempts = 0
 
     async def give_way(self, task: Task) -> Overlap:
-        """Say how to go on. If the other call is still writing, wait for its end first. Raises CopyFailed."""
+        """Decide what this call does after its run has ended, which an overlapping call may have made fail.
+
+        If the other call is still writing, wait for its end first. Raises CopyFailed if that takes too long.
+        """
         call = self._call
         codes = self._collect_fault_codes(task)
         self._attempts += 1
 
-        # With `on_delete`, an upsert needs the keys that the sink has recorded under its present name.
+        # Upserts of two sources may have the same default name, and so stop each other. This one takes a name of its
+        # own, once, if it can read its source again. "sink-foreign": another task has written under this name.
         can_repeat = call.is_replayable and not call.job.is_piped and self._attempts == 1
+        # With `on_delete`, an upsert needs the keys that the sink has recorded under its present name.
         deletes = any(map(deletes_rows, call.job.task.spec.sink))
         has_met_other_writer = bool(codes & {*OVERLAP_CODES, "sink-foreign"})
         if has_met_other_writer and call.may_share_name and can_repeat and not deletes:
             return Overlap.RENAME
 
+        # The same incremental copy runs twice, for example on two hosts. This call can continue after the other one
+        # only if the sink stores the cursors.
         is_overtaken = codes & set(OVERLAP_CODES) and call.has_cursors_in_sink
         if not is_overtaken or self._attempts == OVERLAP_ATTEMPTS:
             return Overlap.NONE
 
         has_other_call_published = CURSOR_MOVED in codes
+        # Repeating at once would supersede the other call in turn. A resumed run does not wait: it dates from an
+        # earlier call, so the call that has superseded it need not be running any more.
         if not has_other_call_published and not call.result.resumed:
+            # "" is the name of the stream of a task that has only one.
             await self._wait_for_other_call({"", *(stream.name for stream in task.streams if stream.error)})
         return Overlap.REPEAT
 

@@ -311,7 +311,12 @@ def _count_run_letters(job: Job, stream: str, reader: TaskReader) -> int:
 
 
 def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskReader) -> Job:
-    """Let a job leave bookmarks. One that only publishes also gets what the plan and the shards have found."""
+    """Return the job with the drafts of the bookmarks that it stores in the sink when it publishes.
+
+    A bookmark holds the cursor and the source's state (`notes`), so that a call without a state folder can continue.
+    A "publish" job has read nothing itself, so its draft is completed with what the plan and the shards have found.
+    `drafts`: by the name of the stream, which is "" if the task has only one.
+    """
     name = job.stream.name if job.stream else ""
     run = reader.live_run
     if job.key.kind in ("solo", "publish") and name in drafts:  # a solo job runs and publishes the only shard
@@ -328,6 +333,7 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
         cursor = streams.compute_cursor(name)
         planned = streams.plans[name]
         state = (streams.states or {}).get(name)
+        # The state of earlier runs is dropped if the stream is read from its beginning, as in a refresh or a reload.
         notes = (state.source_state if state and continues_stream(planned, state) else {}) | planned.source_state
         if cursor is None:
             cursor = planned.cursor
@@ -340,6 +346,7 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
 
     totals = streams.sum_totals(name) if streams else run.shards.sum_totals()
     return replace(
+        # `related`: the jobs of the streams that are published together with this one. Each has its own bookmark.
         job.with_related(_attach_drafts(other, drafts, reader) for other in job.results.related),
         bookmarks={name: replace(drafts[name], cursor=cursor, notes=notes)},
         run_names=select_names((run.bound_names or BoundNames()).add(totals.names), name),
