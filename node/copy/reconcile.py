@@ -57,28 +57,37 @@ class FolderState:
         return replace(saved, run=state.published, generation=state.plan.generation)
 
     def complete_stream(self, stream: InspectedStream) -> bool:
-        """Add to `saved` what only the folder knows, such as a hidden cursor. Returns whether both agree."""
+        """Add to `stream.saved` what only the state folder knows, such as a cursor that a mask hides.
+
+        On entry, `stream.saved` is the state in the bookmark, if the sink has one. Returns whether the folder agrees
+        with the sink.
+        """
         sink = stream.sinks[0]
         local = self.recall_stream(stream.name)
+        # The task in this folder was the last to write there.
         is_own = sink.identity is not None and sink.identity.created_ms == self._reader.submission.created_ms
 
         stored = stream.saved
         # A refresh that has failed without touching the sink leaves the bookmark in force.
         is_refresh_open = is_own and bool(self._open_runs or sink.has_pending_refresh)
         if stored and not (is_refresh_open and stored.generation < local.generation):
+            # Both describe the same run. Only the bookmark records the address and the server of the source.
             if stored.run == local.run:
                 stream.saved = replace(local, places=stored.places)
             if sink.identity and sink.identity.is_legacy and sink.content.history.run > stored.run:
-                # After a downgrade, a version without bookmarks has published later runs.
+                # After a downgrade, a version without bookmarks has published later runs, so the bookmark's cursor is
+                # outdated. The folder has the right one only if its own task has published the last of them.
                 is_current = is_own and sink.content.history.run == local.run
                 stream.saved = replace(local, run=stored.run) if is_current else stored.drop_cursor()
                 return False
+            # The last call may have been interrupted after the sink published its run, before the folder recorded that.
             return stored.run in (local.run, *self._open_runs)
 
         # No bookmark applies. A sink without an identity agrees with the folder only if both are empty.
         if sink.identity is None:
             stream.saved = None if sink.content.has_records else local
             return not (local.run or sink.content.has_records)
+        # The first run or a refresh has not been published yet, or a version without bookmarks has made the copy.
         if is_own:
             stream.saved = adopt_older_cursor(stream, local) if local.run else local
         return stream.saved is not None
@@ -92,15 +101,21 @@ class FolderState:
 
 
 def list_accepted_names(streams: Sequence[InspectedStream], *, accepts_all: bool) -> BoundNames:
-    """Return the names in the bookmarks. Without one, a copy that hides fields accepts what its destination has."""
+    """Rebuild, for a new state folder, which tables and columns may be copied and which are held back.
+
+    A copy that masks or drops a column holds back new tables and columns, because they may be sensitive too. The
+    bookmarks record the accepted ones. `accepts_all`: the user has given `--accept-new`.
+    """
     is_first_run = not any(stream.sinks[0].identity for stream in streams)
     names = BoundNames()
     for stream in streams:
         saved = rename_saved_names(stream)
+        # No bookmark lists the columns, so those that the destination already has count as accepted.
         if stream.columns and not (saved.columns or accepts_all):
             saved = saved.add(BoundNames(columns={stream.name or ONLY_STREAM: stream.columns}))
-        if stream.name:
+        if stream.name:  # the only stream of a task has no name, and is never held back
             table: Fields = {stream.name: []}
+            # A table that was never written, although others were, is new to this copy.
             is_accepted = is_first_run or stream.sinks[0].identity
             saved = saved.add(BoundNames(table) if is_accepted else BoundNames(held_back=table))
         names = names.add(saved)

@@ -21,10 +21,14 @@ from state.facts import split_shard_key
 
 
 def recount_rejected_rows(job: CopyJob, streams: Sequence[InspectedStream], reader: TaskReader) -> None:
-    """Give each draft the number of rows that its stream still lacks. `saved` must say where the run starts."""
+    """Put the number of rows that earlier calls have rejected into the `draft` of each stream's next bookmark.
+
+    The run adds its own rejections to that number. `stream.saved` must already say where the run starts.
+    """
     local = Counter(split_shard_key(letter.shard)[0] for _, letter in merge.list_dead_letters(reader.facts))
     for stream in streams:
         saved = stream.saved
+        # The stream gets no bookmark, or has no published run that could have rejected rows.
         if stream.draft is None or saved is None or not saved.run:
             continue
 

@@ -67,6 +67,7 @@ class ProgressBars:
 
         statuses = {status.name: status for status in task.streams}
         for stream, bar in zip(self._streams, self._bars, strict=True):
+            # The only stream of a task has no name, and shows the numbers of the whole run.
             status = statuses.get(stream.name) if stream.name else None
             rows, state = (status.records.read, status.state) if status else (task.run.records.read, task.run.state)
             share: float | None
@@ -79,6 +80,7 @@ class ProgressBars:
 
             is_visible = len(self._bars) <= MAX_BARS or (state == "running" and status is not None)
             note = f"retrying: {format_message(retried)}" if retried and state == "running" else ""
+            # Without a total, the bar pulses and shows no percentage.
             total = 1.0 if share else None
             rate = "" if state in TERMINAL else self._format_rate(bar, rows)
             self._progress.update(
@@ -162,13 +164,18 @@ def add_run(
     *,
     is_printed: bool,
 ) -> None:
-    """Add a run that has ended to the result."""
+    """Add the rows, errors and warnings of a run that has ended to the result.
+
+    One call may add several runs, as when it finishes an interrupted run and then reads the newer rows. Their counts
+    are summed for each table. `is_printed`: the rows have gone to standard output.
+    """
     assert task.run is not None
     places = {
         stream.name: "standard output" if is_printed else ", ".join(describe_sink(sink.table) for sink in stream.sinks)
         for stream in streams
     }
     statuses = [status for status in task.streams if status.name and status.state not in ("skipped", "missing")]
+    # The only stream of a task has no name. It is listed under the source's table, with the counts of the whole run.
     only = task.spec["source"].get("table") or task.spec["source"].get("collection") or ""
     runs = [(status.name, status.name, status.records, status.error) for status in statuses]
 

@@ -46,17 +46,22 @@ def find_fatal_error(call: CopyCall, task: Task, errors: list[ErrorEntry], *, is
     """Return an error that ends the command at once, although the node would retry or wait."""
     if problem := call.node.health.explain_disk_problem():
         return CopyFailed(f"the state cannot be saved: {problem}; free some space", "disk-full")
+    # The node pauses a task whose worker process keeps dying. With `no-node`, the private node cannot run the task. In
+    # both cases the command would wait forever.
     if task.state == "paused" or task.reason_code == "no-node":
         return CopyFailed(task.reason or "the copy cannot run", "worker-died")
 
+    # A `--follow` that has caught up once waits for the end of an outage, such as a restart of the database.
     if is_following:
         errors = [error for error in errors if not is_outage(error.code)]
     has_begun = task.run is not None and task.run.records.read > 0
-    # The inspection has connected to the source and to such sinks, so their addresses are right.
+    # The inspection has connected to the source and to such sinks, so their addresses are right. For any other
+    # sink, "unreachable" before the first row may be a mistyped address, which no retry would repair.
     sinks = [sink["plugin"] for sink in call.job.task.spec.sink]
     is_inspected = all(TRAITS[plugin].is_file or find_table_option(plugin) for plugin in sinks)
     fatal: tuple[str, ...] = FATAL_CODES if has_begun or is_inspected else (*FATAL_CODES, "unreachable")
-    if not (task.run and task.run.records.written):  # later it is a failover, not the address of a replica
+    # Before the first write, a read-only server suggests the address of a replica. Later it is a failover, which ends.
+    if not (task.run and task.run.records.written):
         fatal = (*fatal, READ_ONLY)
     if errors and _is_api_down(call):
         fatal = (*fatal, *(error.code for error in errors if error.code.startswith(API_OUTAGE_CODES)))

@@ -22,12 +22,14 @@ def refuse_own_tables(call: CopyCall) -> None:
 def refuse_unknown_columns(call: CopyCall) -> None:
     """Raise UsageError if a copy that hides fields cannot tell which columns and tables are new.
 
-    For that it needs its state, a bookmark or the columns of its sink.
+    Such a copy holds back new ones, because they may be sensitive too. This check is for a call without a state folder,
+    as in a fresh container, which must learn the known names from a bookmark or from the columns of its sink.
     """
-    if call.saved_log and call.saved_log.names:
+    if call.saved_log and call.saved_log.names:  # a change stream has stored the names in its sink
         return
     steps = (bind_transform(call.registry, table) for table in list_all_transforms(call.job.task.spec))
     evolves = any(plugin.describe_names(bound).accepts_new_fields for plugin, bound in steps)
+    # `evolves`: a transform is set to let new columns through, so nothing would be held back anyway.
     if not call.hides_fields or evolves or call.options.accept_new:
         return
 
@@ -35,6 +37,7 @@ def refuse_unknown_columns(call: CopyCall) -> None:
     unknown = [stream for stream in call.streams if not (stream.saved or stream.columns)]
     for sink in (sink for stream in unknown for sink in stream.sinks):
         identity = sink.identity
+        # `request` identifies the source. Only an earlier copy of it with transforms can have held something back.
         was_transformed_copy = identity and identity.transforms and identity.request == call.node.request
         if sink.content.has_records and was_transformed_copy:
             raise UsageError(

@@ -20,7 +20,10 @@ MAX_SAMPLE_BATCH = 10_000
 
 
 def apply_limit(task: dict[str, Any], limit: int | None) -> None:
-    """Write `--limit` into a task that has not been checked yet. Raises UsageError."""
+    """Write `--limit` into a task, and reduce its batch size so that it reads little more than the sample.
+
+    The task has not been checked yet, so `transform` and `limits` may have any type. Raises UsageError.
+    """
     if limit is None:
         return
     if limit < 1:
@@ -28,6 +31,8 @@ def apply_limit(task: dict[str, Any], limit: int | None) -> None:
     task["limit"] = limit
 
     transforms = task["transform"] if isinstance(task.get("transform"), list) else []
+    # The limit counts the rows after the transforms. A filter such as `--where` may drop nearly all of them, so it
+    # keeps the normal batch size.
     has_filter = any(isinstance(table, dict) and "where" in table for table in transforms)
     limits = task.setdefault("limits", {})
     if isinstance(limits, dict) and limit < MAX_SAMPLE_BATCH and not has_filter:

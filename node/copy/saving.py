@@ -78,15 +78,17 @@ def relate_paths(draft: DraftTask) -> dict[str, Path]:
 
 
 def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeover: list[str]) -> list[str]:
-    """List what the user must do before the task runs on a mesh. Tables with a connection lose its address.
+    """List what the user must do before the task runs on a mesh, as the lines that `--save` prints.
 
-    `takeover`: the result of `list_takeover_steps`, if the command has run.
+    It also changes `draft`: a source or sink with a named connection keeps only that name, without its address.
+    `roots`: the result of `relate_paths`. `takeover`: the result of `list_takeover_steps`, if the command has run.
     """
     draft.table["source"].pop("temporary_slot", None)  # with it, each restart of a node would load all tables again
     steps = _list_root_steps(roots)
 
     private_hosts: dict[str, list[str]] = {}
     credentials = []
+    # Each endpoint of an API may name secrets of its own, in `streams.NAME.source`.
     endpoint_secrets = find_secret_names(list_endpoint_options(draft.table))
     for role, table in _list_endpoints(draft).items():
         if connection := table.get("connection"):
@@ -96,6 +98,7 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
             parent[key] = unbind_table(table)
             continue
         host = find_host(table)
+        # Unlike the command, a node connects to a private address such as 10.0.0.5 only if node.toml allows it.
         if private := list_private_addresses(host):
             private_hosts[str(host)] = private
 
@@ -112,6 +115,7 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
         hosts = " and ".join(private_hosts)
         steps.append(f"Allow the address of {hosts} in node.toml, and restart the node: [network] allow = {allowed}")
     steps += credentials
+    # The remaining secrets are those of transforms, such as a `mask_key`. Another value would give other masks.
     mask_secrets = find_secret_names([draft.table.get("transform"), draft.table.get("streams")]) - endpoint_secrets
     for secret in sorted(mask_secrets):
         steps.append(f"Store the value that the command has used, or the task stops: collect secrets set {secret}")
@@ -148,7 +152,10 @@ def _list_root_steps(roots: dict[str, Path]) -> list[str]:
 
 
 def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str | None) -> list[str]:
-    """Say what becomes of the rows that the command has copied. `name`, `tenant`: those of the task."""
+    """List what the user must do so that the saved task takes over the rows that the command has copied.
+
+    `job` is that of the command. `name` and `tenant` are those of the saved task.
+    """
     from node.execution.jobs.source_identity import can_keep_bookmarks  # it imports the node
 
     spec = job.task.spec
@@ -173,6 +180,8 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str
         ]
 
     steps = []
+    # A single file such as sales.parquet is built from parts. The command keeps them in a work folder, whereas a task
+    # expects them beside the file. If the command has kept none, the task has nothing to continue.
     for work, target in job.list_single_files():
         if not locate_parts(work).is_dir():
             if not target.exists():

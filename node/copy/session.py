@@ -90,6 +90,7 @@ def run_copies(
 ) -> int:
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
     tune_arrow()  # a plugin may import pyarrow before the workers are forked
+    # For a pattern without a schema, as in `--table 'order*'`, the summary names the matches in other schemas.
     names_schema = arguments.schema or any("." in name for name in arguments.tables)
     options = CopyOptions(
         confirm=None if yes and quiet else partial(_confirm_losses, yes=yes),
@@ -114,6 +115,7 @@ def run_copies(
             _translate_errors(),
             _create_scratch_folder() as scratch,
         ):
+            # `collect copy SOURCE SINK`, or else `collect copy task.toml`.
             if arguments.sink:
                 _copy_tables(arguments, options, scratch, result)
             else:
@@ -127,6 +129,7 @@ def run_copies(
         result.error = CopyFailure(code=reason, message=message, fault=fault)
 
     _complete_result(result)
+    # The call has got as far as its tables, but one of them or a later step has failed, or rows were rejected.
     if code != INTERRUPTED and result.tables and (result.error or result.dead_letters):
         code = PARTLY
     result.state = {OK: "succeeded", PARTLY: "partial"}.get(code, "failed")  # type: ignore[assignment]  # they are literals
@@ -141,7 +144,8 @@ def _complete_result(result: CopyResult) -> None:
 
     result.warnings = list(dict.fromkeys(map(format_message, result.warnings)))
 
-    # With several destinations, the address of the sink stays, if it is known.
+    # A single destination is named exactly, as in "table orders of ADDRESS". For several, the address of the sink
+    # stays. A task file has no such address, so its destinations are listed.
     if len({table.destination for table in result.tables}) <= 1 or not result.destination:
         written = [table for table in result.tables if not table.error] or result.tables
         result.destination = abbreviate_names(list(dict.fromkeys(table.destination for table in written)))
@@ -250,9 +254,12 @@ def _copy_addresses(
     result: CopyResult,
 ) -> None:
     """Run one copy. Ask for a password if a server refuses the login, and put it into `connections`."""
+    # The plugins for a calling Python program (`channel`) and for printing a queue have no entry points.
     needs_own_plugins = arguments.channel or arguments.sink == STANDARD_STREAM
     registry = build_registry() if needs_own_plugins else Registry.from_entry_points()
     piped = None
+    # A pipe can be read only once, so it is saved to a file first. Unless `arguments` or a suffix gives the format, as
+    # with a named pipe rows.csv, it is guessed from the content.
     if _is_pipe(arguments.source):
         suffix = "".join(split_suffix(arguments.source))
         piped = scratch / f"input{suffix}"
@@ -269,7 +276,7 @@ def _copy_addresses(
             return _run_jobs_for_source(prepare, registry, options, result, is_endless=arguments.follow)
         except CopyFailed as error:
             role = (error.fault and error.fault.side) or "source"
-            connections[role] = ask_for_password(error, connections[role], prompts)
+            connections[role] = ask_for_password(error, connections[role], prompts)  # raises any other error
     return None
 
 
@@ -315,6 +322,7 @@ def _is_pipe(address: str) -> bool:
 def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
     """Run each job of the task file that `arguments.source` names. Raises CopyFailed with all their errors."""
     name = arguments.source
+    # The only argument is an address or a data file, so the user has forgotten the sink.
     if get_scheme(name) or (name != STANDARD_STREAM and Path(name).suffix.lower() not in FORMATS):
         raise UsageError("name a sink after the source, as in: collect copy sales.csv sales.parquet")
     if options_given := arguments.list_task_options():
@@ -323,6 +331,7 @@ def _copy_task_file(arguments: CopyArguments, options: CopyOptions, scratch: Pat
             remedy = "a source of changes keeps running with --set source.idle_timeout=never"
         raise UsageError(f"{name} says what to copy, so leave out {', '.join(options_given)}; {remedy}")
 
+    # Check all tasks of the file before the first one runs. A task with `sinks` has one job for each of them.
     jobs = []
     for label, table in read_specs(name):
         for setting in arguments.settings:
@@ -387,15 +396,15 @@ def _run_jobs(
                 from node.copy.caller import ReceivingCopier, SendingCopier
 
                 copier = ReceivingCopier if job.task.spec.source["plugin"] == CALLER else SendingCopier
-            elif any(sink["plugin"] == PRINTER for sink in job.task.spec.sink):
+            elif any(sink["plugin"] == PRINTER for sink in job.task.spec.sink):  # from a queue to standard output
                 from node.copy.printer import QueuePrinter
 
                 copier = QueuePrinter
-            elif follows:
+            elif follows:  # change data capture, as from the log of PostgreSQL
                 from node.copy.follower import Follower
 
                 copier = Follower
-            elif is_endless:
+            elif is_endless:  # `--follow` on a source without a log of changes
                 from node.copy.repeater import Repeater
 
                 copier = Repeater
@@ -454,15 +463,21 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     registry = Registry.from_entry_points()
     connections = _resolve_addresses(arguments)
     draft, job = _prepare_saved_task(arguments, connections, registry)
-    unique = job.derive_unique_job()  # see `Copier._needs_own_name`
+
+    # A sink knows a copy by its name, so use the one that the command uses. The command adds a digest if the copy has
+    # a `topic_prefix`, or if another job has the default name; see `Copier._needs_own_name`. The folder "node" exists
+    # if a call under that name has left its state.
+    unique = job.derive_unique_job()
     is_new_and_unnamed = not (job.is_named or (job.folder / "node").exists())
     if is_new_and_unnamed and (job.topic_prefix or (unique.folder / "node").exists()):
         job = unique
 
     has_run = job.name_mark.exists()
-    recorded = job.task.name if has_run or job.task.spec.mode == "incremental" else None  # it may run on another host
+    # An incremental copy keeps its name in any case, because the command may have run on another host.
+    recorded = job.task.name if has_run or job.task.spec.mode == "incremental" else None
     name = draft.table["name"] if job.is_named else choose_task_name(file, recorded)
     takeover = list_takeover_steps(job, registry, name, draft.table.get("tenant")) if has_run else []
+    # Build the task again, as if the user had given `--set name=NAME`.
     if name != draft.table["name"]:
         arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
         draft, job = _prepare_saved_task(arguments, connections, registry)

@@ -223,23 +223,35 @@ def _ends_at_start(call: CopyCall, stream: InspectedStream) -> bool:
 
 
 def _is_handed_over(call: CopyCall, sink: InspectedSink) -> bool:
-    """Check whether a task of a mesh continues this copy. It leaves the bookmarks there, with its own identity."""
+    """Check whether a task of a mesh has taken over this destination, as after `--save` and `collect submit`.
+
+    Such a task leaves the bookmarks of the command in the sink, but stores its own identity there.
+    """
     identity = sink.identity
     if identity is None or identity.is_command or not sink.content.has_records:
         return False
 
+    # A legacy identity does not say whether a command or a task has stored it.
     is_current = not identity.is_legacy
-    may_join = call.has_cursors_in_sink and sink.content.is_foreign  # a folder shows its owner's identity
+    # A command may append to the output folder of an unrelated task. The folder then shows that task's identity.
+    may_join = call.has_cursors_in_sink and sink.content.is_foreign
+    # Even without bookmarks, `identity.run` shows that a task runs incrementally there.
     has_own_cursor = call.is_incremental and identity.run and is_current and not may_join
+    # A legacy identity from this state folder is that of the command itself, after a downgrade.
     continues_bookmarks = sink.content.history.bookmarks and (is_current or not call.is_own(sink))
     return bool(continues_bookmarks or has_own_cursor)
 
 
 def explain_generation_conflict(call: CopyCall) -> str:
-    """Say why a start-over would replace rows even without a new generation; "" if it would not."""
+    """Say why reading all rows again would replace rows that an append or upsert must keep; "" if it would not.
+
+    Such a run writes all tables in one generation, the newest that a sink or the state folder has. Publishing it
+    deletes the rows of older generations.
+    """
     sinks = call.list_sinks()
     newest = max(sink.generation for sink in sinks)
     kept = [sink.content.history for sink in sinks if sink.content.has_records and not sink.is_always_replaced]
+    # For example, `--table items --full-refresh` has moved only one of the tables to a new generation.
     if any(history.run and history.generation < newest for history in kept):
         return "an earlier copy has started over in only some of the tables; copy one --table at a time"
     if any(history.run for history in kept) and _is_state_ahead(call, newest):

@@ -69,6 +69,7 @@ def plan_after_source_change(call: CopyCall) -> CopyStart:
 
 
 def _plan_from_bookmarks(call: CopyCall) -> CopyStart:
+    """Plan an incremental copy whose sink stores its cursors. It keeps the state folder, or has it rebuilt."""
     # The state folder can also resume an interrupted run, so it stays as long as every table keeps its cursor.
     if reconcile_streams(call.node.find_task(), call.streams):
         starts = _decide_tables(call, gather_bookmark_facts(call, uses_folder=True))
@@ -77,8 +78,11 @@ def _plan_from_bookmarks(call: CopyCall) -> CopyStart:
                 sink.has_cursor = True
             return CopyStart(action=_join_actions(starts.values()), warnings=_list_warnings(call, starts))
 
+    # The folder is missing, as in a fresh container, or disagrees with the sink, or a table must be read from its
+    # beginning. Decide again for a folder that is rebuilt from the `saved` state of the streams.
     starts = _decide_tables(call, gather_bookmark_facts(call, uses_folder=False))
     if _join_actions(starts.values()) is StartAction.ROLL_BACK:
+        # A refresh has failed. The caller withdraws it, and then asks for a new plan.
         return CopyStart(action=StartAction.ROLL_BACK)
 
     warnings = _list_warnings(call, starts)
@@ -87,6 +91,8 @@ def _plan_from_bookmarks(call: CopyCall) -> CopyStart:
         sink = stream.sinks[0]
         stream.saved = _build_restored_state(stream, starts[stream.name])
         sink.has_cursor = not stream.saved.is_lost
+        # An unfinished `--full-refresh` has begun a new generation. Reading all rows would complete it, and so delete
+        # the rows that the write mode keeps. In the message, "them" means those rows.
         if sink.has_pending_refresh and sink.keeps_rows and not sink.has_cursor:
             obstacle = "an earlier copy has begun to replace them, and has not finished"
     return CopyStart(action=StartAction.CONTINUE, restores=True, obstacle=obstacle, warnings=warnings)
@@ -156,6 +162,7 @@ def _build_refusal(call: CopyCall, stream: InspectedStream, reason: StartReason)
 
 
 def _list_warnings(call: CopyCall, starts: dict[str, TableStart]) -> list[str]:
+    """Return the warnings about tables that do not start where the user may expect."""
     warnings = []
     for stream in call.streams:
         start = starts[stream.name]
@@ -170,6 +177,7 @@ def _list_warnings(call: CopyCall, starts: dict[str, TableStart]) -> list[str]:
             warnings.append(CLONE_WARNING)
 
     has_changed = any(start.reason is StartReason.SOURCE_CHANGED for start in starts.values())
+    # Piped input counts as changed in every call. After a run that has failed, there was no interruption to mention.
     if has_changed and not call.job.is_piped and call.node.open_task().describe_task().state not in TERMINAL:
         warnings.append("the source has changed since the interruption, so the copy started over")
     return warnings

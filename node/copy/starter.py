@@ -110,17 +110,22 @@ class RunStarter:
                 sink.identity or sink.content.is_foreign or sink.content.history.run for sink in self._call.list_sinks()
             )
             if not has_earlier_writes:  # the first run, which the submit has asked for, can write there
-                # No two calls may share a run's id, or the sink takes the rows of one for those of the other.
+                # No two calls may share a run's id, or the sink takes the rows of one for those of the other. The
+                # first run of every task has the same id, so it is replaced where another call may use that id too: in
+                # a full append or upsert, and in a sink that cannot report its earlier runs.
                 adds_all_rows = job.adds_records and not self._call.is_incremental
                 if adds_all_rows or self._call.may_share_name or self._may_remember_first_run():
                     await node.write_commands([*self.abandon_open_run(), StartRun(self.name_run("run"))])
                 return
 
         current = reader.effective.generation if reader else 0
+        # A sink refuses a run of an older generation than its own, so the task catches up with the newest one.
         generation = max(current, *generations) + replaces
         spec = ReplaceSpec(job.task.data, added_generations=generation - current)
+        # Within the same generation, the task would otherwise continue from the cursor in its state folder.
         if (self._call.options.reload or self._call.is_incremental) and not replaces:
             spec = msgspec.structs.replace(spec, cursor=None)  # unlike the default, None clears the cursor
+        # `accept_sink`: the command has already checked the rows that the sinks hold, and has asked the user if needed.
         run = StartRun(self.name_run("run"), accept_sink=True, refreshes=generation if replaces else None)
         await node.write_commands([*self.abandon_open_run(), spec, self._accept_new_names(run)])
 

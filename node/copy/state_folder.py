@@ -37,24 +37,34 @@ class CallCleanup(NamedTuple):
 
 
 def decide_cleanup(call: CopyCall, outcome: CallOutcome) -> CallCleanup:
-    """Keep what the next call needs in order to add to this result, or to continue after this error."""
+    """Decide whether the state folder and the unpublished rows of a call stay for the next call.
+
+    They stay if that call needs them to add to this result, or to continue after this error.
+    """
     code = outcome.code
+    # The call has ended before its run, as when the user declines a question. What an earlier call has left stays.
     if not outcome.has_begun:
         return CallCleanup(keeps_state=outcome.had_state, keeps_run=outcome.had_state)
+    # The state records a successful run, but the destination still has the earlier file.
     if outcome.is_file_refused:
         return CallCleanup(keeps_state=False, keeps_run=False)
-    if code is None:
+    if code is None:  # interrupted, as by Ctrl-C
         return CallCleanup(keeps_state=True, keeps_run=True)
 
-    # Such a copy compares the rows, or the names of the columns, with those of its last call.
+    # A crawl compares its pages with those of its last call, and a copy that hides fields compares its column names.
     looks_back = call.compares_runs or call.hides_fields
     if outcome.is_fatal:
+        # For example, a wrong password must not discard the progress of the interrupted call that this one resumes.
         can_resume = call.result.resumed and code != "disk-full"
+        # A server may be read-only just for the time of a failover.
         keeps_state = call.job.adds_records or can_resume or (code == READ_ONLY and looks_back)
+        # Unpublished rows are removed from a full disk, unless the source cannot deliver them again, as with a queue.
         frees_disk = code == "disk-full" and call.is_replayable
         return CallCleanup(keeps_state=keeps_state, keeps_run=keeps_state and not frees_disk)
 
+    # The next call adds to these rows, resumes after an error such as a timeout, or repeats the steps that failed.
     is_continued = call.job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
     if is_continued or (looks_back and not code):
         return CallCleanup(keeps_state=True, keeps_run=True)
+    # A plain copy has succeeded, or the error is permanent. Either way, the next call begins a new run.
     return CallCleanup(keeps_state=looks_back and outcome.had_state, keeps_run=False)

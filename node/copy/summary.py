@@ -66,7 +66,10 @@ class CopySummary:
             job.letters_file.unlink(missing_ok=True)
 
     async def note_differences(self, task: Task) -> None:
-        """Add to the result what the destinations lack besides rows. The copy does not fail because of that."""
+        """Add to the result what the destinations lack besides rows, such as views, indexes and exact types.
+
+        The copy does not fail because of that. Only a source with a catalogue (`ReadsDefinitions`) can list them.
+        """
         spec = self._call.job.task.spec
         # An embedded job is a step of another command, which reports the result.
         if self._call.job.is_embedded or not issubclass(
@@ -85,6 +88,8 @@ class CopySummary:
             return
 
         differences = OmissionsJob.read_result(report)
+        # An export is a single table (the stream "") written to a sink without tables, such as users.csv, or any copy
+        # into a log, such as Kafka.
         is_export = "" in copied and not any(find_table_option(sink["plugin"]) for sink in spec.sink)
         is_export |= all(sink.is_log for sink in self._call.list_sinks())
         self._call.result.left_out = {} if is_export else differences.left_out  # nobody expects an index in a file
@@ -101,9 +106,14 @@ class CopySummary:
         )
 
     def _has_new_columns(self, task: Task) -> bool:
-        """Check whether this call has written a destination for the first time, or has changed its columns."""
+        """Check whether this call has written a destination for the first time, or has changed its columns.
+
+        If so, the notes about what the copy lacks are printed even if an earlier call has printed them.
+        """
         failed = {stream.name for stream in task.streams if stream.error}
         sinks = [sink for stream in self._call.streams if stream.name not in failed for sink in stream.sinks]
+        # The sinks are described as they were before the run. A single file is built in a work folder, so its sink does
+        # not show an earlier copy; `_replaces_file` does.
         has_copied = all(sink.identity and (sink.content.history.run or sink.content.has_records) for sink in sinks)
         has_changed = self._call.options.full_refresh or bool(task.run and task.run.schema_changes)
         return has_changed or not (has_copied or self._replaces_file)
@@ -117,13 +127,15 @@ class CopySummary:
             return {}
         if (reader := self._call.node.find_task()) is not None:
             task = describe_with_streams(reader)
+            # A call that was interrupted has not printed the warnings of its streams.
             ended = ("succeeded", "partial", "missing") if task.state in TERMINAL else ()
             return {row.name: row.warnings for row in task.streams if row.state in ended}
 
         # Without a state folder, only the sinks can tell that an earlier call has copied a stream.
         request = self._call.node.request
         identities = [sink.identity for sink in self._call.list_sinks() if sink.identity]
-        # An identity has a `run` only if an incremental run has begun there.
+        # An identity has a `run` only if an incremental run has begun there. If the earlier calls have only
+        # replaced the rows, this is the first append, upsert or incremental run, and its warnings are new.
         has_added = any(identity.run if self._call.is_incremental else identity.keeps_rows for identity in identities)
         if self._call.job.adds_records and not has_added:
             return {}

@@ -61,7 +61,10 @@ class TargetCopier(Copier):
         return report
 
     async def _prepare_run(self) -> None:
-        """Continue an interrupted full copy, which then skips the targets that it has published."""
+        """Create or update the task, apply the options of this call, and start a run or resume the open one.
+
+        Only an interrupted full copy of the same targets is resumed. It then skips the targets that it has published.
+        """
         if (reader := self._call.node.find_task()) is None:
             await self._call.node.submit_task()
         elif reader.effective.raw != self._call.job.task.data:
@@ -73,6 +76,7 @@ class TargetCopier(Copier):
             self._call.node.reload_targets()
         if self._call.options.accept_new:
             self._call.node.accept_all_columns()
+            # With a state folder, the starter warns of the accepted columns by name. A new folder does not know them.
             if (
                 reader is None
                 and self._call.hides_fields
@@ -84,13 +88,15 @@ class TargetCopier(Copier):
         is_open = reader is not None and reader.describe_task().state not in TERMINAL
         request = self._call.node.open_task().live_task.find_next_request()
         has_same_targets = request is None or request.targets == self._call.options.targets
+        # An incremental copy needs no resuming, because each target continues from its cursor in the sink.
         reads_anew = self._call.is_incremental or self._call.options.full_refresh or self._call.options.reload
         self.result.resumed = is_open and has_same_targets and not reads_anew
         if not self.result.resumed:
             await self._starter.start_next_run()
         elif request:
             report = await self._ask_sink(InspectTargetsJob(compares_list=True))
-            if InspectTargetsJob.read_result(report).has_new_list:  # the run holds its list fixed, but a retry reads it
+            # The list has changed since the interruption. A run keeps its original list, but a retry reads it again.
+            if InspectTargetsJob.read_result(report).has_new_list:
                 retry = RetryRun(self._starter.name_run("retry"), request.run, request.targets)
                 await self._call.node.write_commands([AbandonRun(request.run), retry])
 
@@ -113,17 +119,18 @@ class TargetCopier(Copier):
         fact = merge.pick_run_fact(self._call.node.open_task().facts.runs[task.run.id].facts)
         totals = (fact and fact.totals.targets) or TargetTotals()
         failed = await self._list_failed_targets() if totals.failed else []
-        if (
-            self._call.options.targets and totals.listed
-        ):  # the totals also count the others, as their last run left them
+        # With `--target ID`, the totals also count the other targets, as their last run left them.
+        if self._call.options.targets and totals.listed:
             chosen = len(self._call.options.targets)
             totals = replace(totals, listed=chosen, succeeded=chosen - len(failed), failed=len(failed))
         self.result.targets = totals.succeeded
 
+        # If the run has failed because of its targets, their errors are reported below, in place of the run's error.
         if task.state != "failed" or not totals.failed:
             self._finish_run(task, code if task.state == "failed" else "")
         if totals.failed:
             self._report_failures(totals, failed)
+        # The list could not be read. The run has only warned of that, but the command reports it as its error.
         if totals.list_error:
             self.result.warnings = [text for text in self.result.warnings if not text.endswith(totals.list_error)]
             raise CopyFailed(f"the previous list of targets was used: {totals.list_error}", "targets")

@@ -37,6 +37,7 @@ class TargetsDisplay(StatusDisplay):
         """Print each new problem once, announce when all targets have loaded or failed, and update the status line."""
         self.print_retry(retried)
         run = self._node.open_task().live_run
+        # If no run is open, or it has no totals yet, the last known ones stay.
         totals = self.totals = (run and run.shards.sum_totals().targets) or self.totals
 
         problems = [*self._node.alerts, *(f"target {name}: {error}" for name, error, _ in totals.errors)]
@@ -45,7 +46,7 @@ class TargetsDisplay(StatusDisplay):
         for text in dict.fromkeys(problems):
             if text not in self._printed:
                 self.print_problem(f"warning: {text}")
-        self._printed = problems
+        self._printed = problems  # a problem that ends and returns is printed again
 
         share = f"{totals.succeeded:,} of {format_count(totals.listed, 'target')}"
         if totals.succeeded and totals.succeeded + totals.failed == totals.listed and not self.has_caught_up:

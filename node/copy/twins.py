@@ -13,19 +13,25 @@ from plugins.traits import get_traits
 
 
 def find_twin_name(call: CopyCall) -> str:
-    """Return the name under which the inspected tables know the twin; "" if the call keeps its own."""
+    """Return the task name of the twin, which this call must take; "" if the call keeps its own.
+
+    For example, a nightly `--incremental updated_at` upsert and a weekly full upsert of the same table are twins.
+    """
     sinks = call.list_sinks()
+    # A sink has an `identity` if a call has written there under the present name, which must then stay.
     if call.job.is_named or call.follows or any(sink.identity for sink in sinks):
         return ""
 
     names = set[str]()
     for sink in sinks:
         deletes_by_key = issubclass(call.registry.get_sink(str(sink.table["plugin"])), DeletesByKey)
+        # In these sinks, `on_delete` depends on which name has written the rows. A lake is a Delta or Iceberg table.
         if sink.upserts and (deletes_by_key or get_traits(sink.table).is_lake):
             others = filter(None, map(decode_identity, sink.content.history.others.values()))
             twins = [other for other in others if other.copies_same_rows(call.node.request, call.job.task.spec)]
             names.update(_name_twin(call, twin) for twin in twins)
     names -= {"", call.job.task.name}
+    # All tables are copied under one name, so several candidates count as none.
     return names.pop() if len(names) == 1 else ""
 
 
