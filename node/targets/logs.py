@@ -56,7 +56,17 @@ class LogState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> JobPlugins:
-    """Return the plugins that follow a target. `scoped`: those of `enter_target`. Raises Permanent if it must stop."""
+    """Return the plugins with which the change stream of a target continues at its checkpoint, or starts over.
+
+    Args:
+        task: The plugins of the whole task.
+        target: The target to follow.
+        scoped: The plugins that `enter_target` has returned for it. They are used to read the sink.
+
+    Raises:
+        Permanent: If the rows in the sink are from another job, another address or a later version of the task.
+
+    """
     job = scoped.facts.job
     past = job.past
     assert past is not None
@@ -84,9 +94,11 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
             # The user accepts the new tables and columns, so those that were held back become known ones.
             if names and is_earlier and ACCEPT_NEW_HINT in task.facts.job.hints:
                 names = replace(names.add(BoundNames(names.held_back)), held_back={})
-        # The name of its replication slot depends on this time.
+        # Each call of a command may be a new task. It takes over the creation time of the first call, because the name
+        # of its replication slot depends on that time.
         if job.run_policy.keeps_state_in_sink and identity.is_command:
             past = replace(past, created_ms=(identity.created_ms,))
+        # If the target starts over, `verify_sink` must not refuse the rows that it is about to replace.
         past = replace(past, accept_sink=past.accept_sink or generation > identity.generation)
 
     plugins = enter_target(
@@ -105,7 +117,9 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
     )
     solo = plugins.derive_plugins(replace(plugins.facts.job, key=replace(job.key, kind="solo", shard="0")))
     solo.notices = plugins.notices
-    if scoped.facts.spec.source.get("temporary_slot"):  # it loads again, although nobody may have asked for that
+    # A temporary replication slot ends with its connection, so the tables are loaded again. Unless the user has asked
+    # for a refresh, the sink must then keep the rows that it keeps after a delete.
+    if scoped.facts.spec.source.get("temporary_slot"):
         solo.buffer_facts.is_reload = not _asks_for_refresh(job)
     return solo
 
@@ -119,6 +133,8 @@ def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogStat
     is_new_run = stored is None or state.load_ms > stored.load_ms  # what the user has asked of a run applies once
     is_asked = is_new_run and _asks_for_refresh(job)
 
+    # The rows are from a copy that followed no log, or from another job with the same name. There is no checkpoint to
+    # continue, so the target stops unless a refresh or an edit replaces them.
     if stored is None or not is_own:
         is_edited = is_own and bool(job.generation)  # an edit has made it follow the log
         refreshes = is_asked or is_edited
@@ -131,15 +147,19 @@ def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogStat
             content=None,
         )
 
-    if not job.run_policy.tracks_edits:
+    if not job.run_policy.tracks_edits:  # a command
         intent = _describe_intent(refreshes=is_asked, accepts_sink=False)
         past = _recall_command_past(scoped, identity)
         is_outdated = False
     else:
         is_reset = (state.task_generation, state.reset) != (stored.task_generation, stored.reset)
+        # The sink knows a later refresh than the mesh, as after a restore of the mesh. Only a new refresh goes on then.
         is_outdated = state.task_generation < stored.task_generation or state.reset < stored.reset
+        # `--accept-sink` counts only if the request names this target.
         is_accepted = is_new_run and job.past.accept_sink and job.target in job.targets
         intent = _describe_intent(refreshes=is_reset, accepts_sink=is_asked if is_outdated else is_accepted)
+        # The list gives the target another address. If the template differs, the user has edited the task's source, and
+        # has decided then whether the checkpoints stay.
         has_moved = state.address != stored.address and state.template == stored.template
         past = _describe_past(identity, CursorState.ADVANCED, SourceState.MOVED if has_moved else SourceState.SAME)
     return PlanFacts(

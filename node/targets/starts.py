@@ -126,6 +126,7 @@ class KnownTable:
     # ---- the facts
 
     def _gather_facts(self) -> PlanFacts:
+        """Compare the plan of this run with the state that the last one has left in the sink."""
         job = self._facts.job
         stream = self._stream
         state = job.stream_states[stream.name]
@@ -135,8 +136,10 @@ class KnownTable:
         # The user confirms the edit of a task. A command just comes with other options, which must not drop a history.
         compares_rules = not job.run_policy.tracks_edits and state.plan.mode != "full"
         has_other_rules = compares_rules and stream.rules_hash != state.plan.rules_hash
+        # The plan has a new generation if an edit makes the earlier rows invalid, such as a new cursor column.
         is_edited = stream.generation != state.plan.generation and not has_other_rules
         has_moved = has_other_rules or (has_cursor and self._has_other_source())
+        # The user has refreshed just this target. That replaces even the rows of a later version of the task.
         is_refreshed_alone = job.target_resets.get(job.target, 0) > state.plan.reset
 
         intent = Intent(
@@ -159,6 +162,7 @@ class KnownTable:
             past=past,
             owner=Owner.NAMESAKE if self._name_other_copy() else Owner.THIS_JOB,
             generation=find_known_generation(job, stream, state),
+            # The task's generation went back, as when it was deleted and submitted again under the same name.
             is_ahead=self.identity is not None and state.plan.task_generation > job.generation,
             content=None,
         )
@@ -198,7 +202,15 @@ class KnownTable:
         return bool(now.database) and (self.before.database, self.before.reading) == (now.database, now.reading)
 
     def _name_other_copy(self) -> str:
-        """Find the rows about which a command could not ask before it began. Returns "list", "copy" or ""."""
+        """Check whether another `collect copy` has written the rows with this target's id.
+
+        A command normally asks about such rows before its run. This finds the cases that it could not see then.
+
+        Returns:
+            The word for the error message, or "" if there is no conflict. "list": another list of targets has used the
+            same id for another source. "copy": the rows are from another command, or this one might lose some of them.
+
+        """
         job = self._facts.job
         identity = self.identity
         has_rows = self.before.stream.published_with_records
@@ -206,6 +218,7 @@ class KnownTable:
             return ""
 
         refreshes = bool(job.stream_resets)
+        # For example, two lists of customers both have the id 1, each for a database of its own.
         if self.before.listing != self.now.listing and self._has_other_source() and not refreshes:
             return "list"
 
@@ -213,7 +226,9 @@ class KnownTable:
         row_filter = hash_filter(narrow_spec(self._facts.spec, self._stream, self._facts.registry))
         has_more_rows = identity.keeps_rows or identity.row_filter != row_filter
         drops_rows = has_more_rows and self._stream.mode == "full" and not refreshes
+        # Another command may reach the same database at another address, which is no conflict.
         is_other_request = identity.request != job.past.request and not self._is_same_database()
+        # If the status of the target names the table, the command has already seen these rows before its run.
         return "copy" if not self.is_listed and (is_other_request or drops_rows) else ""
 
     # ---- the answer

@@ -38,12 +38,14 @@ def decide_start(facts: PlanFacts | SinkFacts) -> TableStart:
 
 
 def _decide_plan(facts: PlanFacts) -> TableStart:
+    """Decide where the run begins to read, and in which generation it writes."""
     intent = facts.intent
     past = facts.past
     content = facts.content
 
     if other_writer := _find_other_writer(facts):
         return TableStart(StartAction.REFUSE, other_writer)
+    # A refresh is the way out of the refusals below, such as a changed key, so it comes before them.
     if intent.request is Request.REFRESH:
         return _start_over(facts, StartReason.REQUESTED)
     if refusal := _find_refusal(facts):
@@ -51,13 +53,16 @@ def _decide_plan(facts: PlanFacts) -> TableStart:
     if content and _must_roll_back(facts, content):
         return TableStart(StartAction.ROLL_BACK, StartReason.FAILED_REFRESH)
 
+    # This is the first run, or the state of the earlier ones is lost, as when their state folder was deleted.
     if past is None or past.cursor is CursorState.LOST:
         return _start_without_cursor(facts)
+    # Somebody has dropped or emptied the table. Continuing at the cursor would leave the earlier rows missing.
     if content and _is_copy_gone(past, content):
         return _start_without_loss(facts, content, StartReason.COPY_GONE)
     if _is_superseded(facts, past):
         return _start_without_cursor(facts)
 
+    # A plain `collect copy` makes a new copy each time, so it has no earlier rows for a reload to keep.
     if intent.request is Request.RELOAD and intent.is_one_off:
         return _start_over(facts, StartReason.REQUESTED)
     if intent.request is Request.RELOAD:
@@ -112,29 +117,33 @@ def _is_superseded(facts: PlanFacts, past: KnownPast) -> bool:
 
 
 def _start_without_cursor(facts: PlanFacts) -> TableStart:
-    """All rows are read. Decide whether they replace those of the table, or join them."""
+    """Decide whether a run without a cursor, which reads all rows, replaces the rows of the table or adds to them."""
     intent = facts.intent
     content = facts.content
     reason = StartReason.NO_CURSOR
 
+    # A plain `collect copy` replaces the rows in any case, and so does `--write-mode replace`.
     if intent.is_one_off or (content and content.is_replaced and content.has_rows):
         return _start_over(facts, reason)
     if intent.request is Request.RELOAD:
         return _keep_rows(facts, StartAction.RELOAD, reason)
 
-    # A new position in a log needs a new generation. Only the first load can join the rows of others.
+    # A change stream without a position needs a new generation. The exception is its first load with a stated write
+    # mode, such as `--write-mode upsert`, which keeps the rows that others have put into the table.
     if intent.reading is Reading.LOG:
         joins_table = intent.states_mode and facts.owner is Owner.NOBODY
         return _keep_rows(facts, StartAction.RELOAD, reason) if joins_table else _start_over(facts, reason)
 
-    if content is None:  # nobody can confirm that an append stores the rows twice
+    if content is None:  # a task or a target: no user is there to confirm that an append stores the rows twice
         if intent.appends:
             return TableStart(StartAction.REFUSE, reason)
         return _keep_rows(facts, StartAction.RELOAD, reason)
 
+    # Starting over loses nothing here, for example because the table is empty or holds a plain copy of this source.
     # A full append or upsert reads all rows each time, so it normally gains nothing from a new generation.
     if content.is_expendable and (intent.reading is Reading.INCREMENTAL or content.has_generation_conflict):
         return _start_without_loss(facts, content, reason)
+    # The user has set `incremental.start` to the table's highest cursor value, so that no row is appended twice.
     if intent.appends and content.ends_at_start:
         return _keep_rows(facts, StartAction.CONTINUE, StartReason.GIVEN_START)
     return _keep_rows(facts, StartAction.RELOAD, reason)
@@ -208,12 +217,14 @@ def _decide_with_sink(facts: SinkFacts) -> TableStart:
 
 
 def _find_unknown_writes(facts: SinkFacts) -> StartReason | None:
-    """Return why the sink has rows that the plan has not reckoned with; None if it has none."""
+    """Return the conflict if the sink has writes that were unknown when the run was planned; None if there is none."""
     run = facts.run
-    # A run that continues a bookmark has its past from the sink, whoever has written that.
+    # A run that continues a bookmark has read its cursor from the sink, so the cursor fits the rows there. It does not
+    # matter who wrote them, such as an earlier `collect copy` in another container.
     if facts.bookmark is BookmarkState.CONTINUED and facts.history is not HistoryState.LATER_VERSION:
         return None
 
+    # Two calls of one command have overlapped, and the other has published the rows after this run's cursor.
     if facts.bookmark is BookmarkState.MOVED and not run.is_full:
         return StartReason.OVERTAKEN
     if facts.owner is Owner.NAMESAKE:
@@ -222,6 +233,8 @@ def _find_unknown_writes(facts: SinkFacts) -> StartReason | None:
         return StartReason.SINK_AHEAD
     if facts.history is HistoryState.MISSED_EDIT:
         return StartReason.MISSED_EDIT
+    # The mesh has forgotten a run, as after a restore of the mesh. Repeating it does harm only if its rows would be
+    # stored twice.
     if facts.history is HistoryState.AHEAD and not (run.is_full or run.deduplicates):
         return StartReason.UNKNOWN_RUN
     return None

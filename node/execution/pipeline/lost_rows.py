@@ -126,7 +126,12 @@ class TableReview:
     # ---- the facts
 
     async def _inspect_table(self) -> RowLoss:
-        """Return what the table has lost, and set `_highest` if it was restored. Only a suspicion leads to a scan."""
+        """Return what the table has lost, and set `_highest` if it was restored.
+
+        The sink has counted the rows, and has looked up the newest ones of the last run by their keys (the marks).
+        Finding the highest cursor value may scan the table, so that is done only if a restore is suspected, or if there
+        are no marks to rule it out.
+        """
         check = self.check
         cursor = self._facts.job.cursor
         if self.pending:
@@ -134,6 +139,7 @@ class TableReview:
         if check.loss and not check.has_rows:
             return RowLoss.EMPTIED
 
+        # A lower count alone means that old rows were deleted, as by a retention job. A restore loses the newest ones.
         by_count = RowLoss.ERASED if check.loss else RowLoss.NONE
         lacks_newest = self.went_back or self._has_lost_marked_row()
         # The last run has left no marks, as those of version 3.1.0 do, so an upsert compares with its cursor instead.
@@ -146,6 +152,7 @@ class TableReview:
         if compares_cursor and not lacks_newest:
             # In doubt, an append stops: once it has added newer rows, nothing shows where the gap begins.
             lacks_newest = self._appends if highest is None else not _reaches_cursor(highest, cursor)
+        # Reading again from the highest value could leave a gap, for example if another job has written that value.
         if not self._is_end_of_own_rows(highest):
             highest = None
 

@@ -81,8 +81,8 @@ def _can_take_over(facts: JobFacts) -> bool:
 
 
 def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -> OtherWriter | None:
-    """Return a task to whose rows the job must not add its own. A sink refuses an exclusive job by itself."""
-    if is_exclusive(facts, index):
+    """Return the first of `writers` whose table the job must not add rows to; None if it may share the table."""
+    if is_exclusive(facts, index):  # it replaces the rows or follows a log, and the sink checks such a job by itself
         return None
 
     job = facts.job
@@ -92,6 +92,8 @@ def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -
         # A legacy identity has no tenant. An upsert could join any table then, so that alone does not stop one.
         if upserts and not writer.tenant:
             continue
+        # Tenants never share a table. A table of sites or targets, or of a task that replaces its rows or follows a
+        # log, is shared only if the user has run this task with `--accept-sink`.
         if writer.has_other_tenant(facts) or ((writer.is_scope or writer.needs_own_table) and not is_accepted):
             return writer
     return None
@@ -100,26 +102,31 @@ def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -
 async def find_other_owners(
     plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
 ) -> OtherOwners | None:
-    """Return None if the sink has no other writers, or if the job simply joins them."""
+    """Find the tasks that keep the job out of its sink, or the deleted tasks from which it may take the sink over.
+
+    Returns None if the sink has no other writers, or if the job simply shares the table with them.
+    """
     facts = plugins.facts
     writers = await _read_other_writers(plugins, index, sink, task, history)
     if not writers:
         return None
 
     obstacle = find_obstacle(facts, index, writers)
-    # The sink would refuse this too, but it knows neither the name of the other task nor whether it still exists.
+    # The job would replace the rows of another task. The sink would refuse this too, but it knows neither the name of
+    # that task nor whether it still exists.
     if is_exclusive(facts, index) and _can_take_over(facts) and (await sink.read_content(task)).has_records:
         obstacle = writers[0]
+    # Even without an obstacle, a confirmed refresh takes the table over if its writers are deleted, as after a rename.
     if not (obstacle or may_take_over(facts)):
         return None
 
     known = {writer.task: await _look_up_writer(plugins, writer) for writer in writers}
-    is_list_complete = len(writers) < MAX_LISTED_WRITERS
+    is_list_complete = len(writers) < MAX_LISTED_WRITERS  # otherwise a writer that is not listed may still exist
     are_deleted = is_list_complete and all(writer.is_deleted for writer in known.values()) and _can_take_over(facts)
     if not (obstacle or are_deleted):
         return None
 
-    if obstacle and is_exclusive(facts, index):  # each of them is in the way, so name one that remains
+    if obstacle and is_exclusive(facts, index):  # each of them is in the way, so prefer one that is not deleted
         obstacle = min(known.values(), key=lambda writer: writer.is_deleted)
     elif obstacle:
         obstacle = known[obstacle.task]
@@ -188,7 +195,7 @@ async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiabl
         return
 
     is_last_writer = len(deleted) == len(others) and len(writers) < MAX_LISTED_WRITERS
-    if not (await sink.read_content(task)).has_records:
+    if not (await sink.read_content(task)).has_records:  # the user has emptied the table, as the remedy below says
         if is_last_writer:
             await sink.take_over(task)
         return
@@ -197,6 +204,7 @@ async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiabl
     remedy = "other tasks still do, so choose another table"
     if is_last_writer:
         remedy = f"to replace all rows, empty the table and {facts.suggest_rerun(stream=facts.stream_name)}"
+    # An upsert can still update its rows by key. An append has no way to replace them.
     if facts.spec.sink[index].get("mode") != "upsert":
         raise Permanent(f"an append cannot start over, because {cause}; {remedy}", code="table-taken")
     notice = Notice(FORMER_WRITER_NOTICE, facts.stream_name)

@@ -108,17 +108,22 @@ async def verify_sink(
         await settle_former_writers(plugins, index, sink, task)
     if has_mask_keys(facts):
         await _bind_mask_keys(plugins, index, sink, state, past)
+    # `on_delete` must know whether the source was restored from a backup, and is now behind the published rows.
     if state.history.run and isinstance(sink, Sink):
         await compare_highest_values(plugins, index, sink)
         await clear_settled_rewind(plugins, index, sink, state.identity.provenance if state.identity else None)
     _trace_provenance(plugins, index, state)
+
     identity = msgspec.structs.replace(build_identity(plugins, index, past), reread=reread)
-    if state.identity and facts.spec.sink[index].get("mode") != "upsert":  # the rows stay until the run is published
+    # Except in an upsert, the earlier rows stay as they are until the run is published. So their fingerprint stays too:
+    # if the run fails, the next copy can still notice that somebody has edited them.
+    if state.identity and facts.spec.sink[index].get("mode") != "upsert":
         known = state.identity
         identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
     if job.replaces and job.mode == "incremental" and await _has_stale_rows(facts, index, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
         plugins.notices.warn(describe_stale_rows(facts))
+    # A command is starting over. If that fails, its next call returns to the identity of the published rows.
     if job.run_policy.keeps_state_in_sink and state.history.run and state.history.generation < job.generation:
         identity = msgspec.structs.replace(identity, before_refresh=await _recall_published_identity(sink, task, state))
 
@@ -161,7 +166,10 @@ async def _choose_reread(job: Job, findings: SinkFindings, start: TableStart) ->
 
 
 def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkState) -> Provenance | None:
-    """Continue the provenance in a sink, and keep it for `build_identity`. None: the job needs none."""
+    """Update the record of where an upsert's rows came from, by which `on_delete` decides whether it may remove them.
+
+    The result is also kept in `plugins.provenances` for `build_identity`. Returns None if the job needs no record.
+    """
     facts = plugins.facts
     history = sink.history
     identity = sink.identity
@@ -171,13 +179,15 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkState) -> Prove
     if not (may_have_cursor and needs_provenance(facts, index)):
         return None
 
+    # The table has published rows but no record, as when a task without a cursor or an older release wrote them. The
+    # transforms, and the bookmarks of a command, show whether they came from the same source.
     if before is None and identity and history.run:
         draft = get_draft(facts.job)
         copied = {bookmark.rows for bookmark in decode_bookmarks(history.bookmarks).values()}
         is_same = identity.transforms == hash_transforms(facts.spec) and (not draft or copied <= {"", draft.rows})
         before = infer_provenance(facts, index, history, had_cursor=bool(identity.run), is_same_source=is_same)
 
-    if before and sink.doubt:
+    if before and sink.doubt:  # somebody may have inserted rows by hand
         before = suspect_added_rows(before, history, sink.doubt)
 
     plugins.provenances[index] = advance_provenance(before or Provenance(), plugins, index, history)
@@ -205,6 +215,7 @@ async def _alert_of_other_rows(
     facts = plugins.facts
     job = facts.job
     history = state.history
+    # A mirror applies the deletes of a log by key. Either the other job is one, or this job is.
     is_mirror = facts.follows_log and not identity.keeps_rows
     if _joins_mirror(history) or (history.others and is_mirror):
         await plugins.notices.raise_alert(
@@ -214,11 +225,13 @@ async def _alert_of_other_rows(
 
     # This run appends from its cursor, and is not the one that the sink has published last.
     repeats = job.mode != "full" and not deduplicates_rows(facts, index) and history.run != job.sink_run
+    # The user may have turned a command into a task. Under another name, the task does not find the command's cursor.
     if repeats and not job.run_policy.keeps_state_in_sink and _has_incremental_command(history):
         await plugins.notices.raise_alert(
             "the sink has rows from an incremental `collect copy` with another name or region, whose cursor this task "
             "does not continue; if both read the same source, these rows are stored twice"
         )
+    # A run has failed after this sink had published it, or the user has accepted a run that the mesh does not know.
     if repeats and has_later_run(job, past, history):
         await plugins.notices.raise_alert(
             f"sink {facts.spec.sink[index]['plugin']} has the rows of run {history.run}, which did not move the "
@@ -325,18 +338,21 @@ def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str)
 
 
 def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bool) -> bool:  # noqa: FBT001 -- a callback
-    """Check that `verify_sink` would only store the identity, for a run of which the sink has no trace.
+    """Check whether a small run may skip `verify_sink`, because that would do nothing but store the identity.
 
-    The mesh may never learn that a plan has refreshed a stream. The next run would then take the table for empty, and
-    leave the rows there that its transforms drop by now. So such a refresh is declined.
+    A sink calls this before it stores and publishes a whole run in one commit; see `node.execution.jobs.small_runs`.
+    It has no trace of that run yet. False is no error: the run then takes the usual steps, including `verify_sink`.
     """
     facts = plugins.facts
     job = facts.job
     assert job.past is not None
 
+    # The mesh may never learn that a plan has refreshed a stream. The next run would then take the table for empty, and
+    # leave the rows there that its transforms drop by now.
     is_refresh = job.mode != "full" and job.replaces and history.run
     if is_refresh and facts.stream_name and facts.spec.transform:
         return False
+    # Other tasks write the table, and that may call for a takeover, a refusal or an alert.
     writers = list_other_writers(history.others)
     if writers and (may_take_over(facts) or find_obstacle(facts, 0, writers) or _joins_mirror(history)):
         return False
@@ -346,30 +362,38 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
 
     identity = decode_identity(history.identity)
     if job.mode != "full" and history.generation == job.generation:
+        # Rows were deleted from the table, or it has a run that did not move the cursor. The user may have to be told.
         is_loss = has_lost_rows and not facts.spec.expect.consumed
         if is_loss or has_later_run(job, job.past, history):
             return False
+        # The last run has not recorded its newest rows, so finding a restore may need a query of the table.
         if identity and not identity.keeps_marks and facts.choose_marked_field(0):
             return False
-    if find_pending_reread(job, history, identity):
+    if find_pending_reread(job, history, identity):  # an earlier run has found a gap that is still open
         return False
 
+    # The sink may know of a mask key that the job does not, if a node died before it could report the key.
     stored = identity.mask_keys if identity and identity.generation == job.generation else ()
     knows_keys = not stored or set(stored) <= set(list_bindings(plugins, facts.stream_name))
     state = SinkState(history=history, identity=identity, has_leftovers=False, missing="", doubt=None)
     provenance = _trace_provenance(plugins, 0, state)
-    if provenance and provenance.tracks_keys:
+    if provenance and provenance.tracks_keys:  # the sink must be told to record the run's keys, for `on_delete`
         return False
     start = decide_start(compare_with_sink(facts, 0, state, owners=None, rows=None))
     return knows_keys and start.action is StartAction.CONTINUE
 
 
 async def recover_sink_bindings(plugins: JobPlugins) -> None:
-    """Before a run binds its mask keys, take those that only its unchecked sink may know."""
+    """Read from the sink which mask keys its rows were hashed with, so that the run notices a changed key.
+
+    `verify_sink` normally does this. A small run masks its rows before its sink is checked, and so calls this first.
+    """
     facts = plugins.facts
     past = facts.job.past
     if past is None or not has_mask_keys(facts):
         return
+    # The sink is read only if the mesh may lack a binding. An earlier attempt at a run without a plan (`solo`) may have
+    # died before it reported one. Or the table may keep rows from runs that the mesh does not know.
     if facts.job.key.kind == "solo" or (facts.keeps_deleted_rows(0) and (past.accept_sink or not past.last_run)):
         history = await read_hashed_history(plugins, 0)
         if identity := decode_identity(history.identity):
@@ -423,9 +447,13 @@ async def require_shards(
     past = facts.job.past
     if past is None or not reported:
         return
+    # With a queue, only the last sink is certain to be at the reported position: after a crash, an earlier one may be
+    # ahead. And with `--accept-sink`, the user has chosen to go on without the records that are lost.
     if not facts.replayable and (past.accept_sink or index < len(facts.spec.sink) - 1):
-        return  # with a queue, only the last sink is certain to be at the reported position
+        return
 
+    # Commits are lost if, for example, the sink was restored during the run. What is left of such a shard is discarded,
+    # so that it can run again from its start.
     positions = await sink.verify_shards(facts.build_sink_context(index), list(reported), discard=facts.replayable)
     positions = {shard: facts.checkpoints.decrypt(stored) for shard, stored in positions.items()}
     lost = [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]

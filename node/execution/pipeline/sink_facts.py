@@ -84,7 +84,7 @@ class SinkFindings:
 async def gather_sink_facts(
     plugins: JobPlugins, index: int, sink: Verifiable, task: str, *, may_rewind: bool, has_taken_over: bool
 ) -> SinkFindings:
-    """Read the sink `index`, for a job that has a `past`.
+    """Read what `decide_start` must know about the sink `index`. The job must have a `past`.
 
     If missing rows are accepted, the sink notes its new count. The job adopts the time zones of the table.
 
@@ -104,7 +104,9 @@ async def gather_sink_facts(
     history = await sink.read_history(task)
     identity = await _find_identity(job, past, sink, task, history)
 
+    # Lost rows matter only to a run that adds to the published ones, because its cursor would skip them.
     continues = _continues_published_rows(job, past, history, identity)
+
     # Missing rows are no conflict if the user has accepted the sink, if another program removes them on purpose
     # (`consumed`), or if `collect copy` (which has `bookmarks`) continues no earlier run.
     accepts = past.accept_sink or facts.spec.expect.consumed or bool(job.bookmarks and not past.last_run)
@@ -113,7 +115,7 @@ async def gather_sink_facts(
     # This must come before the rows are accepted, which overwrites their recorded count.
     doubt = await _check_untracked_rows(facts, index, sink, history, identity, check)
     missing = check.loss if check else ""
-    if continues and check is None:
+    if continues and check is None:  # the newest rows were not looked up, so use the sink's general check
         missing = await _find_missing_records(facts, plugins.notices, sink, task, accept=accepts)
 
     has_leftovers = identity is None and await _has_leftovers(facts, index, sink, past)
@@ -121,7 +123,7 @@ async def gather_sink_facts(
 
     owners = None if has_taken_over else await find_other_owners(plugins, index, sink, task, history)
     review = None
-    if owners is None:
+    if owners is None:  # otherwise the run is refused, or takes the table over and gathers the facts again
         await plugins.get_time_zones(index).adopt_history(history)  # the stored cursor values are in these zones
         if check:
             review = _begin_review(plugins, index, sink, state, check, may_rewind=may_rewind)
@@ -401,14 +403,20 @@ async def _check_untracked_rows(
     identity: TaskIdentity | None,
     check: RowCheck | None,
 ) -> Doubt | None:
-    """Return a doubt if rows may have been inserted by hand, which a first `on_delete` would take for its own.
+    """Check whether rows may have been inserted by hand, which a first `on_delete` would take for its own and delete.
 
     The sink records the keys of a job only once that has had both a cursor and `on_delete`. Until then, only a count
     above that of the last publish shows such rows, and each publish overwrites that count.
+
+    Returns:
+        "added-rows" if the count has grown, "uncounted" if no count can tell, and otherwise None. Either doubt keeps
+        `on_delete` from removing rows; see `provenance`.
+
     """
     if not (identity and history.run and isinstance(sink, TracksNewestRows)):
         return None
     before = identity.provenance or Provenance()
+    # The sink already knows which keys are the job's, or the job could never delete by comparing keys.
     if before.tracks_keys or not (needs_provenance(facts, index) and can_delete_by_key(facts, index)):
         return None
 
