@@ -465,7 +465,7 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
     draft, job = _prepare_saved_task(arguments, connections, registry)
 
     # A sink knows a copy by its name, so use the one that the command uses. The command adds a digest if the copy has
-    # a `topic_prefix`, or if another job has the default name; see `Copier._needs_own_name`. The folder "node" exists
+    # a `topic_prefix`, or if another job has the default name; see `Follower._needs_own_name`. The folder "node" exists
     # if a call under that name has left its state.
     unique = job.derive_unique_job()
     is_new_and_unnamed = not (job.is_named or (job.folder / "node").exists())

@@ -109,7 +109,7 @@ def test_the_copy_follows_deletes_with_any_key(postgresql: str, sink: str, reque
 
     for table in KEYS:
         run_psql(shop, f"DELETE FROM {table} WHERE hashint4(n) % 2 = 0 AND n < 1200")
-    assert run_night(shop, url, *UPSERT, *CURSOR, *DELETE) == []
+    assert run_night(shop, url, *UPSERT, *CURSOR, *DELETE, "--set", "expect.hold_deletes_percent=90") == []
     for table in KEYS:
         assert read_table(table) == list(map(int, run_psql(shop, f"SELECT n FROM {table} ORDER BY n"))), table
 
