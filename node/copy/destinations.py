@@ -52,7 +52,7 @@ def has_rows_of_others(job: CopyJob, sink: InspectedSink) -> bool:
 def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
     """Say what a destination holds, as this job sees it.
 
-    A log, such as a Kafka topic, is only appended to. The messages of others are never touched, so they do not count.
+    A log, such as a broker's topic, is only appended to. The messages of others are never touched, so they do not count.
     """
     # The inspection sees only the work folder of a single file such as `out.csv`, so check the file itself.
     if destination := _find_unbuilt_file(job, sink):
@@ -281,7 +281,7 @@ class Destinations:
 
     def _offer_remedy(self, stream: str, sink: InspectedSink, write: PlannedWrite) -> str | None:
         """Return the alternative that is shown with the question about this destination, if there is one."""
-        # `--follow` into a broker such as Kafka, where an earlier copy under this name has written already.
+        # `--follow` into a message broker, where an earlier copy under this name has written already.
         if self._follows and sink.is_log and not get_traits(sink.table).is_file:
             return "to continue the earlier copy, repeat its options; to run beside it, add --set name=NAME"
         if self._follows:

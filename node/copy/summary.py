@@ -89,7 +89,7 @@ class CopySummary:
 
         differences = OmissionsJob.read_result(report)
         # An export is a single table (the stream "") written to a sink without tables, such as users.csv, or any copy
-        # into a log, such as Kafka.
+        # into a log, such as a broker's topic.
         is_export = "" in copied and not any(find_table_option(sink["plugin"]) for sink in spec.sink)
         is_export |= all(sink.is_log for sink in self._call.list_sinks())
         self._call.result.left_out = {} if is_export else differences.left_out  # nobody expects an index in a file
