@@ -56,7 +56,8 @@ async def wait_for_hints(node: Node, *ids: str) -> None:
 async def test_two_meshes_name_each_other_and_an_unused_node_joins(mesh: NetMesh, tmp_path: Path) -> None:
     a, b = mesh.nodes
     key_file = tmp_path / "new.key"
-    subprocess.run([COMMAND, "--new-key", key_file], check=True)  # so `a` founds a mesh, and does not wait for one
+    # With a new key, `a` founds a mesh, and does not wait for one.
+    await asyncio.to_thread(subprocess.run, [COMMAND, "--new-key", key_file], check=True)
     await b.start()
     await a.start("--key-file", str(key_file))
     await wait_for_hints(b, "meshes")

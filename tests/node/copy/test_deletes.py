@@ -131,7 +131,7 @@ def test_documents_are_listed_whatever_their_filter(sink: str, request: pytest.F
     for name in ids:
         shop[name].delete_many({"n": {"$mod": [2, 0]}})
         shop[name].update_one({"n": 1}, {"$set": {"open": False}})
-    assert run_night(*job, *DELETE) == []
+    assert run_night(*job, *DELETE, "--set", "expect.hold_deletes_percent=90") == []
     assert {name: read_table(name) for name in ids} == {name: list(range(1, 300, 2)) for name in ids}
 
 
