@@ -52,7 +52,7 @@ def has_rows_of_others(job: CopyJob, sink: InspectedSink) -> bool:
 def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
     """Say what a destination holds, as this job sees it.
 
-    A log, such as a broker's topic, is only appended to. The messages of others are never touched, so they do not count.
+    A log, such as a topic, is only appended to. The messages of others are never touched, so they do not count.
     """
     # The inspection sees only the work folder of a single file such as `out.csv`, so check the file itself.
     if destination := _find_unbuilt_file(job, sink):
