@@ -21,9 +21,13 @@ PAUSES = (
 
 @pytest.fixture(autouse=True)
 def _surroundings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each test runs in a folder of its own, which is the user's home as well. Nothing waits for long."""
+    """Each test runs in a folder of its own, which is the user's home as well."""
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     for pause in PAUSES:
         monkeypatch.setattr(pause, 0.02)
 

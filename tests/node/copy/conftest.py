@@ -11,17 +11,16 @@ import msgspec
 import pytest
 
 from collect_node.schema.copy import CopyResult
-from tests.node.cli.conftest import _surroundings, mesh, node
+from tests.node.cli.conftest import _short_pauses, mesh, node
 
-__all__ = ["_surroundings", "mesh", "node"]
+__all__ = ["_short_pauses", "mesh", "node"]
 
 COMMAND = [str(Path(sys.executable).with_name("collect")), "copy"]
 REAL_HOME = Path.home()
 
 
 @pytest.fixture(autouse=True)
-def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, _surroundings: None) -> None:
-    """Runs after `_surroundings`, whose home folder and working folder it replaces."""
+def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith(("PG", "XDG_", "COLLECT_"))]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path / "home"))

@@ -17,14 +17,14 @@ from pathlib import Path
 import msgspec
 
 from node.migrate.databases.record import MigrationReport
-from tests.node.cli.conftest import _surroundings, mesh, node
+from tests.node.cli.conftest import _short_pauses, mesh, node
 from tests.node.copy.conftest import COMMAND, _home, locate_state
 from tests.node.copy.test_servers import run_psql
 from tests.plugins.databases import connect_session
 from tests.support.servers import POSTGRESQL, find_program
 from tests.support.waiting import block_until
 
-__all__ = ["_home", "_surroundings", "mesh", "node"]
+__all__ = ["_home", "_short_pauses", "mesh", "node"]
 
 SHOP = """
     CREATE SCHEMA audit;
