@@ -217,7 +217,6 @@ class Follower(Copier):
 
     _display: FollowDisplay | None = None
     _has_compared = False
-    _printed_notes: Sequence[str] = ()
     _is_restored = False
     """The state folder was rebuilt from the position in the sink."""
     _continues = False
@@ -452,17 +451,7 @@ class Follower(Copier):
             await self._summary.note_differences(task)
             for line in self.result.notes:
                 self._display.print_event(sanitize_text(line))
-            self._printed_notes = list(self.result.notes)
-            self._drop_printed_notes()
         await super()._wait_for_progress(task)
-
-    async def _report(self, task: Task, code: str) -> None:
-        await super()._report(task, code)
-        self._drop_printed_notes()
-
-    def _drop_printed_notes(self) -> None:
-        if self._call.options.prints_summary:
-            self.result.notes = [line for line in self.result.notes if line not in self._printed_notes]
 
     def _create_display(self) -> FollowDisplay:
         if self._display is not None:

@@ -73,7 +73,6 @@ class CopyOptions:
         confirm: Asks about losses, and raises CopyFailed unless the user agrees. Its second argument says that only a
             write mode is missing. None: the user has agreed already, and is not told.
         yes: The user has agreed to every loss, so `confirm` only prints them.
-        prints_summary: The caller prints the notes of the result, so it must not get those that were printed already.
         streams: The only tables of a change stream to which `full_refresh` applies.
         targets: The ids of the only targets to copy.
         bare_patterns: The patterns of `--table`, if the user has named no schema.
@@ -86,7 +85,6 @@ class CopyOptions:
     shows_progress: bool
     yes: bool = False
     is_quiet: bool = False
-    prints_summary: bool = False
     accept_new: bool = False
     streams: Sequence[str] = ()
     targets: tuple[str, ...] = ()

@@ -86,7 +86,6 @@ def run_copies(
     reload: bool,
     accept_new: bool = False,
     quiet: bool = False,
-    prints_summary: bool = False,
 ) -> int:
     """Copy, fill in the result, and return the exit code. Raises BrokenPipeError if standard output is closed."""
     tune_arrow()  # a plugin may import pyarrow before the workers are forked
@@ -102,7 +101,6 @@ def run_copies(
         reload=reload,
         shows_progress=sys.stderr.isatty() and not quiet,
         is_quiet=quiet,
-        prints_summary=prints_summary,
         bare_patterns=() if names_schema else tuple(filter(is_stream_pattern, arguments.tables)),
     )
 

@@ -41,7 +41,7 @@ def run_copy_command(
     result = CopyResult(state="failed")
     code = run_copies(
         arguments, result, yes=yes, full_refresh=full_refresh, streams=streams, accept_new=accept_new, reload=reload,
-        targets=targets, quiet=quiet, prints_summary=output == "table",
+        targets=targets, quiet=quiet,
     )  # fmt: skip
     result.seconds = round(time.monotonic() - started, 3)
     if output == "json":
