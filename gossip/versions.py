@@ -25,7 +25,7 @@ Rules for changing a format that is sent or stored:
 
 Only neighbouring versions share a mesh. This version speaks protocol 7, and protocol 6 with version 3.2.0. An older
 node stops when it joins and sees our `oldest`, and so does this node when it joins a mesh that has one
-(`node.runtime.health.StopConditions`). Versions before 3.0.0 fail at the join protocol
+(`node.runtime.stop_conditions`). Versions before 3.0.0 fail at the join protocol
 (`node.mesh.membership.join_server.VERSION`).
 
 A feature that the previous version would mishandle raises `PROTOCOL`, `node.files.FORMAT` and `FORMAT_PROTOCOL`, and is

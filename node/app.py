@@ -46,7 +46,8 @@ from node.mesh.membership.swim_driver import MembershipConfig, NodeCredentials
 from node.mesh.transport.base import BULK_HWM, MAX_BULK_BYTES
 from node.mesh.transport.gate import ZapHandler
 from node.mesh.transport.plane import ZmqPlane
-from node.runtime.health import CHECK_INTERVAL, StopConditions
+from node.runtime.health import CHECK_INTERVAL
+from node.runtime.stop_conditions import StopConditions
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import increment_boot

@@ -1,28 +1,49 @@
-"""Adapts the task of a copy to a mesh, and lists what the mesh needs to run it."""
+"""`--save`: adapts the task of a copy to a mesh, writes it, and lists what the mesh needs to run it."""
 
 import contextlib
+import dataclasses
 import itertools
 import json
 import os
 import shlex
+import sys
 import tomllib
 from pathlib import Path
 
+from collect_node.client.variables import escape_variables
+from collect_node.platform.loops import run_loop
 from collect_node.platform.paths import to_native_path, to_portable_path
+from collect_node.plugin.functions import SOCKET_SUFFIX
+from collect_node.plugin.remedies import use_wording
+from collect_node.plugin.system import CHANGE_EVENTS_OPTION
 from collect_node.plugin.tree import get_fixed_prefix
-from node.copy.arguments import DraftTask, Table, list_endpoint_options, to_task_name
-from node.copy.job import CopyJob
+from collect_node.schema.connections import ConnectionSpec
+from collect_node.schema.losses import Loss
+from node.copy.arguments import (
+    CopyArguments,
+    DraftTask,
+    Table,
+    build_task,
+    list_endpoint_options,
+    to_task_name,
+)
+from node.copy.job import CopyJob, prepare_jobs
+from node.copy.messages import ARGUMENT_WORDING
+from node.copy.session import resolve_addresses
 from node.core.scheduling.eligibility import find_secret_names
 from node.logins.hosts import find_host, list_private_addresses
 from node.logins.local_connections import read_local_connections
 from node.spec import addresses
+from node.spec.addresses import STANDARD_STREAM
 from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
 from node.spec.masks import hides_cursor, list_mask_secrets
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import MARK
 from node.spec.targets import get_list_source
-from node.terminal.failures import CommandError, UsageError
+from node.spec.toml import format_task_file
+from node.terminal.failures import FAILED, CommandError, UsageError
+from node.terminal.inputs import confirm_losses
 from node.terminal.output import print_warning
 from plugins.files.outputs import locate_parts
 from plugins.registry import Registry
@@ -228,3 +249,70 @@ def choose_task_name(file: Path, recorded: str | None) -> str:
     stem = to_task_name(file.stem)
     numbered = (f"{stem:.55}-{number}" for number in itertools.count(2))
     return next(name for name in itertools.chain([recorded, stem], numbered) if name and name not in taken)
+
+
+def _prepare_saved_task(
+    arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry
+) -> tuple[DraftTask, CopyJob]:
+    """The task is a mirror if an earlier call has found change events in its source; see `change_events`."""
+    draft = build_task(arguments, connections, registry)
+    job = prepare_jobs(draft, registry, Path())[0]
+    if job.task.spec.source.get(CHANGE_EVENTS_OPTION):
+        with contextlib.suppress(UsageError):  # as with several topics
+            mirror = build_task(arguments, connections, registry, has_events=True)
+            mirror_job = prepare_jobs(mirror, registry, Path())[0]
+            if (mirror_job.folder / "node").exists():
+                return mirror, mirror_job
+    return draft, job
+
+
+@use_wording(ARGUMENT_WORDING)
+def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
+    """Check the task, write it without its credentials, and say what a mesh needs for it. Raises CommandError."""
+    if arguments.channel:  # the calling Python program sends or receives the rows
+        raise UsageError("save= needs a source that a node can reach; copy the data into a file or a table first")
+    if not arguments.sink or STANDARD_STREAM in (arguments.source, arguments.sink):
+        raise UsageError("--save needs a source and a sink that a node can reach, so neither can be - or a task file")
+    if arguments.limit is not None:
+        raise UsageError("--limit takes a sample, which a mesh does not do; leave out --limit or --save")
+    if any(function.endswith(SOCKET_SUFFIX) for function in arguments.functions):
+        raise UsageError('a task file cannot hold a function; put it into a file, and name it as "file.py:name"')
+
+    registry = Registry.from_entry_points()
+    connections = resolve_addresses(arguments)
+    draft, job = _prepare_saved_task(arguments, connections, registry)
+
+    # A sink knows a copy by its name, so use the one that the command uses. The command adds a digest if the copy has
+    # a `topic_prefix`, or if another job has the default name; see `Follower._needs_own_name`. The folder "node" exists
+    # if a call under that name has left its state.
+    unique = job.derive_unique_job()
+    is_new_and_unnamed = not (job.is_named or (job.folder / "node").exists())
+    if is_new_and_unnamed and (job.topic_prefix or (unique.folder / "node").exists()):
+        job = unique
+
+    has_run = job.name_mark.exists()
+    # An incremental copy keeps its name in any case, because the command may have run on another host.
+    recorded = job.task.name if has_run or job.task.spec.mode == "incremental" else None
+    name = draft.table["name"] if job.is_named else choose_task_name(file, recorded)
+    takeover = list_takeover_steps(job, registry, name, draft.table.get("tenant")) if has_run else []
+    # Build the task again, as if the user had given `--set name=NAME`.
+    if name != draft.table["name"]:
+        arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
+        draft, job = _prepare_saved_task(arguments, connections, registry)
+    if get_traits(job.task.spec.source).is_api and not job.task.spec.targets:  # each target has its own choices
+        run_loop(write_choices(draft, job))
+    steps = list_mesh_steps(draft, relate_paths(draft), file, takeover)
+
+    try:
+        text = escape_variables(format_task_file(draft.table))
+    except ValueError as error:
+        raise UsageError(f"--save: {error}; leave that --set out") from None
+    try:
+        if file.exists() and file.read_bytes() != text.encode():
+            confirm_losses([Loss(effect=f"{file} exists, and would be replaced", rows=0)], yes=yes)
+        file.write_text(text, encoding="utf-8")
+    except OSError as error:
+        raise CommandError(f"--save {file}: cannot be written: {error.strerror}", FAILED) from None
+
+    heading = f"Wrote the task {job.task.name} to {file}. Nothing was copied. To run it on a mesh:"
+    print("\n".join([heading, *steps]), file=sys.stderr)

@@ -17,11 +17,9 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from collect_node.client.task_files import FORMATS
-from collect_node.client.variables import escape_variables
 from collect_node.platform.files import lock_file, open_descriptor
 from collect_node.platform.loops import handle_signal, list_stop_signals, run_loop
 from collect_node.plugin.errors import NOT_ADMITTED
-from collect_node.plugin.functions import SOCKET_SUFFIX
 from collect_node.plugin.remedies import use_wording
 from collect_node.plugin.system import CHANGE_EVENTS_CODE, CHANGE_EVENTS_OPTION
 from collect_node.schema.connections import ConnectionSpec
@@ -47,13 +45,6 @@ from node.copy.messages import (
     format_message,
 )
 from node.copy.samples import apply_limit
-from node.copy.saving import (
-    choose_task_name,
-    list_mesh_steps,
-    list_takeover_steps,
-    relate_paths,
-    write_choices,
-)
 from node.copy.workers import start_workers
 from node.files import CannotStart, OutdatedDirectory
 from node.logins.passwords import MAX_PROMPTS
@@ -61,8 +52,7 @@ from node.logs import keep_only_critical_logs, report_loop_error
 from node.problems import Refused
 from node.spec.addresses import STANDARD_STREAM, get_scheme, split_suffix
 from node.spec.stream_patterns import is_stream_pattern
-from node.spec.toml import format_task_file
-from node.terminal.failures import FAILED, INTERRUPTED, OK, PARTLY, CommandError, UsageError
+from node.terminal.failures import INTERRUPTED, OK, PARTLY, CommandError, UsageError
 from node.terminal.inputs import confirm_losses
 from node.terminal.spec_files import read_specs
 from node.tuning import tune_arrow
@@ -71,7 +61,6 @@ from plugins.caller.registry import build_registry
 from plugins.files.outputs import NO_PARTS
 from plugins.registry import Registry
 from plugins.shared.tables.definitions import abbreviate_names
-from plugins.traits import get_traits
 from state.storage.log import LogDamaged, UnreadableStorage
 
 
@@ -214,7 +203,7 @@ def _confirm_losses(losses: Sequence[Loss], lacks_mode: bool, *, yes: bool) -> N
 
 def _copy_tables(arguments: CopyArguments, options: CopyOptions, scratch: Path, result: CopyResult) -> None:
     """Copy from one address to another. Each table in a folder of files is a copy of its own."""
-    connections = _resolve_addresses(arguments)
+    connections = resolve_addresses(arguments)
     if not (tables := split_by_table(arguments)):
         _copy_addresses(arguments, connections, options, scratch, result)
 
@@ -307,7 +296,7 @@ def _run_jobs_for_source(
     return _run_jobs(prepare(has_events=True), registry, options, result)
 
 
-def _resolve_addresses(arguments: CopyArguments) -> dict[str, ConnectionSpec]:
+def resolve_addresses(arguments: CopyArguments) -> dict[str, ConnectionSpec]:
     return {"source": resolve_address("source", arguments.source), "sink": resolve_address("sink", arguments.sink)}
 
 
@@ -429,70 +418,3 @@ async def run_until_signal(copy: Awaitable[None]) -> None:
         if signal.getsignal(number) is not signal.SIG_IGN:
             handle_signal(number, stop_copy)
     await copy
-
-
-def _prepare_saved_task(
-    arguments: CopyArguments, connections: dict[str, ConnectionSpec], registry: Registry
-) -> tuple[DraftTask, CopyJob]:
-    """The task is a mirror if an earlier call has found change events in its source; see `change_events`."""
-    draft = build_task(arguments, connections, registry)
-    job = prepare_jobs(draft, registry, Path())[0]
-    if job.task.spec.source.get(CHANGE_EVENTS_OPTION):
-        with contextlib.suppress(UsageError):  # as with several topics
-            mirror = build_task(arguments, connections, registry, has_events=True)
-            mirror_job = prepare_jobs(mirror, registry, Path())[0]
-            if (mirror_job.folder / "node").exists():
-                return mirror, mirror_job
-    return draft, job
-
-
-@use_wording(ARGUMENT_WORDING)
-def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
-    """Check the task, write it without its credentials, and say what a mesh needs for it. Raises CommandError."""
-    if arguments.channel:  # the calling Python program sends or receives the rows
-        raise UsageError("save= needs a source that a node can reach; copy the data into a file or a table first")
-    if not arguments.sink or STANDARD_STREAM in (arguments.source, arguments.sink):
-        raise UsageError("--save needs a source and a sink that a node can reach, so neither can be - or a task file")
-    if arguments.limit is not None:
-        raise UsageError("--limit takes a sample, which a mesh does not do; leave out --limit or --save")
-    if any(function.endswith(SOCKET_SUFFIX) for function in arguments.functions):
-        raise UsageError('a task file cannot hold a function; put it into a file, and name it as "file.py:name"')
-
-    registry = Registry.from_entry_points()
-    connections = _resolve_addresses(arguments)
-    draft, job = _prepare_saved_task(arguments, connections, registry)
-
-    # A sink knows a copy by its name, so use the one that the command uses. The command adds a digest if the copy has
-    # a `topic_prefix`, or if another job has the default name; see `Follower._needs_own_name`. The folder "node" exists
-    # if a call under that name has left its state.
-    unique = job.derive_unique_job()
-    is_new_and_unnamed = not (job.is_named or (job.folder / "node").exists())
-    if is_new_and_unnamed and (job.topic_prefix or (unique.folder / "node").exists()):
-        job = unique
-
-    has_run = job.name_mark.exists()
-    # An incremental copy keeps its name in any case, because the command may have run on another host.
-    recorded = job.task.name if has_run or job.task.spec.mode == "incremental" else None
-    name = draft.table["name"] if job.is_named else choose_task_name(file, recorded)
-    takeover = list_takeover_steps(job, registry, name, draft.table.get("tenant")) if has_run else []
-    # Build the task again, as if the user had given `--set name=NAME`.
-    if name != draft.table["name"]:
-        arguments = dataclasses.replace(arguments, settings=(*arguments.settings, f'name="{name}"'))
-        draft, job = _prepare_saved_task(arguments, connections, registry)
-    if get_traits(job.task.spec.source).is_api and not job.task.spec.targets:  # each target has its own choices
-        run_loop(write_choices(draft, job))
-    steps = list_mesh_steps(draft, relate_paths(draft), file, takeover)
-
-    try:
-        text = escape_variables(format_task_file(draft.table))
-    except ValueError as error:
-        raise UsageError(f"--save: {error}; leave that --set out") from None
-    try:
-        if file.exists() and file.read_bytes() != text.encode():
-            confirm_losses([Loss(effect=f"{file} exists, and would be replaced", rows=0)], yes=yes)
-        file.write_text(text, encoding="utf-8")
-    except OSError as error:
-        raise CommandError(f"--save {file}: cannot be written: {error.strerror}", FAILED) from None
-
-    heading = f"Wrote the task {job.task.name} to {file}. Nothing was copied. To run it on a mesh:"
-    print("\n".join([heading, *steps]), file=sys.stderr)

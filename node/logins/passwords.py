@@ -5,9 +5,7 @@ commands use this module. A node never reads these variables and files for a tas
 """
 
 import base64
-import configparser
 import getpass
-import netrc
 import os
 import re
 import stat
@@ -400,6 +398,8 @@ def _read_optional_file(path: str, *, must_be_private: bool = False) -> str:
 
 
 def _read_ini_file(path: str) -> dict[str, dict[str, str]]:
+    import configparser
+
     parser = configparser.RawConfigParser(
         allow_no_value=True, strict=False, delimiters="=", comment_prefixes=tuple("#;!")
     )
@@ -413,6 +413,8 @@ def _read_ini_file(path: str) -> dict[str, dict[str, str]]:
 
 def _read_netrc(host: str, user: str) -> tuple[str, str | None]:
     """Return the user and the password for this host. The entry `default` is ignored: it would go to any server."""
+    import netrc
+
     path = os.environ.get("NETRC") or os.path.expanduser("~/.netrc")  # noqa: PTH111 -- Path raises without a home
     try:
         login, _, password = netrc.netrc(path).hosts.get(host.lower(), ("", "", ""))

@@ -4,5 +4,6 @@
 - `storage`, `compaction`, `promises`, `task_log_file`: what this node keeps on disk
 - `calls`, `handoff`, `sharing`: requests to other nodes, slot transfers, shared records
 - `health`: whether this node may own slots and take tasks
+- `stop_conditions`: when it must stop by itself
 - `events`, `locks`, `quotas`, `settings`, `task_counts`, `task_logs`: what several services need
 """

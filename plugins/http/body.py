@@ -13,14 +13,16 @@ import re
 import zlib
 from codecs import BOM_UTF8 as BOM
 from collections.abc import Callable
-from typing import Any, Literal
-from xml.etree import ElementTree as ET
+from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
 
 from collect_node.plugin.duplicate_keys import has_all_members, has_duplicate_keys
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.nesting import check_json_depth
+
+if TYPE_CHECKING:
+    from xml.etree.ElementTree import Element
 
 BodyFormat = Literal["auto", "json", "jsonl", "csv", "xml"]
 _Constant = Callable[[str], Any]
@@ -151,6 +153,8 @@ def _parse_csv(text: str) -> list[list[str]]:
 
 
 def _parse_xml(body: bytes) -> Any:
+    from xml.etree import ElementTree as ET  # every job imports this module, and few read XML
+
     if b"<!ENTITY" in body:
         raise UnreadableBody("XML with entities of its own, which are not read")
     try:
@@ -160,7 +164,7 @@ def _parse_xml(body: bytes) -> Any:
     return {_strip_namespace(root.tag): _convert_element(root)}
 
 
-def _convert_element(element: ET.Element) -> Any:
+def _convert_element(element: "Element") -> Any:
     fields: dict[str, Any] = {f"@{_strip_namespace(key)}": value for key, value in element.items()}
     for child in element:
         name = _strip_namespace(child.tag)

@@ -99,7 +99,6 @@ def copy_data(
         raise UsageError("--reload cannot be combined with --accept-new; copy with --accept-new first")
 
     from node.cli.copy import summary
-    from node.copy import session
     from node.copy.arguments import CopyArguments
 
     arguments = CopyArguments(
@@ -111,7 +110,9 @@ def copy_data(
     if save is not None and target:
         raise UsageError("--save writes a task for all targets; leave out --target")
     if save is not None:
-        session.save_task(arguments, save, yes=yes)
+        from node.copy.saving import save_task
+
+        save_task(arguments, save, yes=yes)
         return OK
     if sink == "-" and output == "json":
         raise UsageError("--output json and the sink - both need standard output; leave out one of them")

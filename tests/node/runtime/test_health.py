@@ -19,10 +19,10 @@ from node.runtime.health import (
     FitnessTracker,
     HealthIssue,
     LoopLagMeter,
-    StopConditions,
     are_others_fit,
     is_work_port_silent,
 )
+from node.runtime.stop_conditions import StopConditions
 from node.security.keys import BOOT_FILE
 from node.security.roster import RosterEntry
 from node.service import ServiceHost
@@ -198,7 +198,7 @@ def test_a_node_that_cannot_write_its_boot_stops_as_well(
     def full(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("node.runtime.health.increment_boot", full)
+    monkeypatch.setattr("node.runtime.stop_conditions.increment_boot", full)
     conditions._core.replicator.boot_reused = True
     assert conditions.should_stop(joining=False)
     assert "a later life of this node" in (conditions.failure or "")
