@@ -57,7 +57,7 @@ async def test_two_meshes_name_each_other_and_an_unused_node_joins(mesh: NetMesh
     a, b = mesh.nodes
     key_file = tmp_path / "new.key"
     # With a new key, `a` founds a mesh, and does not wait for one.
-    await asyncio.to_thread(subprocess.run, [COMMAND, "--new-key", key_file], check=True)
+    await asyncio.to_thread(subprocess.check_call, [str(COMMAND), "--new-key", str(key_file)])
     await b.start()
     await a.start("--key-file", str(key_file))
     await wait_for_hints(b, "meshes")
