@@ -430,7 +430,7 @@ def jobs_of_nobody() -> list[Patch]:
 @planted
 def keys_of_all_tenants() -> list[Patch]:
     """An idempotency key identifies the same request, whichever tenant uses it."""
-    return [(user_facts, "hash_submit_group", lambda tenant, key, number: hash_submission("", key, number))]
+    return [(user_facts, "hash_submission", lambda tenant, key, number: hash_submission("", key, number))]
 
 
 @planted
