@@ -4,6 +4,7 @@
 bitmap. Only a task with more to record has a `TaskFacts`.
 """
 
+import functools
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -13,6 +14,7 @@ from state.envelope import SegmentId, Writer
 from state.facts import (
     CommandFact,
     EndedShard,
+    FindingGroup,
     LetterFact,
     OutcomeGroup,
     PrunedRunsSummary,
@@ -20,6 +22,7 @@ from state.facts import (
     RunPlan,
     RunProgress,
     SubmitPart,
+    Totals,
 )
 
 
@@ -100,6 +103,8 @@ class SubmissionFacts:
     present: BitMap = field(default_factory=BitMap)
     done: BitMap = field(default_factory=BitMap)
     outcomes: list[BulkOutcome] = field(default_factory=list)
+    findings: tuple[tuple[BitMap, FindingGroup], ...] = ()
+    """What the runs in `outcomes` have found, each with the decoded indices."""
     parts: dict[int, PartLocation] = field(default_factory=dict)
     conflicting_submits: dict[str, tuple[int, str]] | None = None
     """Set if different submits used the same name or Idempotency-Key: content -> when and where it was accepted."""
@@ -183,5 +188,14 @@ class SubmissionFacts:
             key=lambda outcome: (_STATE_RANK.get(outcome.group.state, 9), outcome.at_ms),
         )
 
+    def merge_findings(self, index: int) -> Totals:
+        """Return the `fields` and `names` of the task's first run, if it has a bulk outcome.
 
+        Two stewards may both have recorded that run. The order of their facts does not matter here.
+        """
+        groups = sorted((group for bits, group in self.findings if index in bits), key=repr)
+        return functools.reduce(Totals.add, (Totals(fields=g.fields, names=g.names) for g in groups), _NO_FINDINGS)
+
+
+_NO_FINDINGS = Totals()
 _STATE_RANK = {"succeeded": 0, "cancelled": 1, "failed": 2}

@@ -88,23 +88,6 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     checkpoint_key: str = ""
 
 
-class OutcomeGroup(Fact, frozen=True, array_like=True):
-    """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap. node: it ran them."""
-
-    state: str
-    bits: builtins.bytes  # from Python 3.14 on, plain `bytes` would mean the field below
-    read: BoundedInt = 0
-    written: BoundedInt = 0
-    skipped: BoundedInt = 0
-    bytes: BoundedInt = 0
-    node: str = ""
-
-
-class Outcomes(Fact, frozen=True, array_like=True):
-    at_ms: Millis
-    groups: list[OutcomeGroup]
-
-
 class CommandFact(Fact, frozen=True, array_like=True):
     """A command for some tasks. `state.commands` explains `kind`, `arguments` and `run`.
 
@@ -192,6 +175,38 @@ def subtract_fields(fields: Fields, known: Fields) -> Fields:
     """Return the streams and the fields that `known` lacks."""
     rest = {stream: [name for name in names if name not in known.get(stream, ())] for stream, names in fields.items()}
     return {stream: names for stream, names in rest.items() if names or stream not in known}
+
+
+class OutcomeGroup(Fact, frozen=True, array_like=True):
+    """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap. node: it ran them.
+
+    load_ms: when they were leased, which is their `PluginContext.load_time`. 0 if version 3.2.0 has run them.
+    """
+
+    state: str
+    bits: builtins.bytes  # from Python 3.14 on, plain `bytes` would mean the field below
+    read: BoundedInt = 0
+    written: BoundedInt = 0
+    skipped: BoundedInt = 0
+    bytes: BoundedInt = 0
+    node: str = ""
+    load_ms: Millis = 0
+
+
+class FindingGroup(Fact, frozen=True, array_like=True):
+    """Tasks whose first run has found the same `Totals.fields` and `Totals.names`. bits: as in `OutcomeGroup`."""
+
+    bits: bytes
+    fields: Fields = {}
+    names: BoundNames | None = None
+
+
+class Outcomes(Fact, frozen=True, array_like=True):
+    """The ends of first runs. `findings` are apart from `groups`, because most tasks differ only in their counts."""
+
+    at_ms: Millis
+    groups: list[OutcomeGroup]
+    findings: list[FindingGroup] = []
 
 
 def merge_schema_changes(changes: tuple[str, ...], more: tuple[str, ...]) -> tuple[str, ...]:

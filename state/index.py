@@ -77,6 +77,8 @@ class FactIndex:
                 outcome = BulkOutcome(fact.at_ms, group, BitMap.deserialize(group.bits))
                 submission.outcomes.append(outcome)
                 submission.done |= outcome.bits
+            if fact.findings:
+                submission.findings += tuple((BitMap.deserialize(group.bits), group) for group in fact.findings)
             return
         if isinstance(fact, CommandFact):
             submission.command_names.add(parts[2])

@@ -39,7 +39,7 @@ class FolderState:
         self._reader = reader
         self._states = collect_stream_states(reader.facts)
         self._names = collect_bound_names(reader.live_task)
-        self._known = merge.merge_seen_fields(reader.facts, reader.effective.generation)
+        self._known = reader.live_task.collect_seen_fields(reader.effective.generation)
 
     def recall_stream(self, name: str) -> SavedState:
         reader = self._reader

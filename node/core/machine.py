@@ -229,6 +229,7 @@ class Core:
         self.ownership.members = members
         known = [member.meta for member in members.values() if member.state is not MemberState.LEFT]
         self.protocol = negotiate_protocol(known, self.config.protocol)
+        self.scheduler.has_outdated_members = self.protocol < PROTOCOL
         self.ownership.damping.observe_members(members, now)
         self.ownership.regions.observe_members(members, now)
 

@@ -304,19 +304,21 @@ class TaskReader:
     def _describe_bulk_run(self) -> Run:
         outcome = self.submission.find_outcome(self.id.task_index)
         assert outcome is not None
-        submission = outcome.group
-        created = format_timestamp(self.submission.created_ms)
+        group = outcome.group
+        fields = self.submission.merge_findings(self.id.task_index).fields
         return Run(
             id=FIRST_RUN,
-            state=submission.state,
-            scheduled_at=created,
-            started_at=created,
+            state=group.state,
+            scheduled_at=format_timestamp(self.submission.created_ms),
+            started_at=format_timestamp(group.load_ms or self.submission.created_ms),
             finished_at=format_timestamp(outcome.at_ms),
-            shards={submission.state: 1},
-            records=RecordCounts(submission.read, submission.written, submission.skipped),
-            bytes=submission.bytes,
+            shards={group.state: 1},
+            records=RecordCounts(group.read, group.written, group.skipped),
+            bytes=group.bytes,
             progress=1.0,
-            hosts=self._name_nodes([submission.node]),
+            hosts=self._name_nodes([group.node]),
+            new_fields=select_source_fields(fields),
+            notes=list_notes(fields),
         )
 
     def _name_nodes(self, nodes: Iterable[str]) -> list[str]:
@@ -330,8 +332,7 @@ class TaskReader:
         bulk = self.core.scheduler.find_bulk_group(self.id)  # a task in a bulk group has no run until it has ended
         if bulk is None:
             return []
-        node, _ = bulk.leased[self.id.task_index]
-        return self._name_nodes([node])
+        return self._name_nodes([bulk.leased[self.id.task_index].node])
 
     def _describe_run(self, name: str) -> Run:
         if name == FIRST_RUN and self.id.task_index in self.submission.done:

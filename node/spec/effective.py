@@ -11,6 +11,7 @@ import msgspec
 from collect_node.plugin import Plugin, Source, ordering
 from collect_node.plugin.nesting import check_json_depth
 from collect_node.plugin.spelling import spell_like
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.spec import (
     NO_SINKS,
     NO_SOURCE,
@@ -29,56 +30,32 @@ from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
 
 
-class BriefSource(msgspec.Struct):
-    plugin: str
+class _SourceNeeds(msgspec.Struct):
+    """The keys of a source that decide which nodes can run it. All others are its plain options."""
+
+    plugin: str = ""
+    connection: Any = None
+    placement: Any = None
+    program: Any = None
+    function: Any = None
 
 
-class BriefSpec(msgspec.Struct):
-    """The fields of a spec that decide how a bulk task is queued. Decoding only these is twice as fast."""
+_TemplateSpec = msgspec.defstruct(
+    "_TemplateSpec",
+    [(name, _SourceNeeds | None if name == "source" else msgspec.Raw, None) for name in TaskSpec.__struct_fields__],
+    omit_defaults=True,
+)
+"""A spec without the plain options of its source. The other sections stay text, which is cheap to decode."""
 
-    source: BriefSource | None = None
-    sink: list[BriefSource] = []
-    priority: int = 5
-    schedule: str | None = None
-    limits: Limits | None = None
-    mode: str = "full"
-    placement: dict[str, Any] | None = None
-    expect: Expectations = Expectations()
-    errors: ErrorPolicy = ErrorPolicy()
-    transform: tuple[dict[str, Any], ...] = ()
-    after: tuple[str, ...] = ()
-    steps: tuple[dict[str, Any], ...] = ()
-
-
-class BulkKind(NamedTuple):
-    """Tasks of the same kind can be queued together."""
-
-    priority: int
-    source: str
-    sinks: tuple[str, ...]
-    transforms: tuple[str, ...]
-
-
-decode_brief = msgspec.json.Decoder(BriefSpec).decode
+_decode_template = msgspec.json.Decoder(_TemplateSpec).decode
 _decode = msgspec.json.Decoder(TaskSpec).decode
 _decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_table = msgspec.json.Decoder(PluginTable).decode
 
-_SOLO_MARKS = (
-    b'"placement"',
-    b'"targets"',
-    b'"secret"',
-    b'"program"',
-    b'"function"',
-    b'"connection"',
-    b"{stream}",
-    b"{load_time}",
-    b'"on_partition"',  # the default is left out of the spec
-)
-"""Keys and placeholders that rule out bulk scheduling, wherever a spec has them."""
-_SOLO_OPTIONS = (b'"mask"', b'"drop"', b'"keep"', b'"where"', b'"compute"')
-"""Options of transforms that rule out bulk scheduling. A task that hides fields must record its first columns, and an
-expression may need the start time of the run."""
+_SECRET_REFERENCE = re.compile(rb'\{"secret":"[^"]*"\}')
+_NO_EXPECTATIONS = Expectations()
+_DEFAULT_ERRORS = ErrorPolicy()
+_ANYWHERE = PlacementSpec()
 _DATABASE_URL = re.compile(r"([\w+]+://)([^/?]*@)?([^?]*)(?:\?(.*))?")
 _PLACE_PARAMETERS = ("database", "db", "socket")
 
@@ -114,35 +91,33 @@ def _cache_spec(raw: bytes, spec: TaskSpec) -> TaskSpec:
     return spec
 
 
-def find_bulk_kind(specs: list[bytes]) -> BulkKind | None:
-    """Return the kind of these tasks, or None if they differ or a steward must handle one of them individually."""
-    if not specs or not _are_same_kind(specs):
-        return None
-    spec = decode_spec(specs[0])
+def derive_templates(specs: list[bytes]) -> list[bytes]:
+    """Return a text for each canonical spec. Tasks with equal texts have the same template and priority.
+
+    They differ only in the plain options of their source, so they need the same of a node and have the same limits.
+    """
+    templates = list(map(msgspec.json.encode, map(_decode_template, specs)))
+    if b'"secret"' not in b"".join(specs):
+        return templates
+    # An option that names a secret is not plain: a node may lack that secret.
+    references = (b"".join(_SECRET_REFERENCE.findall(spec)) for spec in specs)
+    return [template + names for template, names in zip(templates, references, strict=True)]
+
+
+def can_queue_in_bulk(spec: TaskSpec) -> bool:
+    """Check whether the task has a single run, in which its steward has nothing to decide but where it runs."""
     starts_itself = spec.schedule is not None or spec.after or spec.sites is not None
-    if starts_itself or spec.steps or spec.mode != "full":
-        return None
-    if spec.expect != Expectations() or spec.errors.max != ErrorPolicy().max:
-        return None
+    if starts_itself or spec.steps or spec.mode != "full" or spec.on_partition != "continue":
+        return False
+    if spec.expect != _NO_EXPECTATIONS or spec.errors.max != _DEFAULT_ERRORS.max:
+        return False
+    if spec.streams or spec.targets or spec.placement != _ANYWHERE:
+        return False
 
-    # The other specs are not decoded in full, so their text is searched.
-    text = b"".join(specs)
-    for mark in _SOLO_MARKS:
-        if mark in text:
-            return None
-    if spec.transform and any(option in text for option in _SOLO_OPTIONS):
-        return None
-
-    sinks = tuple(str(sink.get("plugin")) for sink in spec.sink)
-    transforms = tuple(str(step.get("plugin")) for step in spec.transform)
-    return BulkKind(spec.priority, str(spec.source.get("plugin")), sinks, transforms)
-
-
-def _are_same_kind(specs: list[bytes]) -> bool:
-    if len(specs) == 1:
-        return True
-    briefs = list(map(decode_brief, specs))
-    return briefs.count(briefs[0]) == len(briefs)
+    for table in (spec.source, *spec.sink):
+        if "placement" in table or "program" in table or "function" in table:
+            return False
+    return STREAM_PLACEHOLDER not in str(spec.sink)
 
 
 def require_sections(specs: Iterable[TaskSpec]) -> None:

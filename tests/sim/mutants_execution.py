@@ -172,7 +172,7 @@ def bulk_leases_vanish_with_their_node() -> list[Patch]:
     """Small tasks that were leased to a dead node are dropped."""
 
     def give_up(self: BulkGroup, node: Any) -> int:
-        lost = [index for index, (holder, _) in self.leased.items() if holder == node]
+        lost = [index for index, lease in self.leased.items() if lease.node == node]
         for index in lost:
             del self.leased[index]
         return len(lost)

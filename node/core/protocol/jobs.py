@@ -324,7 +324,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
-    """Solo jobs of one submission that differ only in key and spec. None of them has limits or secrets.
+    """Solo jobs of one submission and template. They differ only in their key and the plain options of their source.
 
     A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one.
     """
@@ -545,12 +545,31 @@ def convert_report(report: BaseReport, report_type: type[ReportT]) -> ReportT:
     return report_type(**{name: getattr(report, name) for name in BaseReport.__struct_fields__})
 
 
+def is_plain_success(report: JobReport) -> bool:
+    """Check whether the job has succeeded, and a bulk outcome can hold all that its report says.
+
+    It cannot if the job found records in its sink. An earlier attempt committed them and could not report it, and the
+    counts of a bulk outcome cover only one attempt.
+    """
+    counts = report.counts
+    has_rejects = report.letters or counts.dead or counts.drops
+    has_notices = counts.changed or counts.schema_changes or counts.warnings
+    return report.state == "done" and not (has_rejects or has_notices or report.initial_records)
+
+
 class BundleReport(msgspec.Struct, frozen=True):
-    """A runner's report on a bundle. `done`: members that have succeeded, by their counts. `seconds`: how long they
-    took together. `last`: all other members are jobs of their own now, and send their own reports.
+    """A runner's report on a bundle.
+
+    Attributes:
+        done: The members that have ended with a plain success, by their counts.
+        seconds: The sum of their durations.
+        last: All other members are jobs of their own now, and send their own reports.
+        has_waited: The members ran side by side, and may have waited for a server.
+
     """
 
     bundle: JobBundle
     done: list[tuple[JobCounts, list[JobKey]]]
     seconds: float
     last: bool
+    has_waited: bool = False

@@ -90,12 +90,13 @@ class LeaseBundle(ReplicaMessage, frozen=True, array_like=True):
 
 class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeeded"):
     """Executor -> steward: these members of one bundle have succeeded, each with these counts. Answer: Acknowledged.
-    Without an answer the executor repeats it as Reports.
+    Without an answer the executor repeats it as Reports. `has_waited`: see `BundleReport`.
     """
 
     keys: list[JobKey]
     counts: JobCounts
     token: tuple[int, str, int]
+    has_waited: bool = False
 
 
 class RevokeJobs(ReplicaMessage, frozen=True, array_like=True, tag="Revoke"):

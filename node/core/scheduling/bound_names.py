@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from node.core.scheduling.task import LiveTask
 from state import merge
 from state.entries import RunFacts, TaskFacts
-from state.facts import BoundNames, Fields, merge_fields, subtract_fields
+from state.facts import FIRST_RUN, BoundNames, Fields, merge_fields, subtract_fields
 
 
 def merge_run_names(run: RunFacts) -> BoundNames:
@@ -42,6 +42,8 @@ def _iter_names(task: TaskFacts, without: str) -> Iterator[BoundNames | None]:
 def collect_bound_names(task: LiveTask, *, without: str = "") -> BoundNames:
     """Return the `Job.names` of a task. `without`: ignore the shards of this run, which must all decide alike."""
     names = merge_task_names(task.facts, without=without)
+    if without != FIRST_RUN and (first := task.submission.merge_findings(task.id.task_index).names):
+        names = first.add(names)
     if task.run is not None and not without:
         names = names.add(task.run.shards.sum_totals().names)
     # The plans of the ignored run and of the open run count in any case.

@@ -193,7 +193,7 @@ class Executor:
         return Credit(max(0, depth - self._short_jobs), max(0, self.concurrency - long))
 
     def count_waiting_jobs(self) -> int:
-        """Count the short jobs that may wait for a server. A large bundle is dissolved as soon as a member waits."""
+        """Count the short jobs that may wait for a server. Only quick jobs come in a large bundle."""
         count = self._short_jobs - self._continuous_jobs
         for bundle in self._bundles:
             if len(bundle.specs) > SMALL_LEASE:
@@ -294,7 +294,7 @@ class Executor:
         ended.
         """
         for key, rate in rates:
-            lease = self._leases.get(key)
+            lease = self._find_lease(key)
             if lease is None or not lease.job.rate or lease.token > tuple(token):
                 continue
             if rate > 0 and rate != lease.job.rate:
@@ -396,15 +396,15 @@ class Executor:
                 members.difference_update(bundled_keys)
                 self._short_jobs -= len(bundled_keys)
                 self.written += counts.written * len(bundled_keys)
-                successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token))
+                successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token, report.has_waited))
 
         if count := sum(len(keys) for _, keys in report.done):
             self._record_duration(report.seconds / count, count)
-            if owner == self.me and report.seconds / count < QUICK_JOB_SECONDS:
+            if owner == self.me and not report.has_waited and report.seconds / count < QUICK_JOB_SECONDS:
                 self._quick_until = now + QUICK_PERIOD
         if report.last and members:  # the bundle was dissolved
             self._quick_until = -math.inf
-        if report.last and bundle in self._bundles:
+        if (report.last or not members) and bundle in self._bundles:
             self._split_bundle(bundle)
 
         if owner == self.me:

@@ -16,7 +16,6 @@ from node.core.scheduling.executor import SMALL_LEASE, Executor
 from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, derive_requirements
-from node.spec.effective import decode_spec
 
 MAX_SORTED_PER_TICK = 100
 """Queued items that are sorted into flows at once, to keep the tick short. The newest go first."""
@@ -118,13 +117,9 @@ class Flows:
         if not self._is_stewarded(item):
             return None
 
-        # The needs of a bulk group are derived on first use, from its first waiting task.
-        if isinstance(item, BulkGroup) and item.needs is None and item.pending:
-            ledger = self._scheduler.replicator.ensure_ledger(item.slot)
-            submission = ledger.submissions[item.submission]
-            first_spec = decode_spec(ledger.get_spec(item.submission, item.pending[0]))
-            item.needs = derive_requirements(first_spec, submission.roots, submission.origin)
-            self._scheduler.trim_spec_cache(item.slot)
+        if isinstance(item, BulkGroup) and item.needs is None:  # they are derived on first use
+            submission = self._scheduler.replicator.ensure_ledger(item.slot).submissions[item.submission]
+            item.needs = derive_requirements(item.spec, submission.roots, submission.origin)
 
         needs = item.needs
         if needs is None or needs.spec is None:

@@ -21,7 +21,7 @@ from node.core.scheduling.executor import QUICK_PERIOD, SMALL_LEASE, Credit, Exe
 from node.core.scheduling.fault_hosts import find_remote_sink
 from node.core.scheduling.flows import Flows
 from node.core.scheduling.past import build_initial_past
-from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup
+from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup, BulkLease
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import build_job, set_starting_point
 from node.core.scheduling.shards import LEASED_STATES, LiveShard
@@ -30,7 +30,6 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey, derive_requirements
 from node.core.scheduling.timing import NodeSpeeds
 from node.spec import effective
-from node.spec.masks import may_hide_values
 from sharding.ids import TaskId, format_task_ids, parse_task_id
 from sharding.ownership import Token
 from sharding.placement import choose_node
@@ -48,8 +47,8 @@ MAX_ITEMS_PER_PASS = 400
 """Items served in one call of `assign_jobs`, to keep the call short. The next event continues."""
 MAX_JOBS_PER_PASS = 500
 """Jobs leased in one call of `assign_jobs`, for the same reason: about 5 ms."""
-SPEC_READ_COST = 25
-"""Reading the specs of a bulk group costs as much as this many leases, even if no node can take it."""
+FIRST_ATTEMPT_COST = 25
+"""The first attempt to lease a bulk group costs as much as this many leases, even if no node can take it."""
 MAX_UNPLACEABLE_RETRIES = 50
 """Tasks that no node is eligible for, tried in one call of `retry_parked_items`. They may wait for days, and each
 attempt decodes the options of their plugins.
@@ -350,8 +349,8 @@ class Leasing:
 
     def _has_proved_quick(self, needs: TaskRequirements) -> bool:
         """Check whether tasks with these plugins have just succeeded without waiting, and no rate slows these down."""
-        bundled_at = self.scheduler.bundled_at.get(needs.plugins, -math.inf)
-        return self.scheduler.now < bundled_at + QUICK_PERIOD and not (needs.spec and needs.spec.limits.rate)
+        quick_at = self.scheduler.quick_at.get(needs.plugins, -math.inf)
+        return self.scheduler.now < quick_at + QUICK_PERIOD and not (needs.spec and needs.spec.limits.rate)
 
     def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
         """Pick the node for a job of the task. None if no node can take it now."""
@@ -431,12 +430,12 @@ class Leasing:
                     self.serve_starved_flows()
                 return
 
-            reads_specs = isinstance(item, BulkGroup) and item.needs is None
+            is_first_attempt = isinstance(item, BulkGroup) and item.needs is None
             leased = self._assign_backlog_item(item)
             if leased:
                 assigned += leased
-            elif reads_specs:
-                assigned += SPEC_READ_COST
+            elif is_first_attempt:
+                assigned += FIRST_ATTEMPT_COST
             if assigned >= MAX_JOBS_PER_PASS:
                 return
         self._still_parking = self.scheduler.backlog.parked_count > parked
@@ -529,20 +528,20 @@ class Leasing:
         if not group.pending or (self.scheduler.closing_slots and self.scheduler.is_slot_closing(group.slot)):
             return 0
 
-        ledger = self.scheduler.replicator.ensure_ledger(group.slot)
-        submission = ledger.submissions[group.submission]
-        # If different submits have used the same name, another spec may count than when the needs were derived.
-        if group.needs is None or submission.conflicting_submits:
-            spec = effective.decode_spec(ledger.get_spec(group.submission, group.pending[0]))
-            group.needs = derive_requirements(spec, submission.roots, submission.origin)
+        submission = self.scheduler.replicator.ensure_ledger(group.slot).submissions[group.submission]
+        # If different submits have used the same name or key, each task may now have another spec than the group.
+        has_mixed_specs = bool(submission.conflicting_submits)
+        if has_mixed_specs:
+            group.needs = self._derive_next_needs(group)
+        elif group.needs is None:
+            group.needs = derive_requirements(group.spec, submission.roots, submission.origin)
         eligible = self._list_matching_nodes(group.needs)
         is_split = not eligible
         if is_split:  # no node can run a whole job, and each task may need other nodes for its sides
-            spec = effective.decode_spec(ledger.get_spec(group.submission, group.pending[0]))
-            group.needs = derive_requirements(spec, submission.roots, submission.origin)
+            group.needs = self._derive_next_needs(group)
             eligible = self.list_eligible_nodes(group.needs)
-        if self.avoidance.has_failing_endpoints and group.needs.spec is not None:
-            eligible = self.avoidance.select_bulk_nodes(group.tenant, group.needs.spec, eligible)
+        if self.avoidance.has_failing_endpoints:
+            eligible = self.avoidance.select_bulk_nodes(group.tenant, group.spec, eligible)
 
         is_quick = self._has_proved_quick(group.needs)
         node = self._pick_short_job_node(eligible) if is_quick else self._pick_least_busy_node(eligible)
@@ -552,38 +551,47 @@ class Leasing:
         max_jobs = MAX_CONTENDED_BULK_LEASE if self.scheduler.backlog.contended else MAX_BULK_LEASE
         if not (is_quick or self._flow_credit) and node == self.scheduler.me:
             max_jobs = min(SMALL_LEASE, self._executor.count_free_places()) or 1  # a starved tenant needs no place
-        if is_split:
+        if is_split or has_mixed_specs:
             max_jobs = 1
         count = min(self._get_credit(node).short, max_jobs, self.scheduler.backlog.get_capacity(group.tenant))
 
-        indices = group.lease_tasks(count, node, self.scheduler.now)
+        indices = group.lease_tasks(count, BulkLease(node, self.scheduler.now, self.scheduler.wall_ms))
         jobs = self._build_bulk_jobs(group, indices)
         self._send_jobs(node, [self._route_job(job, group.needs, node) for job in jobs] if is_split else jobs)
         self._spend_credit(node, short=len(indices))
         return len(indices)
 
-    def _build_bulk_jobs(self, group: BulkGroup, indices: list[int]) -> Jobs:
+    def _derive_next_needs(self, group: BulkGroup) -> TaskRequirements:
+        """Make the next task of the group its `spec`, and return what that task needs."""
         ledger = self.scheduler.replicator.ensure_ledger(group.slot)
+        submission = ledger.submissions[group.submission]
+        group.spec = effective.decode_spec(ledger.get_spec(group.submission, group.pending[0]))
+        return derive_requirements(group.spec, submission.roots, submission.origin)
+
+    def _build_bulk_jobs(self, group: BulkGroup, indices: list[int]) -> Jobs:
+        """Build the jobs that `build_job` would build for the first attempts of these tasks."""
+        ledger = self.scheduler.replicator.ensure_ledger(group.slot)
+        submission = ledger.submissions[group.submission]
         specs = ledger.get_specs(group.submission, indices)
         keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in format_task_ids(group.slot, group.submission, indices)]
-        joined = b"".join(specs)
+        spec = group.spec
         first = Job(
             key=keys[0],
             tenant=group.tenant,
             spec=specs[0],
             token=self.scheduler.ensure_claim(group.slot),
             results=ShardResults(shards=("0",)),
+            rate=spec.limits.rate,
+            dead_budget=spec.errors.max if spec.errors.dead_letters else 0,
             replaces=True,  # only tasks with mode "full" are queued in bulk
+            is_first_run=True,
+            load_ms=self.scheduler.wall_ms,
             is_command=self.scheduler.is_command,
             has_outdated_nodes=bool(self.scheduler.outdated_nodes),
-            past=build_initial_past(ledger.submissions[group.submission], self.scheduler.mesh_id),
-            checkpoint_key=self._choose_checkpoint_key(ledger.submissions[group.submission])
-            if may_hide_values(joined)
-            else "",
+            past=build_initial_past(submission, self.scheduler.mesh_id),
+            checkpoint_key=self._choose_checkpoint_key(submission) if spec.transform else "",
         )
         bundle = JobBundle(first, dict(zip(keys, specs, strict=True)))
-        if b'"limits"' in joined:
-            return [_apply_rate_limit(job) for job in bundle]
         return bundle if len(keys) >= MIN_BUNDLE_SIZE else list(bundle)
 
     def _assign_task(self, task: LiveTask) -> int:
@@ -648,7 +656,8 @@ class Leasing:
     def _send_jobs(self, node: NodeId, jobs: Jobs) -> None:
         if node == self.scheduler.me:
             self._executor.accept_jobs(node, jobs, self.scheduler.now)
-        elif isinstance(jobs, JobBundle):
+        # Version 3.2.0 would run the members of a bundle without their secrets and limits.
+        elif isinstance(jobs, JobBundle) and not self.scheduler.has_outdated_members:
             self.scheduler.effects.append(Send(node, messages.LeaseBundle(pack_bundle(jobs))))
         else:
             self.scheduler.effects.append(Send(node, messages.LeaseJobs(list(map(pack_job, jobs)))))
@@ -675,9 +684,9 @@ class Leasing:
         if token is None:
             return
         by_node: dict[NodeId, list[JobKey]] = {}
-        for index, (node, _) in group.leased.items():
+        for index, lease in group.leased.items():
             task = str(TaskId(group.slot, group.submission, index))
-            by_node.setdefault(node, []).append(JobKey(task, FIRST_RUN, "solo", "0"))
+            by_node.setdefault(lease.node, []).append(JobKey(task, FIRST_RUN, "solo", "0"))
         for node, keys in by_node.items():
             self.scheduler.effects.append(Send(node, messages.RevokeJobs(keys, token, drain=True)))
 
@@ -771,7 +780,7 @@ class Leasing:
     def _is_bulk_job_needed(self, node: NodeId, task_id: TaskId) -> bool:
         """Check whether the node's job for a bulk task is leased to that node, or is unleased and not done."""
         if (group := self.scheduler.find_bulk_group(task_id)) is not None:
-            return group.leased[task_id.task_index][0] == node
+            return group.leased[task_id.task_index].node == node
         submission = self.scheduler.replicator.ensure_ledger(task_id.slot).submissions.get(task_id.submission)
         return submission is not None and task_id.task_index not in submission.done
 
@@ -783,8 +792,3 @@ def _label_sides(count: int) -> list[str]:
     if count == 2:
         return ["for its source, ", "for its sink, "]
     return ["for its source, ", *(f"for its sink {number}, " for number in range(1, count))]
-
-
-def _apply_rate_limit(job: Job) -> Job:
-    limits = effective.decode_spec(job.spec).limits
-    return job if limits.rate is None else msgspec.structs.replace(job, rate=limits.rate)

@@ -6,25 +6,28 @@ Shares are fair by virtual time (start-time fair queueing; Goyal, Vin and Cheng,
 advances by the jobs it is given, divided by its weight. The tenant whose clock is furthest behind is next. No clock is
 behind the start of the last lease, so idle time earns nothing.
 
-A bulk group is queued as one item. It holds unsharded one-off tasks of one submission and priority that have no facts
-other than their spec. Such a task costs four bytes until it is leased, and one bit in a bitmap when it is done. With
-the first unusual event (a user's request, a failure, a dead letter) the task leaves the group and becomes a
+A bulk group is queued as one item. It holds unsharded one-off tasks of one submission, template and priority that have
+no facts other than their spec. Such a task costs four bytes until it is leased, and one bit in a bitmap when it is
+done. With the first unusual event (a user's request, a failure, a dead letter) the task leaves the group and becomes a
 `task.LiveTask`.
 """
 
+import itertools
 import math
 from array import array
 from bisect import insort
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
+import msgspec
 from pyroaring import BitMap
 
+from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.eligibility import TaskRequirements
-from state.facts import OutcomeGroup, Outcomes
+from state.facts import BoundNames, Fields, FindingGroup, OutcomeGroup, Outcomes
 
 URGENT_LEVEL = 10
 """The level above all priorities."""
@@ -244,28 +247,54 @@ class Backlog:
             self.push(item)
 
 
-OutcomeKey = tuple[str, int, int, int, int, NodeId]
+class BulkLease(NamedTuple):
+    """The lease of a task in a bulk group. `at`: seconds on the boot-time clock. `load_ms`: see `Job.load_ms`."""
+
+    node: NodeId
+    at: float
+    load_ms: int
+
+
+class OutcomeKey(NamedTuple):
+    """The fields of an `OutcomeGroup` after its bitmap."""
+
+    read: int
+    written: int
+    skipped: int
+    bytes: int
+    node: NodeId
+    load_ms: int
 
 
 class BulkGroup:
-    """Simple tasks, queued as one `BacklogItem`. `pending`: indices to lease. `leased`: index -> (node, since)."""
+    """Tasks of one template and priority, queued as one `BacklogItem`.
+
+    `spec`: that of one of them; the others differ only in the plain options of their source. `pending`: the indices to
+    lease. `leased`: the leases by index.
+    """
 
     is_short = True
     is_urgent = False
     start_by = math.inf
 
-    __slots__ = ("leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "submission", "tenant")
+    __slots__ = (
+        "_findings", "leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "spec", "submission",
+        "tenant",
+    )  # fmt: skip
 
-    def __init__(self, slot: int, submission: str, tenant: str, priority: int, indices: Iterable[int]) -> None:
+    def __init__(self, slot: int, submission: str, tenant: str, spec: TaskSpec, indices: Iterable[int]) -> None:
         self.slot = slot
         self.submission = submission
         self.tenant = tenant
-        self.priority = priority
+        self.spec = spec
+        self.priority = spec.priority
         self.pending = array("I", indices)
-        self.leased: dict[int, tuple[NodeId, float]] = {}
+        self.leased: dict[int, BulkLease] = {}
         self.needs: TaskRequirements | None = None
         """Known after the first attempt to lease."""
         self.outcomes: dict[OutcomeKey, BitMap] = {}
+        self._findings: dict[bytes, tuple[BitMap, Fields, BoundNames | None]] = {}
+        """What the tasks in `outcomes` have found, by its encoding."""
         self.queued = False
 
     @property
@@ -275,13 +304,13 @@ class BulkGroup:
     def __len__(self) -> int:
         return len(self.pending) + len(self.leased)
 
-    def lease_tasks(self, count: int, node: NodeId, now: float) -> list[int]:
+    def lease_tasks(self, count: int, lease: BulkLease) -> list[int]:
         taken = self.pending[: max(0, count)].tolist()
         del self.pending[: len(taken)]
-        self.leased.update(dict.fromkeys(taken, (node, now)))
+        self.leased.update(dict.fromkeys(taken, lease))
         return taken
 
-    def remove(self, index: int) -> tuple[NodeId, float] | None:
+    def remove(self, index: int) -> BulkLease | None:
         """Remove a task from the group. Returns its lease, if it has one."""
         lease = self.leased.pop(index, None)
         if lease is None and index in self.pending:
@@ -289,16 +318,19 @@ class BulkGroup:
         return lease
 
     def mark_tasks_succeeded(self, indices: list[int], counts: JobCounts) -> None:
-        """Record that the runs of these tasks, leased to one node, have succeeded with nothing unusual to store."""
-        node, _ = self.leased[indices[0]]
-        for index in indices:
-            del self.leased[index]
-        key = ("succeeded", counts.read, counts.written, counts.skipped, counts.bytes, node)
-        self.outcomes.setdefault(key, BitMap()).update(indices)
+        """Record that the runs of these tasks have succeeded, each with these counts."""
+        for lease, of_lease in itertools.groupby(indices, self.leased.pop):
+            key = OutcomeKey(counts.read, counts.written, counts.skipped, counts.bytes, lease.node, lease.load_ms)
+            self.outcomes.setdefault(key, BitMap()).update(of_lease)
+
+        if counts.fields or counts.names:
+            found = counts.fields, counts.names
+            bits, _, _ = self._findings.setdefault(msgspec.msgpack.encode(found), (BitMap(), *found))
+            bits.update(indices)
 
     def requeue_node_tasks(self, node: NodeId) -> int:
         """Queue the tasks of a lost node again. Returns their number."""
-        lost = [index for index, (holder, _) in self.leased.items() if holder == node]
+        lost = [index for index, lease in self.leased.items() if lease.node == node]
         for index in lost:
             del self.leased[index]
         self.pending[:0] = array("I", lost)
@@ -307,9 +339,9 @@ class BulkGroup:
     def find_lost_leases(self, node: NodeId, before: float, reported: set[int]) -> list[int]:
         """Return the tasks that were leased to the node before `before`, and that it does not have."""
         return [
-            i
-            for i, (holder, leased_at) in self.leased.items()
-            if holder == node and leased_at < before and i not in reported
+            index
+            for index, lease in self.leased.items()
+            if lease.node == node and lease.at < before and index not in reported
         ]
 
     def requeue_tasks(self, indices: list[int]) -> None:
@@ -329,9 +361,8 @@ class BulkGroup:
     def take_outcomes(self, at_ms: int) -> Outcomes | None:
         if not self.outcomes:
             return None
-        groups = [
-            OutcomeGroup(state, bits.serialize(), read, written, skipped, size, node)
-            for (state, read, written, skipped, size, node), bits in self.outcomes.items()
-        ]
+        groups = [OutcomeGroup("succeeded", bits.serialize(), *key) for key, bits in self.outcomes.items()]
+        findings = [FindingGroup(bits.serialize(), fields, names) for bits, fields, names in self._findings.values()]
         self.outcomes = {}
-        return Outcomes(at_ms, groups)
+        self._findings = {}
+        return Outcomes(at_ms, groups, findings)

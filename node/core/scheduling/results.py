@@ -24,6 +24,7 @@ from node.core.protocol.jobs import (
     PlannedReport,
     convert_report,
     hash_position,
+    is_plain_success,
 )
 from node.core.scheduling.dead_letters import (
     build_letter_facts,
@@ -106,10 +107,10 @@ class RunCounters:
 
     def add_bulk(self, group: BulkGroup) -> None:
         """Count the outcomes of a bulk group before they are written."""
-        for (state, read, written, skipped, size, _), bits in group.outcomes.items():
+        for each, bits in group.outcomes.items():
             runs = len(bits)
-            self.runs[group.tenant, state] += runs
-            moved = Totals(read * runs, written * runs, skipped * runs, bytes=size * runs)
+            self.runs[group.tenant, "succeeded"] += runs
+            moved = Totals(each.read * runs, each.written * runs, each.skipped * runs, bytes=each.bytes * runs)
             self.add_progress(group.tenant, Totals(), moved)
 
 
@@ -210,13 +211,22 @@ class ResultRecorder:
         groups = self.scheduler.bulk.get((task_id.slot, task_id.submission), ())
         others = dict(zip(indices, keys, strict=True))
         for group in groups:
-            if leased := [index for index in others if index in group.leased]:
+            leased = [index for index in others if index in group.leased]
+            if leased and self._can_record_in_bulk(group, counts):
                 others = {index: key for index, key in others.items() if index not in group.leased}
                 self._record_bulk_success(group, leased, counts)
-                if group.needs is not None:
-                    self.scheduler.bundled_at[group.needs.plugins] = self.scheduler.now
+                if group.needs is not None and not success.has_waited:
+                    self.scheduler.quick_at[group.needs.plugins] = self.scheduler.now
         for key in others.values():
             self.handle_report(sender, DoneReport(key=key, token=token, counts=counts))
+
+    def _can_record_in_bulk(self, group: BulkGroup, counts: JobCounts) -> bool:
+        """Check whether a bulk outcome is enough for a plain success with these counts."""
+        if not (counts.fields or counts.names):
+            return True
+        # A named task will run again, and a command reports on its run: they get a full record of what was found.
+        # Version 3.2.0 would overlook the accepted columns in an outcome, and a later run would let new ones pass.
+        return not (group.spec.name or self.scheduler.is_command or self.scheduler.has_outdated_members)
 
     def _record_bulk_success(self, group: BulkGroup, indices: list[int], counts: JobCounts) -> None:
         group.mark_tasks_succeeded(indices, counts)
@@ -227,14 +237,9 @@ class ResultRecorder:
 
         If the task has succeeded, set a bit. For any other report the task leaves its group and becomes a live
         task, which then gets the report. Progress is such a report, because only long jobs send it.
-
-        So is the success of a job that found records in its sink. An earlier attempt committed them and could not
-        report it, and the counts of a bulk outcome cover only one attempt.
         """
         counts = report.counts
-        has_rejects = report.letters or counts.dead or counts.drops
-        has_findings = counts.fields or counts.changed or counts.schema_changes or counts.warnings
-        if report.state == "done" and not (has_rejects or has_findings or report.initial_records):
+        if is_plain_success(report) and self._can_record_in_bulk(group, counts):
             self._record_bulk_success(group, [index], counts)
         else:
             self.single_reports.append((group.slot, group.submission, index, report, sender))

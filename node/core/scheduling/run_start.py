@@ -159,6 +159,7 @@ def is_replay_outdated(task: LiveTask, run: LiveRun) -> bool:
 
 def _is_first_run(task: LiveTask, run: LiveRun) -> bool:
     has_earlier_rows = task.facts.summaries or run.generation or is_sink_accepted(task, run)
+    has_earlier_rows = has_earlier_rows or task.id.task_index in task.submission.done
     return task.facts.runs.keys() <= {run.name} and not has_earlier_rows  # its own fact may not be written yet
 
 
@@ -522,7 +523,7 @@ def _build_task_job(
     plans = is_step and run.phase == "plan"
 
     if run.known_fields is None:
-        run.known_fields = merge.merge_seen_fields(task.facts, run.generation)
+        run.known_fields = task.collect_seen_fields(run.generation)
     names = _find_bound_names(task, run)
     run_names = _find_run_names(task, names) if run.solo and (spec.transform or spec.streams) else None
 

@@ -43,6 +43,8 @@ class SchedulerState:
 
     is_command = False
     """Set by the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
+    has_outdated_members = False
+    """Whether there are `outdated_nodes`. It follows gossip at once, while the health checks take a moment."""
 
     def __init__(
         self,
@@ -90,8 +92,8 @@ class SchedulerState:
         here.
         """
         self._released_slots: set[int] = set()
-        self.bundled_at: dict[frozenset[str], float] = {}
-        """The plugins of a task -> when such tasks last succeeded in a bundle, and so without waiting."""
+        self.quick_at: dict[frozenset[str], float] = {}
+        """The plugins of a task -> when such tasks last succeeded in a bundle without waiting."""
         self.closing_slots: dict[int, float] = {}
         """Slot -> until when none of its shards is leased, because the slot is about to be handed over."""
 

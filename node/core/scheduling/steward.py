@@ -28,7 +28,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.spec.companions import is_companion
 from node.spec.edits import apply_spec_changes
-from node.spec.effective import BulkKind, EffectiveSpec, find_bulk_kind
+from node.spec.effective import EffectiveSpec, can_queue_in_bulk, decode_spec, derive_templates
 from node.spec.stream_sources import has_endpoints
 from sharding.ids import TaskId, is_single_submission
 from state import facts as model
@@ -376,45 +376,48 @@ class Steward:
         if (slot, name) in self.scheduler.unsaved:
             return
 
-        kinds: dict[BulkKind, list[int]] = {}
+        by_template: dict[bytes, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
         for start in sorted(submission.parts.keys() - adopted):
             adopted.add(start)
-            self._adopt_submit_part(slot, name, start, kinds)
+            self._adopt_submit_part(slot, name, start, by_template)
         if submission.conflicting_submits:  # another spec may count now
             for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] == name]:
                 self._refresh_task(key)
 
-        for kind, indices in sorted(kinds.items()):
-            group = BulkGroup(slot, name, submission.tenant, kind.priority, indices)
-            self.scheduler.bulk.setdefault((slot, name), []).append(group)
-            self.scheduler.backlog.push(group)
+        for indices in by_template.values():
+            self._queue_similar_tasks(slot, name, indices)
         self.scheduler.trim_spec_cache(slot)
 
-    def _adopt_submit_part(self, slot: int, name: str, start: int, kinds: dict[BulkKind, list[int]]) -> None:
-        """Add the simple tasks of the part to `kinds`. The others become live tasks."""
+    def _adopt_submit_part(self, slot: int, name: str, start: int, by_template: dict[bytes, list[int]]) -> None:
+        """Add the tasks of the part that have not begun to `by_template`. Those with facts become live tasks."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         submission = ledger.submissions[name]
         specs = ledger.get_part_specs(name, start)
+        templates = derive_templates(specs) if submission.count > 1 else [b""] * len(specs)
         is_untouched = not submission.tasks and not submission.done
-        kind = self._find_bulk_kind(specs) if is_untouched else None
-        if kind:
-            kinds.setdefault(kind, []).extend(range(start, start + len(specs)))
+        if is_untouched and len(set(templates)) == 1:  # the usual case, and much cheaper than the loop below
+            by_template.setdefault(templates[0], []).extend(range(start, start + len(specs)))
             return
 
-        for index, raw in enumerate(specs, start):
-            has_facts = index in submission.tasks
-            if index in submission.done and not has_facts:
-                continue
-            kind = None if has_facts else self._find_bulk_kind([raw])
-            if kind:
-                kinds.setdefault(kind, []).append(index)
-            else:
+        for index, template in enumerate(templates, start):
+            if index in submission.tasks:
                 self._refresh_task((slot, name, index))
+            elif index not in submission.done:
+                by_template.setdefault(template, []).append(index)
 
-    def _find_bulk_kind(self, specs: list[bytes]) -> BulkKind | None:
-        kind = find_bulk_kind(specs)
-        return None if kind is None or self._sharded(kind.source) else kind
+    def _queue_similar_tasks(self, slot: int, name: str, indices: list[int]) -> None:
+        """Queue tasks of one template and priority as a bulk group, or else make each a live task."""
+        ledger = self.scheduler.replicator.ensure_ledger(slot)
+        spec = decode_spec(ledger.get_spec(name, indices[0]))
+        if not can_queue_in_bulk(spec) or self._sharded(str(spec.source["plugin"])):
+            for index in indices:
+                self._refresh_task((slot, name, index))
+            return
+
+        group = BulkGroup(slot, name, ledger.submissions[name].tenant, spec, indices)
+        self.scheduler.bulk.setdefault((slot, name), []).append(group)
+        self.scheduler.backlog.push(group)
 
     def _refresh_task(self, key: TaskKey) -> None:
         """Update the live task after its commands or other facts have changed."""
@@ -453,9 +456,11 @@ class Steward:
                 submitted = apply_spec_changes(raw, merge.DEFAULT_DESIRED)
                 run = self._start_run(task, merge.build_first_request(submission), submitted)
                 run.has_begun = True
+                run.started_ms = run.load_ms = lease.load_ms
                 shard = run.shards["0"]
                 shard.state = "leased"
-                (shard.node, shard.leased_at) = lease
+                shard.node = lease.node
+                shard.leased_at = lease.at
                 shard.rate = submitted.limits.rate
                 self.scheduler.rates_changed[key] = task
                 self.scheduler.backlog.track_leases(task)

@@ -38,7 +38,7 @@ from sharding.ids import TaskId
 from state import merge
 from state.commands import Home
 from state.entries import SubmissionFacts, TaskFacts
-from state.facts import FIRST_RUN, HostFailure, RunFact, TargetTotals
+from state.facts import FIRST_RUN, Fields, HostFailure, RunFact, TargetTotals, merge_fields
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned, parse_run_revision
 
@@ -286,6 +286,11 @@ class LiveTask:
         "running".
         """
         return run == FIRST_RUN and self.id.task_index in self.submission.done
+
+    def collect_seen_fields(self, generation: int) -> Fields:
+        """Return all fields that the published runs of this generation have found."""
+        first = {} if generation else self.submission.merge_findings(self.id.task_index).fields
+        return merge_fields(first, merge.merge_seen_fields(self.facts, generation))
 
     def _is_end_recorded(self, run: str) -> bool:
         if self.has_bulk_outcome(run):

@@ -30,14 +30,12 @@ class Cadence:
     A commit is due when `commit_seconds`, `commit_bytes` or `commit_letters` is reached. Larger values write
     fewer and larger files, and repeat more work after a crash. `commit_letters` keeps a report below 1 MB.
     `report_seconds`: the shortest time between two reports, not counting those sent at a commit.
-    `member_seconds`: if the members of a bundle take longer in a worker, they are spread over all workers.
     """
 
     commit_seconds: float = 10.0
     commit_bytes: int = 64_000_000
     commit_letters: int = 500
     report_seconds: float = 1.0
-    member_seconds: float = 0.05
 
 
 @dataclass(frozen=True, kw_only=True)

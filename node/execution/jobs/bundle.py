@@ -1,21 +1,20 @@
-"""Runs the members of a bundle one after the other, without a pipeline for each.
+"""Runs the members of a bundle, and reports their successes together.
 
-A member is ordinary if its sink holds nothing of it yet, its source gives at most one batch, and no record is rejected
-or dropped. Such a job needs no checkpoints, no progress reports and no dead letters. Its plugins see the same calls as
-in a pipeline, but the source ends before the sink gets the batch.
+The members run side by side as ordinary jobs, and may wait. `BundleSuccesses` collects the reports of those that end
+with a plain success. With any other report a member leaves its bundle, and continues where it is.
 
-Any other member is abandoned before its commit and restarts as a separate job. That is as safe as a crash at the same
-point. It costs a second read of the source, so sources that cannot be read again never run here.
-
-A process runs one bundle at a time: interleaved bundles would all end late, in many small reports. So no member may
-wait. If a member waits, is slow, or is not ordinary, its bundle is dissolved: that member and all later ones leave it.
+Empty tasks cost less than building a pipeline, so `InlineBundles` runs them one after the other without one. That takes
+`inline` plugins which have run a job without waiting, and *ordinary* members: the sink holds nothing of them yet, the
+source gives at most one batch, and no record is rejected or dropped. The plugins see the same calls as in a pipeline,
+but the source ends before the sink gets the batch. If a member waits or is not ordinary, it is abandoned before its
+commit, and the bundle is dissolved: that member and all later ones start as separate jobs. That is as safe as a crash
+at the same point. It costs a second read of the source, so sources that cannot be read again never run in this way.
 
 Invariant: each member is named in exactly one `BundleProgress`, as done or as left.
 """
 
 import asyncio
 import functools
-import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable
 from typing import Any
@@ -43,9 +42,13 @@ _EMPTY_BATCH = Batch("", [], None, None)
 
 
 def can_skip_pipeline(plugins: JobPlugins) -> bool:
-    """Check whether a job of this shape can run without a pipeline."""
+    """Check whether the jobs of this template can run without a pipeline."""
     facts = plugins.facts
     source = facts.source_class
+    # These members share one context, so none could get its own rate, or have the hosts of a secret checked.
+    limits = facts.spec.limits
+    if limits.rate or limits.rate_key or "connection" in facts.spec.source or b'"secret"' in facts.job.spec:
+        return False
     is_simple = len(facts.spec.sink) == 1 and source.replayable and not source.acknowledges
     return is_simple and can_skip_stages(plugins)
 
@@ -53,9 +56,9 @@ def can_skip_pipeline(plugins: JobPlugins) -> bool:
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """Progress of the members of the bundle with this number.
 
-    `done`: members that succeeded, in `seconds` altogether. `left`: members that left the bundle, each with its last
+    `done`: members that succeeded, in `seconds` altogether. `left`: members that left the bundle, each with its first
     report, or with None if it must start as a separate job. `last`: no further member will succeed. `slow`: the bundle
-    ended because a member waited or took too long.
+    was dissolved because a member waited.
     """
 
     number: int
@@ -69,8 +72,32 @@ class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
         members.difference_update(self.left, *[keys for _, keys in self.done])
 
 
+class BundleSuccesses:
+    """Collects the plain successes of members that run as ordinary jobs. Each round of the event loop emits its own."""
+
+    def __init__(self, emit: Callable[[BundleProgress], None]) -> None:
+        self._emit = emit
+        self._reports: dict[int, dict[bytes, list[JobReport]]] = {}
+        """Bundle number -> encoded counts -> the reports with these counts."""
+
+    def add_report(self, number: int, report: JobReport) -> None:
+        """Add the last report of a member. Raises the errors of `UNENCODABLE`."""
+        counts = msgspec.msgpack.encode(report.counts)
+        if not self._reports:
+            asyncio.get_running_loop().call_soon(self._emit_successes)
+        self._reports.setdefault(number, {}).setdefault(counts, []).append(report)
+
+    def _emit_successes(self) -> None:
+        bundles = self._reports
+        self._reports = {}
+        for number, by_counts in bundles.items():
+            done = [(reports[0].counts, [report.key for report in reports]) for reports in by_counts.values()]
+            seconds = sum(report.seconds for reports in by_counts.values() for report in reports)
+            self._emit(BundleProgress(number, done, seconds))
+
+
 class BundleRun:
-    """Runs the members of a bundle, one after the other.
+    """Runs the members of a bundle one after the other, without a pipeline.
 
     `waiting`: the specs of the members that have not begun. `current`: the running one. `control` interrupts it.
     """
@@ -111,10 +138,6 @@ class BundleRun:
             self.waiting.clear()
         seconds = self._host.monotonic() - self._turn_started
         return BundleProgress(self.number, done, seconds, dict.fromkeys(left), last, slow)
-
-    def measure_mean_seconds(self) -> float:
-        """Return the mean time per member in this turn."""
-        return (self._host.monotonic() - self._turn_started) / max(1, sum(map(len, self._done.values())))
 
     async def run_turn(self) -> JobReport | None:
         """Run members until the turn is over. Members of another shape leave.
@@ -239,10 +262,10 @@ async def _read_single_batch(stream: AsyncIterator[Batch]) -> Batch | None:
     return first
 
 
-class BundleQueue:
-    """The bundles that wait or run in one process.
+class InlineBundles:
+    """The bundles of one process that need no pipeline. One runs at a time: interleaved, they would all end late.
 
-    `schedule(run, tenant)`: arranges a call of `run_bundle`. `slow`: seconds above which a member is slow.
+    `schedule(run, tenant)`: arranges a call of `run_bundle`.
     """
 
     def __init__(
@@ -251,12 +274,10 @@ class BundleQueue:
         *,
         emit: Callable[[BundleProgress], None],
         schedule: Callable[[BundleRun, str], None],
-        slow: float = math.inf,
     ) -> None:
         self._host = host
         self._emit = emit
         self._schedule = schedule
-        self._slow_seconds = slow
         self._queue: list[BundleRun] = []
         self._dissolved: list[BundleRun] = []
         """Dissolved bundles whose current member has not ended yet."""
@@ -293,8 +314,6 @@ class BundleQueue:
                 self._dissolve_bundle(run)
                 self._dissolved.remove(run)
                 self._emit(BundleProgress(run.number, left={run.current: final_report}))
-            elif run.measure_mean_seconds() > self._slow_seconds:
-                self._dissolve_bundle(run, slow=True)
             elif run.waiting:
                 self._emit(run.take_progress())
                 await self._host.turn.yield_turn()

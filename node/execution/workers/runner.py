@@ -2,12 +2,13 @@
 
 The caller limits how many jobs run at once. The runner starts each job as soon as the event loop is free.
 
-A bundle stays together only if a job with the same plugins has succeeded here without waiting. It then runs in the
-`BundleQueue` of this process or of a worker. A member that leaves its bundle becomes a job of its own.
+The members of a bundle are divided among the workers. Only a bundle of `inline` plugins may run on the event loop; see
+`node.execution.jobs.bundle`. A member that leaves its bundle becomes a job of its own.
 """
 
 import asyncio
 import itertools
+import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Iterable
@@ -32,9 +33,9 @@ from node.execution.host.programs import NO_PROGRAMS, ProgramRules, Programs
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
-from node.execution.jobs.bundle import BundleProgress, BundleQueue, BundleRun, can_skip_pipeline
+from node.execution.jobs.bundle import BundleProgress, BundleRun, InlineBundles, can_skip_pipeline
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report, build_unstarted_report
-from node.execution.workers.watchdog import MemoryLimits
+from node.execution.workers.watchdog import MemoryLimits, Scopes
 from node.execution.workers.worker_pool import WorkerPool
 from node.execution.workers.worker_process import Worker, WorkerOwner
 from node.execution.workers.worker_protocol import WorkerSetup
@@ -57,7 +58,7 @@ LARGE_BUNDLE = 100
 
 
 class _BundleEntry(NamedTuple):
-    """A bundle that the runner has accepted.
+    """A bundle that the runner has accepted, or the part of it that one worker runs.
 
     `members`: those not yet done and still in the bundle. `names`: the plugin names. `executor`: where it runs.
     """
@@ -65,7 +66,8 @@ class _BundleEntry(NamedTuple):
     bundle: JobBundle
     members: set[JobKey]
     names: tuple[str, ...]
-    executor: BundleQueue | Worker
+    executor: InlineBundles | Worker
+    skips_pipeline: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -79,7 +81,7 @@ class _JobEntry:
 
     job: Job
     job_run: JobRun | None = None
-    bundled: BundleQueue | Worker | None = None
+    bundled: InlineBundles | Worker | None = None
     pooled: bool = False
     successor: Job | None = None
     stop_reason: StopReason | None = None
@@ -124,7 +126,7 @@ class Runner:
         self._bundles: dict[int, _BundleEntry] = {}
         self._numbers = itertools.count()
         self._nonblocking_plugins: set[tuple[str, ...]] = set()
-        """Sources and sinks that have run a job together without waiting."""
+        """`inline` sources and sinks that have run a job together without waiting."""
         self._unleased: dict[JobKey, asyncio.Queue[JobReport]] = {}
         self._all_ended: asyncio.Event | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -145,7 +147,7 @@ class Runner:
             cadence=cadence or Cadence(),
         )
         self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_job_or_bundle, self._host.turn)
-        self._queue = BundleQueue(self._host, emit=self._on_bundle_progress, schedule=self._loop.add)
+        self._inline_bundles = InlineBundles(self._host, emit=self._on_bundle_progress, schedule=self._loop.add)
 
         setup = WorkerSetup(
             registry=worker_registry,
@@ -163,7 +165,6 @@ class Runner:
             setup=setup,
             emit=self._on_job_report,
             on_progress=self._on_bundle_progress,
-            on_nonblocking=self._nonblocking_plugins.add,
             log=log,
             counters=self._counters,
             ask=ask,
@@ -191,12 +192,8 @@ class Runner:
     def submit_jobs(self, jobs: Iterable[Job]) -> None:
         """Start the jobs. A bundle also gets `BundleReport`s. None of its members may already be running here."""
         if isinstance(jobs, JobBundle) and not self._closed:
-            if (entry := self._plan_bundle(jobs)) is not None:
-                number = next(self._numbers)
-                self._bundles[number] = entry
-                entry.executor.start_bundle(number, JobBundle(self._attach_tenant_policy(jobs.first), jobs.specs))
-                return
-            self._on_report(BundleReport(jobs, [], 0.0, last=True))
+            self._submit_bundle(jobs)
+            return
         for job in jobs:
             self.submit_job(job)
 
@@ -212,12 +209,12 @@ class Runner:
 
     def set_job_rate(self, key: JobKey, rate: float) -> None:
         """Change the rate limit of a running job to `rate` units per second. Unknown keys are ignored."""
-        if (entry := self._entries.get(key)) is None:
+        if (entry := self._find_job_entry(key)) is None:
             return
         entry.job = msgspec.structs.replace(entry.job, rate=rate)
         if entry.job_run is not None:
             entry.job_run.plugins.set_rate(rate)
-        elif entry.pooled:
+        elif entry.pooled or entry.bundled is not None:
             self._pool.set_rate(key, rate)
 
     def list_running_jobs(self) -> tuple[JobKey, ...]:
@@ -297,7 +294,7 @@ class Runner:
         return self._entries.get(key)
 
     def _run_job_or_bundle(self, item: _JobEntry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
-        return self._run_job(item, task) if isinstance(item, _JobEntry) else self._queue.run_bundle(item)
+        return self._run_job(item, task) if isinstance(item, _JobEntry) else self._inline_bundles.run_bundle(item)
 
     async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
         job = self._attach_tenant_policy(self.complete_job(entry.job) if self.complete_job else entry.job)
@@ -313,11 +310,8 @@ class Runner:
             if not scopes and job.key.task not in self._pool.suspects.records and self._can_run_inline(plugins.facts):
                 entry.job_run = JobRun(plugins, self._host, self._on_job_report)
             else:
-                timeout = None if plugins.facts.spec.targets else plugins.facts.spec.limits.timeout  # each has its own
                 entry.pooled = True
-                self._pool.submit_job(
-                    job, timeout=None if timeout is None else timeout + 2 * COMMIT_GRACE_SECONDS, scopes=scopes
-                )
+                self._pool.submit_job(job, timeout=_compute_hard_timeout(plugins.facts), scopes=scopes)
                 if plugins.facts.spec.schedule is not None:
                     self._pool.keep_warm_worker(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
@@ -329,21 +323,52 @@ class Runner:
             if entry.job_run.ran_without_waiting:
                 self._nonblocking_plugins.add(plugins.facts.names)
 
-    def _plan_bundle(self, bundle: JobBundle) -> _BundleEntry | None:
-        """Return the entry for running the bundle as a whole, or None if its members must run one by one."""
-        with suppress_shortcut_error(self._host.log):
-            plugins = JobPlugins(self._attach_tenant_policy(bundle.first), self._host)
-            simple = plugins.facts.names in self._nonblocking_plugins and can_skip_pipeline(plugins)
-            if simple and (executor := self._choose_executor(plugins.facts, len(bundle.specs))) is not None:
-                return _BundleEntry(bundle, set(bundle.specs), plugins.facts.names, executor)
-        return None
+    def _submit_bundle(self, bundle: JobBundle) -> None:
+        unstarted = dict(bundle.specs)
+        with suppress_shortcut_error(self._host.log):  # each job meets the same error, and reports it
+            self._start_members(bundle, unstarted)
+        if len(unstarted) == len(bundle.specs):
+            self._on_report(BundleReport(bundle, [], 0.0, last=True))
+        for key in unstarted:
+            self.submit_job(bundle.build_job(key))
 
-    def _choose_executor(self, facts: JobFacts, members: int) -> BundleQueue | Worker | None:
+    def _start_members(self, bundle: JobBundle, unstarted: dict[JobKey, bytes]) -> None:
+        """Start the members that can stay in their bundle, and remove them from `unstarted`."""
+        suspects = self._pool.suspects.records
+        if suspects and any(key.task in suspects for key in unstarted):  # a suspect may need a worker to itself
+            return
+
+        plugins = JobPlugins(self._attach_tenant_policy(bundle.first), self._host)
+        facts = plugins.facts
         scopes = self.memory.find_scopes(facts.job, facts.spec)
         if scopes or not self._can_run_inline(facts):
-            return self._pool.choose_worker(facts.job.tenant, scopes)
-        spare = self._pool.find_spare_worker(facts.job.tenant, members) if members >= LARGE_BUNDLE else None
-        return spare or self._queue
+            self._start_members_in_workers(bundle, unstarted, facts, scopes)
+        elif facts.names in self._nonblocking_plugins and can_skip_pipeline(plugins):
+            self._start_inline_bundle(bundle, facts)
+            unstarted.clear()
+
+    def _start_members_in_workers(
+        self, bundle: JobBundle, unstarted: dict[JobKey, bytes], facts: JobFacts, scopes: Scopes
+    ) -> None:
+        """Divide the members among the workers, because each may need much CPU time. Some may find no worker."""
+        timeout = _compute_hard_timeout(facts)
+        part_size = math.ceil(len(unstarted) / self._pool.size)
+        while unstarted and (worker := self._pool.choose_worker(facts.job.tenant, scopes)) is not None:
+            part = {key: unstarted.pop(key) for key in list(unstarted)[:part_size]}
+            number = next(self._numbers)
+            self._bundles[number] = _BundleEntry(bundle, set(part), facts.names, worker, skips_pipeline=False)
+            worker.start_bundle(number, JobBundle(facts.job, part), timeout, skips_pipeline=False)
+
+    def _start_inline_bundle(self, bundle: JobBundle, facts: JobFacts) -> None:
+        count = len(bundle.specs)
+        spare = self._pool.find_spare_worker(facts.job.tenant, count) if count >= LARGE_BUNDLE else None
+        number = next(self._numbers)
+        executor = spare or self._inline_bundles
+        self._bundles[number] = _BundleEntry(bundle, set(bundle.specs), facts.names, executor, skips_pipeline=True)
+        if spare is None:
+            self._inline_bundles.start_bundle(number, JobBundle(facts.job, bundle.specs))
+        else:
+            spare.start_bundle(number, JobBundle(facts.job, bundle.specs), None, skips_pipeline=True)
 
     def _on_bundle_progress(self, progress: BundleProgress) -> None:
         if (bundle_entry := self._bundles.get(progress.number)) is None:
@@ -354,8 +379,8 @@ class Runner:
         if progress.slow:
             self._nonblocking_plugins.discard(bundle_entry.names)
 
-        last = progress.last or not bundle_entry.members
-        self._on_report(BundleReport(bundle_entry.bundle, progress.done, progress.seconds, last))
+        has_waited = not bundle_entry.skips_pipeline
+        self._on_report(BundleReport(bundle_entry.bundle, progress.done, progress.seconds, progress.last, has_waited))
         for _, keys in progress.done:
             for key in self._entries.keys() & keys:  # it was told to stop, but too late
                 if (successor := self._remove_job_entry(key)) is not None:
@@ -363,13 +388,14 @@ class Runner:
         for key, report in progress.left.items():
             self._on_member_left(bundle_entry.bundle.build_job(key), report)
 
-    def _on_member_left(self, job: Job, final_report: JobReport | None) -> None:
+    def _on_member_left(self, job: Job, report: JobReport | None) -> None:
         entry = self._entries.setdefault(job.key, _JobEntry(job))
         entry.bundled = None
-        if final_report is None:
+        if report is None:
             self._loop.add(entry, job.tenant)
         else:
-            self._on_job_report(final_report)
+            entry.pooled = True  # only a member in a worker reports progress, and it goes on there
+            self._on_job_report(report)
 
     def _can_run_inline(self, facts: JobFacts) -> bool:
         """Check whether all plugins of the job may run on this event loop."""
@@ -424,3 +450,9 @@ class Runner:
                 entry.job_run.on_tick(now)
         self._pool.on_tick(loop.time())
         self._timer = loop.call_later(TICK_INTERVAL, self._on_tick)
+
+
+def _compute_hard_timeout(facts: JobFacts) -> float | None:
+    """Return the seconds after which the worker of a job that has not ended is killed."""
+    timeout = None if facts.spec.targets else facts.spec.limits.timeout  # each target has its own
+    return None if timeout is None else timeout + 2 * COMMIT_GRACE_SECONDS

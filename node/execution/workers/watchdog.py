@@ -123,6 +123,10 @@ class Watchdog:
     def expect_stop(self, key: JobKey) -> None:
         self.stops.setdefault(key, _StopRequest())
 
+    def collect_watched_jobs(self) -> set[JobKey]:
+        """Return the jobs that have a time limit or must stop."""
+        return self._time_left.keys() | self.stops.keys()
+
     def forget_job(self, key: JobKey) -> None:
         self._time_left.pop(key, None)
         self.stops.pop(key, None)

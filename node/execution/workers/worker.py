@@ -21,7 +21,7 @@ from collect_node.platform.loops import connect_socket, run_loop
 from collect_node.platform.processes import exit_with_parent, ignore_stop_signals, volunteer_for_memory_kill
 from collect_node.platform.sockets import inherit_socket
 from collect_node.plugin.remedies import TASK_WORDING, wording
-from node.core.protocol.jobs import Job, JobKey, JobReport
+from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport, is_plain_success
 from node.execution.host.code_store import CodeStore
 from node.execution.host.environment import hide_credential_variables, read_original_variables
 from node.execution.host.grants import Grants
@@ -33,7 +33,7 @@ from node.execution.host.programs import Programs
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, replace_surrogates
-from node.execution.jobs.bundle import BundleProgress, BundleQueue, BundleRun
+from node.execution.jobs.bundle import BundleProgress, BundleRun, BundleSuccesses, InlineBundles
 from node.execution.jobs.job import JobRun, build_refusal_report
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
@@ -72,7 +72,10 @@ class NodeConnection(asyncio.Protocol):
         self._frames = FrameDecoder()
         self._transport: asyncio.Transport
         self._host: PluginHost
-        self._bundles: BundleQueue
+        self._inline_bundles: InlineBundles
+        self._successes = BundleSuccesses(self._report_bundle)
+        self._bundle_numbers: dict[JobKey, int] = {}
+        """Of the jobs that are still members of a bundle."""
         self._counters = PluginCounters()
         self._job_runs: dict[JobKey, JobRun] = {}
         self._tasks = TaskSet()
@@ -87,8 +90,10 @@ class NodeConnection(asyncio.Protocol):
             match message:
                 case WorkerSetup():
                     self._apply_setup(message)
+                case StartBundle(number, bundle, skips_pipeline=True):
+                    self._inline_bundles.start_bundle(number, bundle)
                 case StartBundle(number, bundle):
-                    self._bundles.start_bundle(number, bundle)
+                    self._start_members(number, bundle)
                 case StartJob(job):
                     self._start_job(job)
                 case StopWorkerJob(key, drain):
@@ -131,13 +136,15 @@ class NodeConnection(asyncio.Protocol):
             shared={},
         )
 
-        self._bundles = BundleQueue(
-            self._host,
-            emit=self._report_bundle,
-            schedule=lambda run, _: self._tasks.start(self._run_bundle(run)),
-            slow=setup.cadence.member_seconds,
+        self._inline_bundles = InlineBundles(
+            self._host, emit=self._report_bundle, schedule=lambda run, _: self._tasks.start(self._run_bundle(run))
         )
         self._send(Ready())
+
+    def _start_members(self, number: int, bundle: JobBundle) -> None:
+        for job in bundle:
+            self._bundle_numbers[job.key] = number
+            self._start_job(job)
 
     def _start_job(self, job: Job) -> None:
         try:
@@ -145,37 +152,45 @@ class NodeConnection(asyncio.Protocol):
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
             self._send_report(build_refusal_report(job, error))
         else:
-            self._tasks.start(self._run_job(job_run))
-
-    async def _run_job(self, job_run: JobRun) -> None:
-        if job_run.job.key.kind == "solo" and self._host.turn.is_over():
-            await self._host.turn.yield_turn()  # `ran_without_waiting` needs a turn that is not over
-        await job_run.run()
+            self._tasks.start(job_run.run())
 
     async def _run_bundle(self, run: BundleRun) -> None:
         await self._host.turn.yield_turn()
-        await self._bundles.run_bundle(run)
+        await self._inline_bundles.run_bundle(run)
 
     def _stop_job(self, key: JobKey, reason: StopReason) -> None:
         if key in self._job_runs:
             self._job_runs[key].control.request_stop(reason)
         else:
-            self._bundles.stop_member(key, reason)
+            self._inline_bundles.stop_member(key, reason)
 
     def _send_report(self, report: JobReport) -> None:
-        ended = None if report.state == "progress" else self._job_runs.pop(report.key, None)
-        frame = encode_frame(
-            JobReported(report, ended.plugins.facts.names if ended and ended.ran_without_waiting else ())
-        )
-        if ended and (counts := self._counters.take_counts()):  # the worker may be replaced before its next tick
-            frame = encode_frame(PluginCounted(counts)) + frame
-        self._transport.write(frame)
+        """Raises the errors of `UNENCODABLE`; the job then sends another last report."""
+        has_ended = report.state != "progress"
+        if has_ended:
+            self._job_runs.pop(report.key, None)
+
+        number = self._bundle_numbers.get(report.key)
+        if number is None:
+            self._send_result(JobReported(report), with_counts=has_ended)
+        elif is_plain_success(report):
+            self._successes.add_report(number, report)
+        else:
+            self._send_result(BundleProgress(number, left={report.key: report}), with_counts=has_ended)
+        self._bundle_numbers.pop(report.key, None)
 
     def _report_bundle(self, progress: BundleProgress) -> None:
         try:
-            self._send(progress)
+            self._send_result(progress, with_counts=True)
         except UNENCODABLE:  # the member restarts as a separate job, which fails with an explanation
             self._send(msgspec.structs.replace(progress, left=dict.fromkeys(progress.left)))
+
+    def _send_result(self, message: Message, *, with_counts: bool) -> None:
+        """After the end of a job, the worker may be replaced before its next tick sends the counts of the plugins."""
+        frame = encode_frame(message)
+        if with_counts and (counts := self._counters.take_counts()):
+            frame = encode_frame(PluginCounted(counts)) + frame
+        self._transport.write(frame)
 
     def _forward_log(self, event: str, **fields: Any) -> None:
         self._send(PluginLogged(event, {key: _to_log_value(value) for key, value in fields.items()}))

@@ -8,11 +8,11 @@ callers already hold a worker, so two nodes could otherwise wait for each other,
 The deliveries of sites belong to that group, so a hostile one cannot stall or crash the workers of other tasks. A job
 of the group avoids workers that are strained, if necessary with a few more workers.
 
-A job goes to the worker of its tenant that has the fewest jobs. A bundle counts as one job. A new worker starts while
-all are busy and there is room. Without room, an idle worker of another tenant is replaced. If there is none, a job that
-no worker can take waits, and the pool drains a busy worker for it: its jobs commit and report "stopped", so that their
-steward leases them again without counting an attempt. A tenant gives up its surplus workers first. If there are more
-tenants than workers, they take turns.
+A job goes to the worker of its tenant that has the fewest jobs. So does each part of a bundle. A new worker starts
+while all are busy and there is room. Without room, an idle worker of another tenant is replaced. If there is none, a
+job that no worker can take waits, and the pool drains a busy worker for it: its jobs commit and report "stopped", so
+that their steward leases them again without counting an attempt. A tenant gives up its surplus workers first. If there
+are more tenants than workers, they take turns.
 
 A worker that gives up its place is *parked*, if there is memory for it: it stays idle until its tenant gets a place
 again. Starting a process and importing its plugins costs more than a hundred small jobs, and tenants that take turns
@@ -113,11 +113,11 @@ class _Queue:
 
 
 class WorkerPool:
-    """The workers of one node. The members of a dead worker's bundles leave them."""
+    """The workers of one node. `size`: the most workers of a group that have a place."""
 
     def __init__(self, owner: WorkerOwner, size: int, memory: MemoryLimits) -> None:
         self._owner = owner
-        self._size = size
+        self.size = size
         self._memory = memory
         self.suspects = Suspects()
         self.cpu_seconds = 0.0
@@ -158,7 +158,7 @@ class WorkerPool:
             return None
         free = [worker for worker in self._list_available_workers(tenant, ()) if worker.ready and not worker.jobs]
         best = min(free, key=lambda worker: worker.load, default=None)
-        max_workers = min(self._memory.count_allowed_workers((), self._size), (os.cpu_count() or 1) - 1)
+        max_workers = min(self._memory.count_allowed_workers((), self.size), (os.cpu_count() or 1) - 1)
         if (best is None or best.load) and sum(not worker.parked for worker in self._workers) < max_workers:
             self._unserved += members
             if self._unserved >= MEMBERS_PER_NEW_WORKER:
@@ -176,7 +176,7 @@ class WorkerPool:
         if job := self._dequeue_job(key):
             self._owner.emit(build_unstarted_report(job))
         for worker in self._workers:
-            if key in worker.jobs:
+            if worker.has_job(key):
                 worker.stop_job(key, drain=drain)
 
     def set_rate(self, key: JobKey, rate: float) -> None:
@@ -185,7 +185,7 @@ class WorkerPool:
                 job, timeout = queue.jobs[key]
                 queue.jobs[key] = replace(job, rate=rate), timeout
         for worker in self._workers:
-            if key in worker.jobs:
+            if worker.has_job(key):
                 worker.send(SetWorkerRate(key, rate))
 
     def on_tick(self, now: float) -> None:
@@ -302,7 +302,7 @@ class WorkerPool:
                 best.turn_began = _get_loop_time()
             return best
 
-        has_room = len(group) < self._memory.count_allowed_workers(scopes, self._size)
+        has_room = len(group) < self._memory.count_allowed_workers(scopes, self.size)
         if has_room or (best is None and _SERVING in scopes):  # a job that serves another node never waits
             return self._add_worker(tenant, scopes)
         if any(worker.leaving for worker in group):  # its place is free in a moment
@@ -314,7 +314,7 @@ class WorkerPool:
     def _avoid_strained_workers(self, available: list[Worker], group: list[Worker], scopes: Scopes) -> list[Worker]:
         """Leave out the busy workers that are strained, unless none would be left and no other may start."""
         calm = [worker for worker in available if not (worker.load and worker.watchdog.is_strained)]
-        has_room = len(group) < self._memory.count_allowed_workers(scopes, self._size + EXTRA_SERVING_WORKERS)
+        has_room = len(group) < self._memory.count_allowed_workers(scopes, self.size + EXTRA_SERVING_WORKERS)
         return calm if calm or has_room else available
 
     def _replace_idle_worker(
@@ -352,7 +352,7 @@ class WorkerPool:
         """
         parked = self._list_parked_workers(worker.scopes)
         staying = len(parked) - any(other.tenant == successor for other in parked)
-        room = self._memory.count_allowed_workers(worker.scopes, self._size + MAX_PARKED_WORKERS) - self._size
+        room = self._memory.count_allowed_workers(worker.scopes, self.size + MAX_PARKED_WORKERS) - self.size
         worker.parked = staying < room and not worker.unresponsive
         if worker.parked:
             worker.was_drained = worker.draining
@@ -400,7 +400,7 @@ class WorkerPool:
 
         worker = min(candidates, key=lambda other: (-counts[other.tenant], other.unresponsive, other.turn_began))
         worker.draining = True
-        for key in worker.jobs:
+        for key in worker.list_job_keys():
             worker.stop_job(key, drain=True)
 
     def _must_yield_worker(self, worker: Worker, tenant: str, counts: Counter[str], now: float) -> bool:
@@ -467,6 +467,11 @@ class WorkerPool:
         cannot_start = verdict.fault == "host" and not worker.ready
         jobs = worker.jobs
         worker.jobs = {}
+        for number, bundle in worker.bundles.items():
+            if not bundle.skips_pipeline:  # its members have all begun, so any may be at fault
+                begun = {key: ProgressReport(key=key, token=bundle.first.token) for key in sorted(bundle.members)}
+                self._owner.on_progress(BundleProgress(number, left=dict(begun)))
+                jobs |= begun
         for index, last in enumerate(jobs.values()):
             # One crash counts as one failure of the task, so only its first job fails. The others are simply leased
             # again.
@@ -478,8 +483,9 @@ class WorkerPool:
 
         self._workers.remove(worker)
         self._dispatch_jobs()
-        for number, members in worker.bundles.items():
-            self._owner.on_progress(BundleProgress(number, left=dict.fromkeys(sorted(members)), last=True))
+        for number, bundle in worker.bundles.items():
+            if bundle.skips_pipeline:  # most of its members have not begun
+                self._owner.on_progress(BundleProgress(number, left=dict.fromkeys(sorted(bundle.members)), last=True))
 
 
 def _get_loop_time() -> float:

@@ -9,7 +9,7 @@ import signal
 import subprocess
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, cast
+from typing import NamedTuple, Protocol, cast
 
 import psutil
 
@@ -58,14 +58,12 @@ _ACTIVITIES: dict[str, Activity] = {
 class WorkerOwner:
     """What workers need from the runner.
 
-    `emit` receives the reports of all jobs, and `on_nonblocking` each `JobReported.nonblocking_plugins`. `ask` answers
-    the calls of plugins.
+    `emit` receives the reports of all jobs. `ask` answers the calls of plugins.
     """
 
     setup: WorkerSetup
     emit: Callable[[JobReport], None]
     on_progress: Callable[[BundleProgress], None]
-    on_nonblocking: Callable[[tuple[str, ...]], None]
     log: Callable[..., None]
     counters: PluginCounters
     ask: Ask | None
@@ -77,6 +75,14 @@ class WorkerListener(Protocol):
     def on_report(self, report: JobReport) -> None: ...
     def on_idle(self, worker: "Worker") -> None: ...
     def on_exit(self, worker: "Worker", verdict: KillReason) -> None: ...
+
+
+class WorkerBundle(NamedTuple):
+    """A bundle in a worker. `members`: those that are not yet done and have not left."""
+
+    first: Job
+    members: set[JobKey]
+    skips_pipeline: bool
 
 
 class Worker(asyncio.Protocol):
@@ -102,8 +108,8 @@ class Worker(asyncio.Protocol):
 
         self.watchdog = Watchdog()
         self.jobs: dict[JobKey, ProgressReport] = {}
-        self.bundles: dict[int, set[JobKey]] = {}
-        """Bundle number -> its members that are not yet done and have not left."""
+        self.bundles: dict[int, WorkerBundle] = {}
+        """By their numbers."""
         self.held_runs: dict[tuple[str, str], float] = {}
         """(task, run) -> when the worker last asked whether that run still needs the snapshot that it holds."""
 
@@ -133,20 +139,32 @@ class Worker(asyncio.Protocol):
 
     @property
     def load(self) -> int:
-        return len(self.jobs) + len(self.bundles)
+        """The number of jobs that it runs side by side."""
+        running = (1 if bundle.skips_pipeline else len(bundle.members) for bundle in self.bundles.values())
+        return len(self.jobs) + sum(running)
 
     @property
     def tasks(self) -> set[str]:
         """The tasks that have unfinished work in this worker."""
-        return {get_task_id(key) for keys in (self.jobs, *self.bundles.values()) for key in keys}
+        return set(map(get_task_id, self.list_job_keys()))
+
+    def list_job_keys(self) -> list[JobKey]:
+        """List its jobs, including the members of its bundles."""
+        return [*self.jobs, *(key for bundle in self.bundles.values() for key in sorted(bundle.members))]
+
+    def has_job(self, key: JobKey) -> bool:
+        return key in self.jobs or any(key in bundle.members for bundle in self.bundles.values())
 
     @property
     def unresponsive(self) -> bool:
         return self.ready and not self.watchdog.responsive
 
-    def start_bundle(self, number: int, bundle: JobBundle) -> None:
-        self.bundles[number] = set(bundle.specs)
-        self.send(StartBundle(number, bundle))
+    def start_bundle(self, number: int, bundle: JobBundle, timeout: float | None, *, skips_pipeline: bool) -> None:
+        if timeout is not None:
+            for key in bundle.specs:
+                self.watchdog.limit_job(key, timeout)
+        self.bundles[number] = WorkerBundle(bundle.first, set(bundle.specs), skips_pipeline)
+        self.send(StartBundle(number, bundle, skips_pipeline))
 
     def stop_member(self, key: JobKey, reason: StopReason) -> None:
         self.stop_job(key, drain=reason is StopReason.DRAIN)
@@ -222,9 +240,7 @@ class Worker(asyncio.Protocol):
 
         for message in self._frames.feed(data):
             match message:
-                case JobReported(report, nonblocking_plugins):
-                    if nonblocking_plugins:
-                        self._owner.on_nonblocking(nonblocking_plugins)
+                case JobReported(report):
                     self._on_report(report)
                 case BundleProgress():
                     self._on_bundle_progress(message)
@@ -262,14 +278,18 @@ class Worker(asyncio.Protocol):
         self._notify_if_idle()
 
     def _on_bundle_progress(self, progress: BundleProgress) -> None:
-        if (members := self.bundles.get(progress.number)) is None:
+        if (bundle := self.bundles.get(progress.number)) is None:
             return
-        stopping = self.watchdog.stops.keys() & members
-        progress.remove_from_members(members)
-        for key in stopping - members:
-            self.watchdog.forget_job(key)
-        if not members:
+        watched = self.watchdog.collect_watched_jobs() & bundle.members
+        progress.remove_from_members(bundle.members)
+        if not bundle.members:
             del self.bundles[progress.number]
+
+        for key, report in progress.left.items():
+            if report is not None and report.state == "progress":  # it goes on here, as a job of its own
+                self.jobs[key] = report
+        for key in watched - bundle.members - self.jobs.keys():
+            self.watchdog.forget_job(key)
         self._owner.on_progress(progress)
         self._notify_if_idle()
 

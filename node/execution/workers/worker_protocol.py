@@ -68,6 +68,7 @@ class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
 
     number: int
     bundle: JobBundle
+    skips_pipeline: bool
 
 
 class StartJob(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -91,10 +92,9 @@ class SetWorkerRate(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class JobReported(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A job's progress or its end. `nonblocking_plugins`: the names of its plugins, if it `ran_without_waiting`."""
+    """A job's progress or its end."""
 
     report: JobReport
-    nonblocking_plugins: tuple[str, ...] = ()
 
 
 class PluginLogged(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -111,7 +111,7 @@ class StallDetector:
     def check_group(self, group: BulkGroup) -> Iterator[Symptom]:
         """Check all tasks of a bulk group together. A task leaves its group when it reports progress."""
         now = read_boottime()
-        overdue = [index for index, (_, since) in group.leased.items() if now - since > self._limit]
+        overdue = [index for index, lease in group.leased.items() if now - lease.at > self._limit]
         if overdue:
             example = _build_task_example(group, overdue[0], "its node has reported nothing")
             yield self._build_stall_symptom(group.tenant, example, len(overdue))

@@ -1,6 +1,7 @@
 """/v1/connections: adds, lists, tests and removes named connections. No answer contains their credentials."""
 
 import contextlib
+import itertools
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated
 
@@ -42,6 +43,7 @@ from node.spec.connections import (
     Connection,
     build_connection,
     list_api_credentials,
+    list_connection_keys,
     list_lost_options,
     make_connection_key,
     patch_connection,
@@ -50,6 +52,7 @@ from node.spec.problems import MASK, suggest_closest_word
 from node.spec.target_templates import match_names
 from node.spec.tenant_grants import DEFAULT, UPSTREAM
 from plugins.shared.options.masking import MIN_LENGTH_IN_DATA
+from sharding.ids import TaskId
 
 MAX_CONNECTIONS_PER_TENANT = 200
 """Connections that the admin of a tenant may add. Every node sends all others their names."""
@@ -325,6 +328,14 @@ class ConnectionRoutes:
                 has_room = key in users and len(users[key]) <= MAX_NAMED_TASKS
                 if has_room and (not call.only_full_copies or self._has_full_copy(task, key)):
                     users[key].append(task.effective.spec.name or str(task.id))
+        if call.only_full_copies:  # a task in a bulk group has not written anything yet
+            return users
+
+        for group in itertools.chain(*self._host.core.scheduler.bulk.values()):
+            for key in users.keys() & list_connection_keys(group.spec):
+                room = MAX_NAMED_TASKS + 1 - len(users[key])
+                for index in itertools.islice(itertools.chain(group.leased, group.pending), max(0, room)):
+                    users[key].append(group.spec.name or str(TaskId(group.slot, group.submission, index)))
         return users
 
     def _has_full_copy(self, task: LiveTask, key: str) -> bool:

@@ -328,7 +328,7 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
         load_ms=_find_load_time(task),
         generation=generation,
         streams={name: msgspec.structs.replace(state, source_state={}) for name, state in states.items()},
-        known=merge.merge_seen_fields(task.facts, generation),
+        known=task.live_task.collect_seen_fields(generation),
         names=collect_bound_names(task.live_task),
         cursor=None if position else find_cursor(task.live_task, generation),
         covered=task.compute_coverage().covered,
@@ -341,7 +341,8 @@ def _describe_task(task: TaskReader, stream: str | None, registry: Registry) -> 
 def _find_load_time(task: TaskReader) -> int:
     """Return when the last run began that has read the source with success; 0 if there is none."""
     replays = {request.run for request in task.desired.requests if request.kind == "letters"}
-    starts = []
+    outcome = task.submission.find_outcome(task.id.task_index)
+    starts = [outcome.group.load_ms] if outcome else []
     for name, run in task.facts.runs.items():
         if name in replays:
             continue

@@ -38,7 +38,7 @@ class CallProfiler:
 
 def _decodes_a_spec(called: Any) -> bool:
     owner = getattr(called, "__self__", None)
-    return isinstance(owner, msgspec.json.Decoder) and owner.type in (TaskSpec, effective.BriefSpec)
+    return isinstance(owner, msgspec.json.Decoder) and owner.type in (TaskSpec, effective._TemplateSpec)
 
 
 async def set_profiler(steps: CallProfiler | None) -> None:

@@ -3,12 +3,18 @@
 from typing import Any
 
 import pytest
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from gossip.member import MemberState
 from node.core.protocol import messages
-from node.core.protocol.jobs import BundleReport, JobBundle, JobCounts, JobKey
+from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.wire import pack_bundle
+from node.core.scheduling.bound_names import collect_bound_names, merge_task_names
+from node.core.scheduling.executor import SMALL_LEASE
+from node.core.task_view import TaskReader
+from node.spec.effective import decode_spec
+from sharding.ids import parse_task_id
+from state.facts import BoundNames
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
 
 
@@ -107,9 +113,77 @@ def test_a_drain_stops_all_members(harness: CoreHarness) -> None:
     assert harness.stops == [(key, True) for key in keys]
 
 
-def test_tasks_with_limits_are_not_bundled(harness: CoreHarness) -> None:
-    harness.submit(*[make_spec(limits={"rate": 3.0})] * 5)
-    assert (harness.bundles, [job.rate for job in harness.started]) == ([], [3.0] * 5)
+def test_each_member_has_the_rate_of_its_task(harness: CoreHarness) -> None:
+    harness.submit(*[make_spec(limits={"rate": rate}) for rate in (3.0, 4.0)] * 3)
+    assert [[job.rate for job in bundle] for bundle in harness.bundles] == [[3.0] * 3, [4.0] * 3]
+
+
+def test_mixed_priorities_stay_in_bundles_and_go_in_order(harness: CoreHarness) -> None:
+    harness.submit(*[make_spec(priority=number % 3) for number in range(9)])
+    priorities = [[decode_spec(job.spec).priority for job in bundle] for bundle in harness.bundles]
+    assert (priorities, len(harness.core.scheduler.tasks)) == ([[2] * 3, [1] * 3, [0] * 3], 0)
+
+
+@pytest.mark.parametrize(
+    "more",
+    [{}, {"limits": {"rate": 3.0}}, {"errors": {"dead_letters": False}}, {"transform": [{"plugin": "fields"}]}],
+    ids=str,
+)
+def test_a_member_gets_the_job_of_a_live_task(more: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    def start_first_job() -> Job:
+        harness = CoreHarness()
+        harness.set_members()
+        facts = harness.core.scheduler.node_facts[harness.name]
+        harness.core.scheduler.node_facts[harness.name] = replace(
+            facts, plugins={**facts.plugins, "transform:fields": ""}
+        )
+        harness.submit(make_spec(**more))
+        job = harness.started[0]
+        key = job.checkpoint_key if "transform" in more else ""
+        # A solo job reads neither its host nor the hints, and publishes the position that it has reached itself.
+        results = job.results and replace(job.results, positions=())
+        return replace(job, host="", hints={}, results=results, checkpoint_key=key)
+
+    member = start_first_job()
+    monkeypatch.setattr("node.core.scheduling.steward.can_queue_in_bulk", lambda _: False)
+    assert asdict(member) == asdict(start_first_job())
+
+
+FINDINGS = JobCounts(2, 2, fields={"": ["id"]}, names=BoundNames(columns={"": ["id"]}, bound={"": ["email"]}))
+
+
+def test_what_a_member_has_found_stays_its_own(harness: CoreHarness) -> None:
+    bundle, (first, *others) = submit_bundle(harness)
+    done = [(FINDINGS, [first]), (JobCounts(2, 2, names=BoundNames(columns={"": ["other"]})), others)]
+    harness.core.handle_runner_reports([BundleReport(bundle, done, 1.0, False, True)], harness.now, harness.wall)
+    harness.flush()
+
+    task = TaskReader(harness.core, parse_task_id(first.task) or pytest.fail("no id"), harness.wall)
+    assert (task.get_state()[0], task.submission.tasks, harness.core.executor.active_count) == ("succeeded", {}, 0)
+    assert collect_bound_names(task.live_task) == FINDINGS.names
+    assert task.live_task.collect_seen_fields(0) == task.list_runs()[0].new_fields == FINDINGS.fields
+
+
+def test_beside_an_older_node_findings_go_into_the_run(harness: CoreHarness) -> None:
+    bundle, keys = submit_bundle(harness)
+    harness.core.scheduler.has_outdated_members = True
+    harness.core.handle_runner_reports(
+        [BundleReport(bundle, [(FINDINGS, keys)], 1.0, False)], harness.now, harness.wall
+    )
+    harness.flush()
+
+    task = TaskReader(harness.core, parse_task_id(keys[0].task) or pytest.fail("no id"), harness.wall)
+    assert (task.get_state()[0], merge_task_names(task.facts)) == ("succeeded", FINDINGS.names)
+
+
+@pytest.mark.parametrize(("has_waited", "size"), [(True, SMALL_LEASE), (False, 100)])
+def test_members_that_have_waited_earn_no_large_lease(harness: CoreHarness, has_waited: bool, size: int) -> None:
+    bundle, keys = submit_bundle(harness)
+    harness.core.executor._mean_seconds = 0.0
+    report = BundleReport(bundle, [(JobCounts(), keys)], 0.0, False, has_waited)
+    harness.core.handle_runner_reports([report], harness.now, harness.wall)
+    harness.submit(*[make_spec()] * 100)
+    assert [len(bundle.specs) for bundle in harness.bundles[1:]] == [size]
 
 
 @pytest.mark.parametrize("dissolved", [True, False])

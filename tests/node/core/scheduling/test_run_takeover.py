@@ -11,9 +11,10 @@ import pytest
 from gossip.member import MemberState
 from node.core.protocol.jobs import JobCounts
 from node.core.protocol.messages import Envelopes
-from node.core.scheduling.queue import BulkGroup
+from node.core.scheduling.queue import BulkGroup, BulkLease
 from node.core.task_view import TaskReader
 from node.core.user_facts import derive_run_id
+from node.spec.effective import decode_spec
 from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN, CommandFact, EndedShard, Fact, FinishedShards, RunFact, Totals, make_fact_key
 from tests.node.core.harness import WALL_START_MS, CoreHarness, advance_all, deliver_messages, make_member, make_spec
@@ -209,8 +210,8 @@ def test_a_live_task_that_another_steward_ended_in_bulk_is_stopped() -> None:
     job = harness.only_job("solo")
     harness.end_job(job, "progress")
     at = harness.get_reader(task).id
-    group = BulkGroup(at.slot, at.submission, "t", 5, [0])
-    group.mark_tasks_succeeded(group.lease_tasks(1, harness.name, 0.0), JobCounts(1, 1))
+    group = BulkGroup(at.slot, at.submission, "t", decode_spec(make_spec()), [0])
+    group.mark_tasks_succeeded(group.lease_tasks(1, BulkLease(harness.name, 0.0, WALL_START_MS)), JobCounts(1, 1))
     outcomes = group.take_outcomes(WALL_START_MS)
     assert outcomes is not None
     receive_fact(harness, task, make_fact_key("o", at.submission, OTHER_WRITER, 1), outcomes)

@@ -14,7 +14,6 @@ from collect_node import plugin
 from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
 from node.core.protocol.jobs import BundleReport, JobBundle, JobKey, JobReport
 from node.execution.host import loop
-from node.execution.host.plugin_host import Cadence
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers import worker_pool
@@ -51,7 +50,7 @@ class BlockingFileSink(FileSink):
     async def commit(self, expected: Any, to: Checkpoint) -> None:
         await super().commit(expected, to)
         while self.path.with_suffix(".hold").exists():
-            time.sleep(0.01)  # noqa: ASYNC251 -- a member that waits would leave its bundle
+            time.sleep(0.01)  # noqa: ASYNC251 -- it must block the other members too
 
 
 class InlineSink(BlockingFileSink):
@@ -74,14 +73,14 @@ def make_job_key(task: str) -> JobKey:
 class WorkerBundleHarness:
     """`ends`: task -> its last state, or "together" if it has succeeded in its bundle."""
 
-    def __init__(self, folder: Path, slow: float) -> None:
+    def __init__(self, folder: Path, workers: int) -> None:
         self.folder = folder
         self.ends: dict[str, str] = {}
+        self.has_progressed: set[str] = set()
         self.runner = Runner(
             registry=registry(),
             worker_registry=f"{__name__}:registry",
-            workers=1,
-            cadence=Cadence(member_seconds=slow),
+            workers=workers,
             roots=FolderRoots({"default": folder}),
             secrets=Secrets(None),
             network=NetworkRules(),
@@ -92,8 +91,11 @@ class WorkerBundleHarness:
     def _on_report(self, report: JobReport | BundleReport) -> None:
         if isinstance(report, BundleReport):
             ends = {key.task: "together" for _, keys in report.done for key in keys}
+        elif report.state == "progress":
+            self.has_progressed.add(report.key.task)
+            return
         else:
-            ends = {} if report.state == "progress" else {report.key.task: report.state}
+            ends = {report.key.task: report.state}
         self.ends |= {task: "twice" if task in self.ends else end for task, end in ends.items()}
 
     def start(self, name: str, count: int = 3, sink: str = "file", **overrides: Any) -> None:
@@ -114,7 +116,10 @@ class WorkerBundleHarness:
         for task, end in ends.items():
             path = self.folder / task
             stored = json.loads(path.read_text())[1] if path.exists() else []
-            assert stored == ([] if end in ("failed", "stopped") else [1, 2, 3])
+            if end == "stopped":  # it may have committed, and its next attempt continues from there
+                assert stored in ([], [1, 2, 3])
+            else:
+                assert stored == ([] if end == "failed" else [1, 2, 3])
         return [ends[task] for task in sorted(ends)]
 
     async def run(self, name: str, count: int = 3, sink: str = "file", **overrides: Any) -> list[str]:
@@ -142,43 +147,48 @@ async def trial(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> AsyncIterator[WorkerBundleHarness]:
     monkeypatch.setattr(loop, "TURN_SECONDS", loop.TURN_SECONDS)  # undoes what `registry` does
-    trial = WorkerBundleHarness(tmp_path, getattr(request, "param", TIMEOUT))
+    trial = WorkerBundleHarness(tmp_path, getattr(request, "param", 1))
     yield trial
     await trial.runner.close()
 
 
-async def test_failing_or_waiting_members_leave_the_bundle(trial: WorkerBundleHarness) -> None:
-    assert await trial.run("first") == ["done"] * 3
+async def test_only_a_member_without_a_plain_success_leaves_its_bundle(trial: WorkerBundleHarness) -> None:
     assert await trial.run("plain") == ["together"] * 3
     assert [trial.read_pid("plain0")] == trial.runner.list_worker_pids()
-    assert await trial.run("fails", fail_at=0) == ["together", "failed", "done"]
-    assert await trial.run("refused", total=4) == ["together", "done", "done"]
-    assert await trial.run("waits", pause=0.01) == ["together", "done", "done"]
+    assert await trial.run("fails", fail_at=0) == ["together", "failed", "together"]
+    assert await trial.run("refused", total=4) == ["together", "done", "together"]
+    assert await trial.run("waits", pause=0.01, size=1) == ["together"] * 3
 
 
-async def test_a_member_is_stopped_unless_it_has_succeeded(trial: WorkerBundleHarness) -> None:
-    await trial.run("first")
+async def test_a_long_member_holds_up_no_other_and_goes_on_as_a_job(trial: WorkerBundleHarness) -> None:
+    trial.start("a", pause=TIMEOUT)
+    await wait_for_worker(lambda: "a1" in trial.has_progressed and len(trial.ends) == 2)
+    assert trial.runner.list_running_jobs() == (make_job_key("a1"),)
+    trial.runner.stop_job(make_job_key("a1"), drain=True)
+    assert await trial.wait_for_results() == ["together", "stopped", "together"]
+
+
+async def test_a_member_is_stopped_by_itself(trial: WorkerBundleHarness) -> None:
+    trial.start("a", pause=TIMEOUT)
+    trial.runner.stop_job(make_job_key("a1"), drain=False)
+    assert await trial.wait_for_results() == ["together", "stopped", "together"]
+
+
+async def test_the_members_of_a_dead_worker_are_stopped_and_suspected(trial: WorkerBundleHarness) -> None:
     hold = await trial.block_worker("a")
     trial.start("b")
-    for task in ("a0", "b1"):
-        trial.runner.stop_job(make_job_key(task), drain=False)
-    hold.unlink()
-    assert await trial.wait_for_results() == [*["together"] * 4, "stopped", "together"]
-
-
-async def test_the_members_of_a_dead_worker_start_again(trial: WorkerBundleHarness) -> None:
-    await trial.run("first")
-    hold = await trial.block_worker("a")
-    trial.start("b")
-    trial.runner.stop_job(make_job_key("b1"), drain=False)
     os.kill(trial.read_pid("a1"), signal.SIGKILL)
     hold.unlink()
-    assert await trial.wait_for_results() == [*["done"] * 4, "stopped", "done"]
+    first, *others = await trial.wait_for_results()
+    assert first in ("together", "stopped")  # its success may not have been sent
+    assert others == ["stopped"] * 5
+    assert await trial.run("a") == ["done"] * 3
 
 
-@pytest.mark.parametrize("trial", [0.0], indirect=True)
-async def test_after_slow_members_jobs_run_by_themselves(trial: WorkerBundleHarness) -> None:
-    assert [await trial.run(name, 1) for name in "abc"] == [["done"], ["together"], ["done"]]
+@pytest.mark.parametrize("trial", [2], indirect=True)
+async def test_the_members_are_divided_among_the_workers(trial: WorkerBundleHarness) -> None:
+    assert await trial.run("a", 4) == ["together"] * 4
+    assert sorted(trial.read_pid(f"a{n}") for n in range(4)) == sorted(trial.runner.list_worker_pids() * 2)
 
 
 async def test_inline_plugins_move_to_a_worker_after_many_tasks(

@@ -301,7 +301,7 @@ async def test_a_tenant_gives_up_its_second_worker_at_once(
     node: OneWorkerHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker_pool, "TIME_SLICE", 1e9)
-    node.runner._pool._size = 2
+    node.runner._pool.size = 2
     node.submit("first", "a", **ENDLESS)
     node.submit("second", "a", **ENDLESS)
     assert await node.wait_for_pid("first") != await node.wait_for_pid("second")
