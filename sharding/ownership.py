@@ -120,13 +120,16 @@ class Ownership:
 
     def find_stewards(self, slots: range, claims: Mapping[int, Token], now: float) -> list[NodeId | None]:
         """Run `find_steward` for slots of one region. Faster, because unclaimed slots share a few replica lists."""
-        replicas = list(map(self.placement.get_replicas, slots))
+        replicas = self.placement.list_replicas(slots)
         at_home = not self.placement.is_region_empty(slots[0])
         first = {owners: next(filter(self.is_node_ready, owners), None) for owners in set(replicas) if at_home}
-        return [
-            (slot not in claims and first.get(owners)) or self.find_steward(slot, claims.get(slot, NO_TOKEN), now)
-            for slot, owners in zip(slots, replicas, strict=True)
-        ]
+        stewards = list(map(first.get, replicas))
+
+        has_gaps = not at_home or None in first.values()
+        for slot in slots if has_gaps else filter(slots.__contains__, claims):
+            if slot in claims or stewards[slot - slots.start] is None:
+                stewards[slot - slots.start] = self.find_steward(slot, claims.get(slot, NO_TOKEN), now)
+        return stewards
 
     def _is_recently_dead(self, holder: str, boot: int, now: float) -> bool:
         member = self.members.get(NodeId(holder))

@@ -60,6 +60,7 @@ class Placement:
         for candidate, column in zip(self.candidates, self._columns, strict=True):
             self._by_region.setdefault(candidate.region, []).append(column)
         self._cache: dict[int, tuple[NodeId, ...]] = {}
+        self._ranges: dict[range, list[tuple[NodeId, ...]]] = {}
         self._copies: dict[int, NodeId | None] = {}
         self._holders: dict[int, tuple[NodeId, ...]] = {}
 
@@ -92,6 +93,12 @@ class Placement:
                 replicas = self._spread_over_zones(_rank_nodes_for_slot(columns, slot))
             self._cache[slot] = replicas
         return replicas
+
+    def list_replicas(self, slots: range) -> list[tuple[NodeId, ...]]:
+        """Return `get_replicas` of each slot. Callers share the list, so do not change it."""
+        if slots not in self._ranges:
+            self._ranges[slots] = list(map(self.get_replicas, slots))
+        return self._ranges[slots]
 
     def get_remote_copy(self, slot: int) -> NodeId | None:
         """Return the node that keeps the asynchronous copy: the best ranked of all other regions. None if there is no
