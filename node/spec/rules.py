@@ -71,7 +71,10 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
 
 
 def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, problems: SpecProblems) -> None:
-    """Refuse a feature that the previous version would misread, while a node of that version is a member."""
+    """Refuse a feature that the previous version would misread, while a node of that version is a member.
+
+    Each such feature has a line in `tests/scenarios/new_features.py`.
+    """
     if names := ", ".join(sorted(context.outdated_nodes)):
         problems.add(pointer, f"{feature} needs this version on all nodes", remedy=f"upgrade {names}")
 

@@ -6,6 +6,7 @@ The installation needs root, and the Debian packages `mmdebstrap` and `systemd-c
 """
 
 import asyncio
+import json
 import os
 import random
 import re
@@ -26,6 +27,7 @@ from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, submit_task, wait_for_end, wait_until
+from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION
 from tests.scenarios.versions import build_later_version
 from tests.tools.wheel import SOURCE, run_command
 
@@ -256,6 +258,32 @@ async def test_upgrade_of_apis_and_targets(
             with api.expect_progress(), later.expect_progress():
                 await run_task(b, api.build_spec("begun-by-old", pinned_to=b))
                 await run_task(b, later.build_spec("begun-by-new", pinned_to=b))
+
+
+async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs: tuple[Path, Path]) -> None:
+    """Beside a node of the previous release, neither a new task nor an edit can use a feature that it would misread."""
+    a, b = pair.nodes
+    # Without a previous release, this tree stands in for it, and may still have its version number.
+    if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
+        pytest.skip(f"these features are new only to version {PREVIOUS_VERSION}")
+
+    commands = []
+    for number, feature in enumerate(NEW_FEATURES):
+        await run_task(a, PLAIN_TASK | {"name": f"edited-{number}"})
+        for name, command in ((f"new-{number}", "submit --wait"), (f"edited-{number}", "task apply --yes")):
+            (tmp_path / f"{name}.json").write_text(json.dumps({"name": name, **PLAIN_TASK, **feature.settings}))
+            commands.append((f"{command} {name}.json", feature.pointer))
+
+    await replace_program(pair, a, programs[1])
+    await run_task(a, PLAIN_TASK | {"name": "plain"})
+    for line, pointer in commands:
+        refusal = rf"{pointer}: .* needs this version on all nodes\s+remedy: upgrade {b.name}\b"
+        with pytest.raises(AssertionError, match=refusal):
+            await run_collect(a, line)
+
+    await finish_upgrade(pair, b, programs[1])
+    for line, _ in commands:
+        await run_collect(a, line)
 
 
 async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str) -> None:
