@@ -139,6 +139,7 @@ def split_by_table(arguments: CopyArguments) -> dict[str, CopyArguments]:
     patterns = arguments.tables or ("*",)
     names = [name for name in folders if any(matches_name(pattern, name) for pattern in patterns)]
 
+    # Each copy alone would accept a sink for one table, such as `out.csv`, and overwrite the one before. So check here.
     if len(names) > 1:
         sink = _build_endpoint("sink", resolve_address("sink", arguments.sink), arguments.sink_format)
         if sink["plugin"] == CALLER:  # `collect_node.read` returns a single table
@@ -259,7 +260,8 @@ def build_task(
     # `--set` overrides what is set above, and may replace the whole source or sink.
     for setting in arguments.settings:
         apply_setting(task, setting)
-    if reads_offsets and task["source"] is source and task["sink"] is sink:
+    keeps_endpoints = task["source"] is source and task["sink"] is sink
+    if reads_offsets and keeps_endpoints:  # a queue may hold change events, which are mirrored rather than copied
         choose_event_source(task, registry, has_events=has_events, follows=arguments.follow)
     _refuse_unknown_endpoints(task, arguments)
     _add_expressions(task, arguments)
@@ -647,6 +649,7 @@ def _select_tables(task: Table, arguments: CopyArguments, stem: str) -> str:
         schema, tables = _choose_schema(source, arguments)
     if schema:
         source["schema"] = schema
+    # A single table without a wildcard is named in the source's own option, such as `table` or `collection`.
     if len(tables) == 1 and not (is_stream_pattern(tables[0]) or _needs_table_rules(task["sink"], arguments)):
         source[option] = tables[0]
         return tables[0]
@@ -806,6 +809,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
         raise UsageError("all targets go into one table; give it a fixed name with --sink-table")
 
     is_several = table == STREAM_PLACEHOLDER
+    # The address is standard output, or has the suffix of a file, as `out.csv` does.
     is_single = address == addresses.STANDARD_STREAM or bool(addresses.split_suffix(address)[0])
     # Whether a Delta or Iceberg address is a folder of tables, as `delta:lake/` is. `delta:lake/orders` is one table.
     is_lake = get_traits(sink).is_lake and bool(is_several or arguments.sink_table or address[-1] == "/")

@@ -64,10 +64,11 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
     identity = sink.identity
     # A whole copy and a sample (`--limit`) of one source have different origins. Both count as this source.
     origins = {hash_request(PRIVATE_MESH_ID, origin): origin for origin in (job.origin, job.other_origin)}
-    is_only_taken_over = sink.content.history.run == "0"  # the run that was to replace the rows has failed
+    # A take-over marks the rows of others with the run "0". It stays if the run that was to replace them has failed.
+    is_only_taken_over = sink.content.history.run == "0"
     if identity is None or identity.request not in origins or is_only_taken_over:
         return Content.NOTHING if sink.is_log else Content.FOREIGN
-    if sink.is_log:
+    if sink.is_log:  # it has the job's earlier messages, which a run without a cursor would send again
         return Content.HISTORY
 
     # An earlier call has copied the same source there.
@@ -105,6 +106,20 @@ def _classify_file(job: CopyJob, destination: Path) -> Content:
     if files.is_foreign_file(destination, job.qualify_origin(job.other_origin)):
         return Content.FOREIGN
     return Content.COMPLETE_COPY if is_sample else Content.OWN_COPY
+
+
+def _would_delete_edits(sink: InspectedSink) -> bool:
+    """Check whether an upsert would delete rows that somebody else has written into the job's own copy.
+
+    Such a copy is `Content.EDITED` for either of two reasons. `is_edited`: its rows have changed since the last call,
+    as by an INSERT by hand, and the sink may take them for the job's own. `content.is_foreign` alone: no such change
+    was found, but the sink reports other writers. A sink that knows that it shares a table keeps their rows by itself.
+    """
+    # Only a full upsert with `on_delete = "delete"`, or a mirror, removes the rows that the source does not have.
+    removes_other_rows = not sink.keeps_rows
+    # The sink `sql` records the keys that the job has written, and deletes no others. Delta Lake, for one, does not.
+    knows_own_keys = get_traits(sink.table).has_dialect
+    return sink.is_edited and removes_other_rows and not knows_own_keys
 
 
 def _offer_start(stream: InspectedStream, *, is_alone: bool) -> str:
@@ -214,11 +229,10 @@ class Destinations:
         # An incremental upsert deletes the rows that a transform such as `--where` drops, unless `on_delete` is `keep`.
         drops_rows = is_incremental and not (keeps_rows(sink.table) or all(step.keeps_rows for step in self._steps))
         deletes = drops_rows or deletes_rows(sink.table)
-        # Here only the rows that somebody else has written matter. The sink `sql` leaves them alone, because it knows
-        # the keys that it has written.
-        if content is Content.EDITED:
-            deletes = sink.is_edited and not (sink.keeps_rows or get_traits(sink.table).has_dialect)
+        if content is Content.EDITED:  # the table is this job's own copy, so only the rows of others matter
+            deletes = _would_delete_edits(sink)
 
+        # A new generation drops no rows in a sink such as Redis, and the mode "replace" drops them in every run anyway.
         refreshes = self.replaces and sink.can_replace and sink.mode != "replace"
         # `--reload` and `--full-refresh` ask for all rows, so they need no cursor.
         lacks_cursor = is_incremental and not (continues or self.options.reload or self.options.full_refresh)

@@ -368,6 +368,7 @@ class Follower(Copier):
                 return False
             await self._call.discard_state()
         self._call.node.saved_log = saved
+        # A current folder continues by itself. Without a usable position, the new folder loads all tables again.
         if is_current or not (saved.position and saved.can_continue and self._has_copies(saved.position)):
             return False
 
@@ -386,7 +387,7 @@ class Follower(Copier):
             sink.has_cursor = True
         # A table that is loaded again has a `reason`. A load without one counts as part of the first load.
         is_in_first_load = any(table.load and not table.reason for table in saved.position.tables.values())
-        if not is_in_first_load:
+        if not is_in_first_load:  # the mark records in the new folder that the first load is over
             self._loaded_mark.touch()
         return True
 

@@ -27,6 +27,7 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
     completed = DraftTask(table=copy.deepcopy(draft.table), file=draft.file)
     endpoints = [("source", completed.table.get("source")), *(("sink", sink) for sink in list_sinks(completed.table))]
     for role, table in [*endpoints, ("source", get_list_source(completed.table))]:
+        # The table is absent or malformed, which the check of the task reports, or the file gives it a login itself.
         if not isinstance(table, dict) or table.keys() & _LOGIN_KEYS or find_secret_names([table]):
             continue
 

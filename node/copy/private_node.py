@@ -319,13 +319,15 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
     """
     name = job.stream.name if job.stream else ""
     run = reader.live_run
-    if job.key.kind in ("solo", "publish") and name in drafts:  # a solo job runs and publishes the only shard
+    # A bookmark counts the rejected rows, which only the ledger knows. A solo job runs and publishes the only shard.
+    if job.key.kind in ("solo", "publish") and name in drafts:
         letters = _count_run_letters(job, name, reader)
         if letters:
             drafts = {**drafts, name: replace(drafts[name], run_letters=letters)}
+    # Any other job publishes only rows that it has read itself, so it knows their cursor. Each "publish" has `results`.
     if job.key.kind != "publish" or job.results is None:
         return replace(job, bookmarks={**drafts})
-    if run is None or name not in drafts:
+    if run is None or name not in drafts:  # the run is no longer open, or this stream can have no bookmark
         return job
 
     # Several streams have a plan and a cursor each. A single stream has those of the run.
@@ -335,6 +337,8 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
         state = (streams.states or {}).get(name)
         # The state of earlier runs is dropped if the stream is read from its beginning, as in a refresh or a reload.
         notes = (state.source_state if state and continues_stream(planned, state) else {}) | planned.source_state
+        # Without a cursor column, the cursor is the position of the stream's shard, which has none if it has committed
+        # nothing. The cursor from before the run then stays. For a stream that is copied in full, that is None too.
         if cursor is None:
             cursor = planned.cursor
     else:

@@ -68,7 +68,8 @@ class FolderState:
         is_own = sink.identity is not None and sink.identity.created_ms == self._reader.submission.created_ms
 
         stored = stream.saved
-        # A refresh that has failed without touching the sink leaves the bookmark in force.
+        # The bookmark applies, unless the folder has begun a newer generation and that refresh is still open. A refresh
+        # that has failed without touching the sink leaves the bookmark in force.
         is_refresh_open = is_own and bool(self._open_runs or sink.has_pending_refresh)
         if stored and not (is_refresh_open and stored.generation < local.generation):
             # Both describe the same run. Only the bookmark records the address and the server of the source.

@@ -87,6 +87,7 @@ class ProgressBars:
                 bar, total=total, completed=share or 0, rows=rows, rate=rate, note=note, visible=is_visible
             )
 
+        # The bar for all tables. `_groups` counts the small tables that the planning job copies itself.
         if len(self._streams) > 1 and self._groups is not None:
             tables, rows = self._count_totals(task)
             label = f"{tables:,} of {len(self._streams):,} tables"
@@ -174,6 +175,7 @@ def add_run(
         stream.name: "standard output" if is_printed else ", ".join(describe_sink(sink.table) for sink in stream.sinks)
         for stream in streams
     }
+    # The run has not tried to copy a stream that a rule leaves out ("skipped") or that the source has lost ("missing").
     statuses = [status for status in task.streams if status.name and status.state not in ("skipped", "missing")]
     # The only stream of a task has no name. It is listed under the source's table, with the counts of the whole run.
     only = task.spec["source"].get("table") or task.spec["source"].get("collection") or ""
@@ -187,10 +189,12 @@ def add_run(
         if table is None:
             table = CopiedTable(name=name, destination=place)
             result.tables.append(table)
+        # A table with an error is reported as "not copied". Its `written` counts what its shards have committed, which
+        # the run has not published.
         if not error:
             table.rows += records.written
         table.dead_letters += records.dead
-        table.error = error and format_message(error)
+        table.error = error and format_message(error)  # a later run that succeeds clears the error of an earlier one
         changed_values.update(_prefix_reasons(records.changed_values, stream))
 
     result.changed_values = dict(+changed_values)  # the unary plus drops counts of zero

@@ -63,7 +63,7 @@ def find_fatal_error(call: CopyCall, task: Task, errors: list[ErrorEntry], *, is
     # Before the first write, a read-only server suggests the address of a replica. Later it is a failover, which ends.
     if not (task.run and task.run.records.written):
         fatal = (*fatal, READ_ONLY)
-    if errors and _is_api_down(call):
+    if errors and _is_api_down(call):  # an API that has never answered this run is not retried for minutes
         fatal = (*fatal, *(error.code for error in errors if error.code.startswith(API_OUTAGE_CODES)))
 
     failures = (CopyFailed(error.reason, error.code, fault=error.fault) for error in errors if error.code in fatal)

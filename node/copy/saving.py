@@ -180,6 +180,7 @@ def list_takeover_steps(job: CopyJob, registry: Registry, name: str, tenant: str
     from node.execution.jobs.source_identity import can_keep_bookmarks  # it imports the node
 
     spec = job.task.spec
+    # A sink knows a copy by its name and tenant, so a task with another name or tenant cannot take over its rows.
     if name != job.task.name:
         return [
             (
@@ -305,7 +306,7 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
 
     try:
         text = escape_variables(format_task_file(draft.table))
-    except ValueError as error:
+    except ValueError as error:  # `--set` takes JSON, which has values that TOML lacks, such as null
         raise UsageError(f"--save: {error}; leave that --set out") from None
     try:
         if file.exists() and file.read_bytes() != text.encode():

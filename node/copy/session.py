@@ -81,6 +81,7 @@ def run_copies(
     # For a pattern without a schema, as in `--table 'order*'`, the summary names the matches in other schemas.
     names_schema = arguments.schema or any("." in name for name in arguments.tables)
     options = CopyOptions(
+        # With `--yes` the losses are still printed. With `--quiet` too, they need not even be counted.
         confirm=None if yes and quiet else partial(_confirm_losses, yes=yes),
         yes=yes,
         full_refresh=full_refresh,

@@ -50,7 +50,8 @@ def gather_bookmark_facts(call: CopyCall, *, uses_folder: bool) -> dict[str, Pla
             )
 
         content = _describe_content(call, stream, has_generation_conflict=False)  # each has its own generation
-        if not stream.sinks[0].can_replace:  # a new generation would keep the rows, but void the other bookmarks
+        # In a sink such as Redis, a new generation would keep the rows, but void the bookmarks of other jobs.
+        if not stream.sinks[0].can_replace:
             content = replace(content, is_expendable=False)
         facts[stream.name] = _describe_table(call, stream, request, past, content)
     return facts
@@ -228,6 +229,7 @@ def _is_handed_over(call: CopyCall, sink: InspectedSink) -> bool:
     Such a task leaves the bookmarks of the command in the sink, but stores its own identity there.
     """
     identity = sink.identity
+    # No task has written there last, or the table is empty, so that the command would disturb no rows of one.
     if identity is None or identity.is_command or not sink.content.has_records:
         return False
 
@@ -250,10 +252,12 @@ def explain_generation_conflict(call: CopyCall) -> str:
     """
     sinks = call.list_sinks()
     newest = max(sink.generation for sink in sinks)
+    # `history.run` is "" if this job has published nothing there. No generation of its own can then be deleted.
     kept = [sink.content.history for sink in sinks if sink.content.has_records and not sink.is_always_replaced]
     # For example, `--table items --full-refresh` has moved only one of the tables to a new generation.
     if any(history.run and history.generation < newest for history in kept):
         return "an earlier copy has started over in only some of the tables; copy one --table at a time"
+    # For example, the sink was restored from a backup that is older than the last `--full-refresh`.
     if any(history.run for history in kept) and _is_state_ahead(call, newest):
         return f"the saved state belongs to rows that were replaced; delete {call.job.folder}"
     return ""

@@ -57,6 +57,7 @@ def plan_copy_start(call: CopyCall) -> CopyStart:
 
 def plan_after_source_change(call: CopyCall) -> CopyStart:
     """Decide again, after a resumed run has found that its checkpoints no longer fit the source."""
+    # Only a plain copy gets here. Its run counts as outdated, as if the change had been seen before it was resumed.
     past = KnownPast(
         generation=0,
         is_published=False,
@@ -167,7 +168,8 @@ def _list_warnings(call: CopyCall, starts: dict[str, TableStart]) -> list[str]:
     for stream in call.streams:
         start = starts[stream.name]
         saved = stream.saved
-        # A job that only remembers its files may never have stored a row.
+        # A bookmark without a cursor only lists the files that were read. These may have had no rows, so that an
+        # empty table is no loss. `saved` is None if the cursor was in the state folder.
         if start.reason is StartReason.COPY_GONE and (saved is None or saved.cursor is not None):
             place = describe_sink(stream.sinks[0].table)
             warnings.append(f"the earlier copy in {place} was gone, so all rows were copied again")

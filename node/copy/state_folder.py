@@ -53,7 +53,7 @@ def decide_cleanup(call: CopyCall, outcome: CallOutcome) -> CallCleanup:
 
     # A crawl compares its pages with those of its last call, and a copy that hides fields compares its column names.
     looks_back = call.compares_runs or call.hides_fields
-    if outcome.is_fatal:
+    if outcome.is_fatal:  # the command has given up a run that the node would have retried; see `find_fatal_error`
         # For example, a wrong password must not discard the progress of the interrupted call that this one resumes.
         can_resume = call.result.resumed and code != "disk-full"
         # A server may be read-only just for the time of a failover.
@@ -66,5 +66,6 @@ def decide_cleanup(call: CopyCall, outcome: CallOutcome) -> CallCleanup:
     is_continued = call.job.adds_records or code.startswith((*TEMPORARY_CODES, STEP_FAILED))
     if is_continued or (looks_back and not code):
         return CallCleanup(keeps_state=True, keeps_run=True)
-    # A plain copy has succeeded, or the error is permanent. Either way, the next call begins a new run.
+    # A plain copy has succeeded, or the error is permanent. Either way, the next call begins a new run. A copy that
+    # looks back still needs what its earlier calls have recorded, if there were any.
     return CallCleanup(keeps_state=looks_back and outcome.had_state, keeps_run=False)

@@ -77,15 +77,13 @@ class TargetCopier(Copier):
         if self._call.options.accept_new:
             self._call.node.accept_all_columns()
             # With a state folder, the starter warns of the accepted columns by name. A new folder does not know them.
-            if (
-                reader is None
-                and self._call.hides_fields
-                and self._call.is_incremental
-                and not self._call.options.full_refresh
-            ):
+            keeps_earlier_rows = self._call.is_incremental and not self._call.options.full_refresh
+            if reader is None and self._call.hides_fields and keeps_earlier_rows:
                 self.result.warnings.append(ACCEPTED_WARNING)
 
         is_open = reader is not None and reader.describe_task().state not in TERMINAL
+        # An open task has no request if its run has just ended, and the ledger has not recorded that end yet. Such a
+        # run counts as resumed: the node only has to record its end, and this call reports its result.
         request = self._call.node.open_task().live_task.find_next_request()
         has_same_targets = request is None or request.targets == self._call.options.targets
         # An incremental copy needs no resuming, because each target continues from its cursor in the sink.
@@ -93,7 +91,7 @@ class TargetCopier(Copier):
         self.result.resumed = is_open and has_same_targets and not reads_anew
         if not self.result.resumed:
             await self._starter.start_next_run()
-        elif request:
+        elif request:  # the node resumes this run by itself
             report = await self._ask_sink(InspectTargetsJob(compares_list=True))
             # The list has changed since the interruption. A run keeps its original list, but a retry reads it again.
             if InspectTargetsJob.read_result(report).has_new_list:
@@ -119,7 +117,8 @@ class TargetCopier(Copier):
         fact = merge.pick_run_fact(self._call.node.open_task().facts.runs[task.run.id].facts)
         totals = (fact and fact.totals.targets) or TargetTotals()
         failed = await self._list_failed_targets() if totals.failed else []
-        # With `--target ID`, the totals also count the other targets, as their last run left them.
+        # With `--target ID`, the totals also count the other targets, as their last run left them, so they are reduced
+        # to the chosen ones. `listed` is 0 if the run has got no list of targets.
         if self._call.options.targets and totals.listed:
             chosen = len(self._call.options.targets)
             totals = replace(totals, listed=chosen, succeeded=chosen - len(failed), failed=len(failed))

@@ -101,6 +101,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         # If the target starts over, `verify_sink` must not refuse the rows that it is about to replace.
         past = replace(past, accept_sink=past.accept_sink or generation > identity.generation)
 
+    # All runs of one generation write under one id (`origin`), so each finds the checkpoint of the one before.
     plugins = enter_target(
         task,
         target,

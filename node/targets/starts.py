@@ -138,6 +138,7 @@ class KnownTable:
         has_other_rules = compares_rules and stream.rules_hash != state.plan.rules_hash
         # The plan has a new generation if an edit makes the earlier rows invalid, such as a new cursor column.
         is_edited = stream.generation != state.plan.generation and not has_other_rules
+        # The rows came from another address, or by other rules. A full copy may move, because it has no cursor to keep.
         has_moved = has_other_rules or (has_cursor and self._has_other_source())
         # The user has refreshed just this target. That replaces even the rows of a later version of the task.
         is_refreshed_alone = job.target_resets.get(job.target, 0) > state.plan.reset
@@ -214,6 +215,7 @@ class KnownTable:
         job = self._facts.job
         identity = self.identity
         has_rows = self.before.stream.published_with_records
+        # Only a command inspects its sinks first, and only rows that an earlier run has published can conflict.
         if not (job.run_policy.inspects_sinks_first and job.past and identity and has_rows):
             return ""
 

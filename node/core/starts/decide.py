@@ -38,7 +38,10 @@ def decide_start(facts: PlanFacts | SinkFacts) -> TableStart:
 
 
 def _decide_plan(facts: PlanFacts) -> TableStart:
-    """Decide where the run begins to read, and in which generation it writes."""
+    """Decide where the run begins to read, and in which generation it writes.
+
+    Only a command has inspected its sink by now, so `content` is None for a task or a target.
+    """
     intent = facts.intent
     past = facts.past
     content = facts.content
@@ -227,7 +230,7 @@ def _find_unknown_writes(facts: SinkFacts) -> StartReason | None:
     # Two calls of one command have overlapped, and the other has published the rows after this run's cursor.
     if facts.bookmark is BookmarkState.MOVED and not run.is_full:
         return StartReason.OVERTAKEN
-    if facts.owner is Owner.NAMESAKE:
+    if facts.owner is Owner.NAMESAKE:  # for example, the task was deleted and then submitted again
         return StartReason.OTHER_COPY
     if facts.history is HistoryState.LATER_VERSION:
         return StartReason.SINK_AHEAD
@@ -302,6 +305,7 @@ def _choose_acceptance(facts: SinkFacts, reason: StartReason) -> Acceptance | No
     if reason is StartReason.MISSED_EDIT and run.refreshes_table:
         return None
 
+    # Publishing deletes the rows of an older generation, and a full run is taken to replace the earlier result.
     if facts.has_older_generation or run.is_full:
         return Acceptance.REPLACES_ROWS
     return Acceptance.KEEPS_ROWS

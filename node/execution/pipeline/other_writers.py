@@ -87,6 +87,7 @@ def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -
 
     job = facts.job
     upserts = facts.spec.sink[index].get("mode") == "upsert"
+    # A command sets `accept_sink` by itself after its inspection, so only that of a task is the user's decision.
     is_accepted = job.past is not None and job.past.accept_sink and not job.run_policy.inspects_sinks_first
     for writer in writers:
         # A legacy identity has no tenant. An upsert could join any table then, so that alone does not stop one.

@@ -120,20 +120,23 @@ async def verify_sink(
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":
         known = state.identity
         identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
-    if job.replaces and job.mode == "incremental" and await _has_stale_rows(facts, index, sink, state):
+    is_refresh = job.replaces and job.mode == "incremental"  # it reads from the beginning, as its first run does
+    if is_refresh and await _has_stale_rows(facts, index, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
         plugins.notices.warn(describe_stale_rows(facts))
     # A command is starting over. If that fails, its next call returns to the identity of the published rows.
     if job.run_policy.keeps_state_in_sink and state.history.run and state.history.generation < job.generation:
         identity = msgspec.structs.replace(identity, before_refresh=await _recall_published_identity(sink, task, state))
 
-    if identity != state.identity:
+    if identity != state.identity:  # the second check of a run usually finds it stored, and does not alert again
         await sink.write_identity(task, encode_identity(identity))
         await _alert_of_other_rows(plugins, index, past, state, identity)
     await start_tracking_keys(plugins, index, sink)
-    if may_rewind:
+    if may_rewind:  # if the table has lost its newest rows, the caller plans the run again from an earlier cursor
         require_rewound(job, index, reread)
-    elif findings.review and state.missing:  # the user has been told, and not every sink counts again when it publishes
+    # Rows are missing, and the review has told the user and let the run go on. The sink notes its lower count now,
+    # because not every sink counts again when it publishes, and the next run would report the same loss.
+    elif findings.review and state.missing:
         await sink.verify_published(task, accept=True)
 
 
@@ -342,6 +345,7 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
 
     A sink calls this before it stores and publishes a whole run in one commit; see `node.execution.jobs.small_runs`.
     It has no trace of that run yet. False is no error: the run then takes the usual steps, including `verify_sink`.
+    A small run has only one sink, whose index is 0. `has_lost_rows`: it has fewer rows than its last run has left.
     """
     facts = plugins.facts
     job = facts.job
@@ -361,7 +365,8 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
         return False
 
     identity = decode_identity(history.identity)
-    if job.mode != "full" and history.generation == job.generation:
+    continues_rows = job.mode != "full" and history.generation == job.generation  # its cursor skips the sink's rows
+    if continues_rows:
         # Rows were deleted from the table, or it has a run that did not move the cursor. The user may have to be told.
         is_loss = has_lost_rows and not facts.spec.expect.consumed
         if is_loss or has_later_run(job, job.past, history):
@@ -387,6 +392,7 @@ async def recover_sink_bindings(plugins: JobPlugins) -> None:
     """Read from the sink which mask keys its rows were hashed with, so that the run notices a changed key.
 
     `verify_sink` normally does this. A small run masks its rows before its sink is checked, and so calls this first.
+    It has only one sink, whose index is 0.
     """
     facts = plugins.facts
     past = facts.job.past
