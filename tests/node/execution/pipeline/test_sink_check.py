@@ -1,4 +1,4 @@
-"""The decision whether a run may write to a sink, and jobs with a single shard whose sink loses commits."""
+"""The decision whether a run may write to a sink, and runs whose sink loses commits."""
 
 import shutil
 from typing import Any
@@ -7,10 +7,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from collect_node.plugin import SinkHistory
+from collect_node.plugin import ShardPlan, SinkHistory
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.data import Bookmark
-from node.core.protocol.jobs import BookmarkDraft, Job, JobKey, TaskPast
+from node.core.protocol.jobs import BookmarkDraft, Job, JobKey, TaskPast, hash_position
+from node.core.protocol.wire import WireReport
 from node.core.starts.answers import StartAction
 from node.core.starts.decide import decide_start
 from node.execution.host.facts import read_job_facts
@@ -150,3 +151,70 @@ async def test_the_commits_of_a_failed_task_never_count_for_a_later_one(bench: J
     assert (await bench.run(later)).code == "sink-foreign"
     assert (await bench.run(replace(later, generation=1))).state == "done"
     assert read_published_jsonl(bench.folder / "out") == [{"n": n} for n in range(1, 11)]
+
+
+OUT = {"plugin": "jsonl", "path": "out"}
+NEW_TASK = TaskPast((1,), "")
+
+
+async def run_shard(bench: JobHarness, shard: str, source: dict[str, Any], *, run: str = "run") -> WireReport:
+    key = JobKey("task", run, "shard", shard)
+    report = await bench.run(job(source, OUT, key=key, plan=ShardPlan(key=shard), replaces=True))
+    assert report.state == "done", report.error
+    return report
+
+
+async def publish_shards(
+    bench: JobHarness, finished: list[WireReport], source: dict[str, Any], past: TaskPast = NEW_TASK
+) -> WireReport:
+    key = JobKey("task", finished[0].key.run, "publish")
+    shards = tuple(report.key.shard for report in finished)
+    positions = tuple(hash_position(report.position) for report in finished)
+    return await bench.run(job(source, OUT, key=key, past=past, shards=shards, positions=positions, replaces=True))
+
+
+async def plan_run(bench: JobHarness, source: dict[str, Any]) -> None:
+    """The plan stores the task's identity in the sink."""
+    planned = await bench.run(job(source, OUT, kind="plan", past=NEW_TASK, replaces=True))
+    assert planned.state == "planned", planned.error
+
+
+async def test_a_run_is_published_only_after_its_lost_shard_has_run_again(bench: JobHarness) -> None:
+    await plan_run(bench, {})
+    lost = await run_shard(bench, "part-0", {"total": 2})
+    (part,) = bench.folder.glob("out/**/.*.tmp")
+    part.unlink()
+    kept = await run_shard(bench, "part-1", {"total": 3})
+
+    refused = await publish_shards(bench, [lost, kept], {})
+    assert (refused.code, refused.retryable, refused.lost_shards) == ("sink-lost", True, ("part-0",))
+    assert not list(bench.folder.glob("out/*.jsonl"))
+
+    repeated = await run_shard(bench, "part-0", {"total": 2})
+    assert (await publish_shards(bench, [repeated, kept], {})).state == "done"
+    assert sorted(row["n"] for row in read_published_jsonl(bench.folder / "out")) == [1, 1, 2, 2, 3]
+
+
+async def test_a_late_publish_does_not_repeat_the_shards_that_a_newer_run_has_cleaned_up(bench: JobHarness) -> None:
+    await plan_run(bench, {})
+    older = await run_shard(bench, "part-0", {"total": 2}, run="run1")
+    newer = await run_shard(bench, "part-0", {"total": 3}, run="run2")
+    assert (await publish_shards(bench, [newer], {})).state == "done"
+
+    late = await publish_shards(bench, [older], {})
+    assert not late.lost_shards, late.error
+    assert read_published_jsonl(bench.folder / "out") == [{"n": 1}, {"n": 2}, {"n": 3}]
+
+
+async def test_a_queue_is_published_without_its_lost_rows_only_if_the_user_accepts_that(bench: JobHarness) -> None:
+    queue = {"plugin": "queue"}
+    await plan_run(bench, queue)
+    QueueSource.waiting[:] = [1, 2]
+    finished = await run_shard(bench, "part-0", queue)
+    shutil.rmtree(bench.folder / "out")
+
+    refused = await publish_shards(bench, [finished], queue)
+    assert (refused.code, refused.retryable, refused.lost_shards) == ("sink-behind", False, ())
+
+    accepted = await publish_shards(bench, [finished], queue, replace(NEW_TASK, accept_sink=True))
+    assert accepted.state == "done", accepted.error
