@@ -135,6 +135,9 @@ def _is_folder_valid(call: CopyCall) -> bool:
     if _was_overtaken(call):  # the other call may have left only its identity, which would stop each later run too
         return False
 
+    if _is_refresh_undone(call):
+        return False
+
     has_foreign_rows = any(sink.content.is_foreign and sink.content.has_records for sink in call.list_sinks())
     return call.owns_destinations() and (call.job.adds_records or not has_foreign_rows)
 
@@ -146,6 +149,28 @@ def _was_overtaken(call: CopyCall) -> bool:
         return False
     fault = reader.describe_task().last_fault
     return fault is not None and fault.code == "sink-foreign"
+
+
+def _is_refresh_undone(call: CopyCall) -> bool:
+    """Check whether a full append or upsert has started over, but its sink has the rows from before that.
+
+    For example, the sink was restored from an older backup. The next run would be of the newer generation, and so
+    delete those rows. An incremental run notices this by itself, because its last run is missing there.
+    """
+    reader = call.node.find_task()
+    if reader is None or call.is_incremental or not call.job.adds_records:
+        return False
+    if reader.describe_task().state not in TERMINAL:  # a refresh that was only interrupted is finished
+        return False
+
+    states = collect_stream_states(reader.facts)
+    for stream in call.streams:
+        state = states.get(stream.name) if stream.name else None
+        generation = state.plan.generation if state else reader.effective.generation
+        kept = [sink for sink in stream.sinks if sink.keeps_rows and sink.can_replace and sink.content.has_records]
+        if any(sink.content.history.run and sink.generation < generation for sink in kept):
+            return True
+    return False
 
 
 def _describe_last_run(call: CopyCall) -> LastRun:

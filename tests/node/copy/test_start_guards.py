@@ -69,9 +69,10 @@ def test_a_state_folder_that_is_ahead_of_a_restored_sink_costs_it_no_row(tables:
     read_result(*job, "--full-refresh", "--yes")
     shutil.copy("backup.db", "dwh.db")
 
-    _, message = read_error(*job, "--reload", code=2)
-    assert "the saved state belongs to rows that were replaced" in message
-    assert read_ids() == [1, 2, 3]
+    for options in (("--reload",), ()):
+        _, message = read_error(*job, *options, code=2)
+        assert "the saved state belongs to rows that were replaced" in message
+        assert read_ids() == [1, 2, 3]
 
     folder = message.partition("; delete ")[2].partition(";")[0]
     shutil.rmtree(Path(folder).expanduser())
