@@ -109,7 +109,7 @@ class CopyArguments:
                     raise UsageError(f"{role}: {address} is a table of the format {actual}, not {named or given}")
                 named = actual
                 address = address.rstrip("/")  # with the slash, it would mean a folder of tables
-            elif role == "source":
+            elif role == "source":  # `_name_destination` handles a folder as the sink
                 address, named = _resolve_folder(address, given or named)
             object.__setattr__(self, role, address)
             object.__setattr__(self, f"{role}_format", given or named)
@@ -254,12 +254,13 @@ def build_task(
     secret_headers = add_headers(task, arguments.headers)
     _set_write_mode(sink, arguments)
     _set_cursor(task, arguments.incremental)
-    if arguments.follow and not reads_offsets:
+    if arguments.follow and not reads_offsets:  # `_choose_offset_mode` has given a queue a schedule instead
         _follow_source(task, keep_slot=arguments.keep_slot)
 
     # `--set` overrides what is set above, and may replace the whole source or sink.
     for setting in arguments.settings:
         apply_setting(task, setting)
+    # A replacement may have any shape until the task is checked, so no event source is chosen then.
     keeps_endpoints = task["source"] is source and task["sink"] is sink
     if reads_offsets and keeps_endpoints:  # a queue may hold change events, which are mirrored rather than copied
         choose_event_source(task, registry, has_events=has_events, follows=arguments.follow)
@@ -571,7 +572,8 @@ def _name_connection(role: str, table: Table, address: str, spec: ConnectionSpec
     is_named = not addresses.get_scheme(address) and addresses.get_scheme(spec.url) not in local_schemes
     if not (is_named or spec.tls or spec.ssh):
         return None
-    # A URL such as `postgresql://{target.host}/shop` stands for several servers.
+    # A URL such as `postgresql://{target.host}/shop` stands for several servers. In `api:{target.id}/items`, only the
+    # path varies.
     if MARK in spec.url and not is_named:
         raise UsageError(
             "source: TLS files belong to one server; add a connection for each target, and name them in a task file, "
@@ -764,7 +766,8 @@ def _choose_schema(source: Table, arguments: CopyArguments) -> tuple[str, tuple[
         # Read all schemas for `--schema '*'`, without `--table`, or for a table outside the default schema.
         if arguments.schema or not (schemas in ({""}, {default}) or is_renamed):
             return ALL_SCHEMAS, tuple(_shorten_name(name, default) for name in tables)
-    elif "url" not in source or "" in schemas or not tables:  # a database file, or not all tables name a schema
+    # A database file without schemas, such as SQLite, or not all tables name a schema. Any dot is then part of a name.
+    elif "url" not in source or "" in schemas or not tables:
         return "", tables
     elif len(schemas) > 1:
         raise UsageError(f"--table names the schemas {', '.join(sorted(schemas))}; copy one schema at a time")

@@ -69,11 +69,13 @@ class WriteConfirmation:
                     destinations.list_questions(streams, counted), questions == {Decision.ASK_MODE}
                 )
             self._confirmed |= questions
+            # A start at the end of a log or a queue reads no old rows, so it appends no duplicates.
             if Decision.ASK_DUPLICATES in questions and not self._call.job.skips_existing_rows:
                 self._call.result.warnings.append(DUPLICATES_WARNING)
 
         replaced = self._call.list_sinks()
         # A run that continues may still replace some destinations, such as that of a table without the cursor column.
+        # One that the job has written last (`has_cursor`) is already its own.
         if not replaces:
             replaced = [sink for sink in replaced if sink.is_always_replaced and not sink.has_cursor]
         await self._protect_cursors(replaced)

@@ -257,10 +257,13 @@ class Destinations:
         # replaces.
         if continues and (sink.keeps_rows or not (content.is_of_other_job or sink.is_edited)):
             return Content.OWN_COPY
+        # A history of changes is never replaced, so only the files of another source call for a question.
         if self._follows and get_traits(sink.table).is_file and content is not Content.FOREIGN:
-            return Content.NOTHING  # a history of changes is never replaced
+            return Content.NOTHING
+        # Only the lost state could tell whether others have added rows to the mirror, so ask before it starts over,
+        # unless the user has requested that.
         if self._follows and content is Content.OWN_COPY and not self.options.full_refresh:
-            return Content.HISTORY  # only the lost state could tell whether others have added rows to the mirror
+            return Content.HISTORY
         # `--reload` with a changed `--where` is meant for the rows that are there, so they are not another job's.
         return Content.HISTORY if self.options.reload and content is Content.OTHER_FILTER else content
 
@@ -288,6 +291,7 @@ class Destinations:
         # Without a cursor, an incremental upsert reads all rows again, and keeps those that the source no longer has.
         # If a mask was added since, these rows would stay unmasked. An explicit `--reload` is allowed all the same.
         is_reload = sink.upserts and self.job.task.spec.mode == "incremental" and not self.options.reload
+        # The rows of another source were never subject to the masks of this copy.
         had_other_transforms = sink.has_other_transforms and content is not Content.FOREIGN
         if is_reload and had_other_transforms and any(step.hides for step in self._steps):
             return "they were copied with other transforms, and may show the fields that this copy hides"
@@ -302,7 +306,8 @@ class Destinations:
             return "the history in this folder is kept" if get_traits(sink.table).is_file else None
 
         # Offer only the modes that can work. An incremental copy cannot replace, and a single file such as `out.csv`
-        # grows only if each copy into it has appended.
+        # grows only if each copy into it has appended. A sink that cannot replace, such as Redis, overwrites by key;
+        # see `InspectedSink.mode`.
         modes = {
             "replace": sink.can_replace and self.job.task.spec.mode == "full",
             "append": sink.can_replace and not files.find_destination(sink.table.get("path")),
@@ -317,7 +322,8 @@ class Destinations:
             Decision.ASK_DELETES: "to keep them, add --set sink.on_delete=keep, or another name with --set name=NAME",
         }
 
-        # A copy that adds rows falls back to replacing one of its tables only if it cannot add to that table.
+        # A copy that adds rows falls back to replacing one of its tables only if it cannot add to that table. The
+        # option for one table needs the name of its stream, which the only stream of a task lacks.
         if write.mode == "replace" and self.job.adds_records and stream:
             option = suggest_stream_option(stream, "mode", "replace")
             return f"it lacks the key or the cursor column; to say what you mean, {option} (or {choices})"

@@ -299,7 +299,7 @@ def _hash_task(table: Table, config: Config, registry: Registry) -> str:
     expect = load.get("expect")
     if isinstance(expect, dict) and "dismiss" in expect:  # a dismissed warning keeps the state
         load["expect"] = {key: value for key, value in expect.items() if key != "dismiss"}
-        if not load["expect"]:
+        if not load["expect"]:  # as in a call without `expect`
             del load["expect"]
     # The task names its Python functions, as in `--transform clean.py:fix`, but does not contain their code.
     if digests := list_digests(config.exec, table):
@@ -522,7 +522,7 @@ def _hash_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
 
     # Piped input is saved under a new path in each call.
     place = "-" if piped else locate_endpoint(source)
-    if source["plugin"] == CALLER:
+    if source["plugin"] == CALLER:  # the calling Python program has no address
         place = CALLER
 
     section = task.spec.range
@@ -554,8 +554,9 @@ def locate_endpoint(table: Mapping[str, Any]) -> tuple[str, ...]:
     if "url" in table and not address.startswith(("http://", "https://")):
         address = address.partition("?")[0]  # these parameters only say how to connect
 
-    # Naming the default schema, as in `--schema public`, gives the same place as naming none.
-    # The stored places of the sink `sqlite`, which belongs to no system, have no schema.
+    # Naming the default schema, as in `--schema public`, gives the same place as naming none. The sink `sqlite` belongs
+    # to no system, and so has no table option; the places that are stored for it have no schema. In MongoDB, `database`
+    # takes the place of the schema.
     has_default = get_traits(table).has_dialect and find_table_option(table["plugin"])
     schema = table.get("schema") or (find_default_schema(table) if has_default else table.get("database"))
     if schema == ALL_SCHEMAS:  # the tables of the default schema have the same names in a copy of all schemas

@@ -87,7 +87,7 @@ class ProgressBars:
                 bar, total=total, completed=share or 0, rows=rows, rate=rate, note=note, visible=is_visible
             )
 
-        # The bar for all tables. `_groups` counts the small tables that the planning job copies itself.
+        # The bar for all tables. Only a display without bars lacks `_groups`, so that check hides no bar.
         if len(self._streams) > 1 and self._groups is not None:
             tables, rows = self._count_totals(task)
             label = f"{tables:,} of {len(self._streams):,} tables"

@@ -54,9 +54,11 @@ def decide_cleanup(call: CopyCall, outcome: CallOutcome) -> CallCleanup:
     # A crawl compares its pages with those of its last call, and a copy that hides fields compares its column names.
     looks_back = call.compares_runs or call.hides_fields
     if outcome.is_fatal:  # the command has given up a run that the node would have retried; see `find_fatal_error`
-        # For example, a wrong password must not discard the progress of the interrupted call that this one resumes.
+        # For example, a wrong password must not discard the progress of the interrupted call that this one resumes. On
+        # a full disk, that progress is given up to free the space.
         can_resume = call.result.resumed and code != "disk-full"
-        # A server may be read-only just for the time of a failover.
+        # A server may be read-only just for the time of a failover, so a copy that looks back keeps its state. A plain
+        # copy has no progress to keep, as this error is fatal only before the first write.
         keeps_state = call.job.adds_records or can_resume or (code == READ_ONLY and looks_back)
         # Unpublished rows are removed from a full disk, unless the source cannot deliver them again, as with a queue.
         frees_disk = code == "disk-full" and call.is_replayable

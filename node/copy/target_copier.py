@@ -125,6 +125,7 @@ class TargetCopier(Copier):
         self.result.targets = totals.succeeded
 
         # If the run has failed because of its targets, their errors are reported below, in place of the run's error.
+        # For the same reason, a run in which only some targets have failed is added without its `code`.
         if task.state != "failed" or not totals.failed:
             self._finish_run(task, code if task.state == "failed" else "")
         if totals.failed:

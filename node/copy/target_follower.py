@@ -49,6 +49,7 @@ class TargetsDisplay(StatusDisplay):
         self._printed = problems  # a problem that ends and returns is printed again
 
         share = f"{totals.succeeded:,} of {format_count(totals.listed, 'target')}"
+        # Without a loaded target there is nothing to follow: the list has not arrived yet, or all have failed.
         if totals.succeeded and totals.succeeded + totals.failed == totals.listed and not self.has_caught_up:
             self.has_caught_up = True
             self.print_event(f"Loaded {share}. Following changes; press Ctrl-C to stop.")

@@ -18,7 +18,8 @@ def find_twin_name(call: CopyCall) -> str:
     For example, a nightly `--incremental updated_at` upsert and a weekly full upsert of the same table are twins.
     """
     sinks = call.list_sinks()
-    # A sink has an `identity` if a call has written there under the present name, which must then stay.
+    # A sink has an `identity` if a call has written there under the present name, which must then stay. A change stream
+    # reports its deletes itself, so it needs no twin.
     if call.job.is_named or call.follows or any(sink.identity for sink in sinks):
         return ""
 

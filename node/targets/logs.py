@@ -113,6 +113,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         dead_budget=job.dead_budget,
         resume=None,
         replaces=False,
+        # A command has no lasting revisions to compare with the checkpoint. Its refresh is the new generation.
         stream_resets={} if job.run_policy.keeps_state_in_sink else job.stream_resets,
         arguments=msgspec.to_builtins(state),
     )

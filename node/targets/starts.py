@@ -146,6 +146,7 @@ class KnownTable:
         intent = Intent(
             request=self._find_request(state, is_edited=is_edited),
             reading=Reading.INCREMENTAL if stream.mode == "incremental" else Reading.FULL,
+            # A full copy reads all rows in every run, so a reload would double nothing more.
             appends=has_cursor and not self._upserts,
             states_mode=bool(find_stated_mode(self._facts.task_spec, stream.name, 0)),
             accepts_sink=job.past.accept_sink or is_refreshed_alone,

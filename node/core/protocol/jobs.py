@@ -211,6 +211,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `steps`: only for the kind "steps".
     `resume`: the last position in the ledger. It is a hint; the position that the sink holds decides.
     `max_cursor`: the largest value of the incremental field committed up to `resume`.
+    `replaces`: the run reads from the beginning, and its result takes the place of the earlier one. That holds for
+    every full run, and for an incremental one while a full refresh is unpublished. A sink may keep its rows all the
+    same; see `JobFacts._should_replace`.
     `rate`: this shard's share of the task's `limits.rate`, in units per second.
     `dead_budget`: how many dead letters the shard may still set aside before it fails.
     `known`: the fields that published runs have found, for the transforms; see also `run_notes`.

@@ -125,7 +125,8 @@ def _start_without_cursor(facts: PlanFacts) -> TableStart:
     content = facts.content
     reason = StartReason.NO_CURSOR
 
-    # A plain `collect copy` replaces the rows in any case, and so does `--write-mode replace`.
+    # A plain `collect copy` replaces the rows in any case, and so does `--write-mode replace`. In that mode, an empty
+    # table has nothing to replace, and starts by the rules below like any other empty table.
     if intent.is_one_off or (content and content.is_replaced and content.has_rows):
         return _start_over(facts, reason)
     if intent.request is Request.RELOAD:
@@ -223,11 +224,13 @@ def _find_unknown_writes(facts: SinkFacts) -> StartReason | None:
     """Return the conflict if the sink has writes that were unknown when the run was planned; None if there is none."""
     run = facts.run
     # A run that continues a bookmark has read its cursor from the sink, so the cursor fits the rows there. It does not
-    # matter who wrote them, such as an earlier `collect copy` in another container.
+    # matter who wrote them, such as an earlier `collect copy` in another container. But a newer generation that has
+    # begun there voids the bookmark.
     if facts.bookmark is BookmarkState.CONTINUED and facts.history is not HistoryState.LATER_VERSION:
         return None
 
-    # Two calls of one command have overlapped, and the other has published the rows after this run's cursor.
+    # Two calls of one command have overlapped, and the other has published the rows after this run's cursor. A full run
+    # has no cursor to be overtaken.
     if facts.bookmark is BookmarkState.MOVED and not run.is_full:
         return StartReason.OVERTAKEN
     if facts.owner is Owner.NAMESAKE:  # for example, the task was deleted and then submitted again

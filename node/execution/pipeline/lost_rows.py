@@ -143,8 +143,10 @@ class TableReview:
         by_count = RowLoss.ERASED if check.loss else RowLoss.NONE
         lacks_newest = self.went_back or self._has_lost_marked_row()
         # The last run has left no marks, as those of version 3.1.0 do, so an upsert compares with its cursor instead.
+        # It does so only before the run has begun, when it can still read from a lower value.
         is_first_check = not (self.keeps_marks or self.has_begun or self._appends)
         compares_cursor = not self._has_marks and bool(check.loss or is_first_check)
+        # Without a cursor, the run skips no rows that a restore may have taken.
         if cursor is None or not (lacks_newest or compares_cursor):
             return by_count
 

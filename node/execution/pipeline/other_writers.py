@@ -114,7 +114,8 @@ async def find_other_owners(
 
     obstacle = find_obstacle(facts, index, writers)
     # The job would replace the rows of another task. The sink would refuse this too, but it knows neither the name of
-    # that task nor whether it still exists.
+    # that task nor whether it still exists. A job that could not take the table over is left to that refusal, or to its
+    # inspection.
     if is_exclusive(facts, index) and _can_take_over(facts) and (await sink.read_content(task)).has_records:
         obstacle = writers[0]
     # Even without an obstacle, a confirmed refresh takes the table over if its writers are deleted, as after a rename.
@@ -195,6 +196,7 @@ async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiabl
     if not deleted:
         return
 
+    # Taking over would also displace the tasks that still exist, and a full list may leave some of them out.
     is_last_writer = len(deleted) == len(others) and len(writers) < MAX_LISTED_WRITERS
     if not (await sink.read_content(task)).has_records:  # the user has emptied the table, as the remedy below says
         if is_last_writer:

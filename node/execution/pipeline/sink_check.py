@@ -120,7 +120,8 @@ async def verify_sink(
     if state.identity and facts.spec.sink[index].get("mode") != "upsert":
         known = state.identity
         identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
-    is_refresh = job.replaces and job.mode == "incremental"  # it reads from the beginning, as its first run does
+    # A full run always `replaces`, so only in an incremental run does that flag mean a refresh.
+    is_refresh = job.replaces and job.mode == "incremental"
     if is_refresh and await _has_stale_rows(facts, index, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
         plugins.notices.warn(describe_stale_rows(facts))
@@ -135,7 +136,9 @@ async def verify_sink(
     if may_rewind:  # if the table has lost its newest rows, the caller plans the run again from an earlier cursor
         require_rewound(job, index, reread)
     # Rows are missing, and the review has told the user and let the run go on. The sink notes its lower count now,
-    # because not every sink counts again when it publishes, and the next run would report the same loss.
+    # because not every sink counts again when it publishes, and the next run would report the same loss. A check with
+    # `may_rewind` leaves that to the one before the publish. Until then, a run that fails or is planned again still
+    # finds the loss.
     elif findings.review and state.missing:
         await sink.verify_published(task, accept=True)
 
@@ -177,7 +180,8 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkState) -> Prove
     history = sink.history
     identity = sink.identity
     before = identity.provenance if identity else None
-    # A task can get a cursor only by an edit, which is checked for losses. A command can have one in any call.
+    # A task can get a cursor only by an edit, which is checked for losses. A command can have one in any call. A task
+    # that has had one keeps its record (`before`) up to date.
     may_have_cursor = before or not facts.job.run_policy.tracks_edits or facts.spec.mode == "incremental"
     if not (may_have_cursor and needs_provenance(facts, index)):
         return None
@@ -187,6 +191,7 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkState) -> Prove
     if before is None and identity and history.run:
         draft = get_draft(facts.job)
         copied = {bookmark.rows for bookmark in decode_bookmarks(history.bookmarks).values()}
+        # A task has no `draft`, and the bookmark of an append has "" for its `rows`.
         is_same = identity.transforms == hash_transforms(facts.spec) and (not draft or copied <= {"", draft.rows})
         before = infer_provenance(facts, index, history, had_cursor=bool(identity.run), is_same_source=is_same)
 
@@ -361,7 +366,7 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     if writers and (may_take_over(facts) or find_obstacle(facts, 0, writers) or _joins_mirror(history)):
         return False
 
-    if not plugins.get_time_zones().accepts_history(history):
+    if not plugins.get_time_zones().accepts_history(history):  # the rows were read with other zones than the table has
         return False
 
     identity = decode_identity(history.identity)
@@ -377,7 +382,8 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     if find_pending_reread(job, history, identity):  # an earlier run has found a gap that is still open
         return False
 
-    # The sink may know of a mask key that the job does not, if a node died before it could report the key.
+    # The sink may know of a mask key that the job does not, if a node died before it could report the key. The keys of
+    # another generation do not bind this one.
     stored = identity.mask_keys if identity and identity.generation == job.generation else ()
     knows_keys = not stored or set(stored) <= set(list_bindings(plugins, facts.stream_name))
     state = SinkState(history=history, identity=identity, has_leftovers=False, missing="", doubt=None)

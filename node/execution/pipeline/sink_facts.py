@@ -429,8 +429,10 @@ async def _check_untracked_rows(
     # A full run leaves `identity.run` empty, so `is_between_runs` holds only after a published incremental run.
     is_between_runs = identity.run == history.run
     if facts.job.mode == "full":
+        # Without `on_delete`, a full run does not pay for a count; `provenance` records the doubt instead.
         compares_count = is_between_runs and deletes_rows(facts.spec.sink[index])
     else:
+        # This publish overwrites the count that a full run has left, so compare it first.
         follows_full_run = before.has_untracked_rows and not identity.run
         # With a marked field, `check` normally has the count already.
         compares_count = follows_full_run or (is_between_runs and bool(facts.choose_marked_field(index)))
