@@ -164,6 +164,8 @@ class TaskSearch(Call[R], kw_only=True):
     name: str | None = None
     last_run: str | None = None
     dead_letters: bool = False
+    batch: str | None = None
+    error: str | None = None
 
 
 class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):

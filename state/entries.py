@@ -96,6 +96,7 @@ class SubmissionFacts:
     origin: str = ""
     roots: dict[str, str] = field(default_factory=dict)
     checkpoint_key: str = ""
+    batch: str = ""
     count: int = 0
     created_ms: int = 1 << 62
     duplicate_created_ms: tuple[int, ...] = ()
@@ -136,6 +137,7 @@ class SubmissionFacts:
             self.key = part.key
             self.roots = part.roots
             self.content = part.content
+            self.batch = part.batch
         if part.created_ms != known_ms:
             self.duplicate_created_ms = tuple(sorted({*self.duplicate_created_ms, max(known_ms, part.created_ms)}))
 

@@ -73,6 +73,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     checkpoint_key: encrypts the checkpoints in the sinks. It is stored here, so that a backup and a move keep it.
         Tasks without a name or a transform, which may be millions, have none; see `ReplaceSpec`. Neither has a task
         of version 3.0.0.
+    batch: the batch to which all tasks of the submission belong; "" if none.
     """
 
     tenant: str
@@ -86,6 +87,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     name: str | None = None
     roots: dict[str, str] = {}
     checkpoint_key: str = ""
+    batch: str = ""
 
 
 class CommandFact(Fact, frozen=True, array_like=True):

@@ -29,7 +29,7 @@ TIMESTAMP_LENGTH = len("20130101T000000Z")
 class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """Where a submit is stored from. `node`, `roots`: the `Home` of its tasks. `writer`: that of the replica.
 
-    `checkpoint_key`: see `SubmitPart`.
+    `checkpoint_key`, `batch`: see `SubmitPart`.
     """
 
     node: str
@@ -37,6 +37,7 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     roots: Mapping[str, str] = {}
     slots: int = SLOTS
     checkpoint_key: str = ""
+    batch: str = ""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,6 +89,7 @@ def build_submit_facts(
             name=submission.name,
             roots=dict(origin.roots),
             checkpoint_key=origin.checkpoint_key,
+            batch=origin.batch,
         )
         facts.append((submission.id, model.make_fact_key("b", submission.id, start, origin.writer), part))
         start += len(specs)

@@ -85,6 +85,8 @@ class TaskSelector(NamedTuple):
     name: str | None = None
     last_run: str | None = None
     dead_letters: bool = False
+    batch: str | None = None
+    error: str | None = None
 
 
 def _read_task_filter(

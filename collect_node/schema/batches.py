@@ -1,0 +1,51 @@
+"""Batches: named sets of one-off tasks, which an application watches and steers as a whole."""
+
+from typing import Literal
+
+import msgspec
+
+BatchState = Literal["running", "paused", "finished"]
+
+
+class BatchFailure(msgspec.Struct, kw_only=True):
+    """The `tasks` of a batch that have failed for one `cause`, which the filter `error` takes.
+
+    `example` is the id of one of them, and `summary` is its error.
+    """
+
+    cause: str
+    tasks: int
+    example: str
+    summary: str = ""
+
+
+class BatchStatus(msgspec.Struct, kw_only=True):
+    """How far a batch is.
+
+    - `state`: "finished" only if all its tasks have ended and the counts are complete. "paused" if all others are.
+    - `tasks`: the number of its tasks in each state, and `total` their sum. Deleted tasks are not counted.
+    - `complete`: false if a part of the mesh has not answered, so that the batch may have more tasks.
+    - `records`: the rows that its ended tasks have written.
+    - `rate`: the tasks that have recently ended per second, and `eta_s` the seconds that the rest needs at that rate.
+    - `failures`: the most common causes first.
+    """
+
+    name: str
+    tenant: str
+    state: BatchState
+    tasks: dict[str, int]
+    total: int
+    complete: bool
+    records: int = 0
+    rate: float | None = None
+    eta_s: float | None = None
+    created_at: str
+    finished_at: str | None = None
+    failures: list[BatchFailure] = []
+
+
+class BatchList(msgspec.Struct, kw_only=True):
+    """Batches, the unfinished ones first, and then the newest. `complete`: as in each batch."""
+
+    items: list[BatchStatus]
+    complete: bool = True
