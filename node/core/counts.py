@@ -42,6 +42,17 @@ def count_tasks(
                 yield _count_submission_tasks(core, slot, name, submission, live_indices.get((slot, name), ()), into)
 
 
+def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFacts, bulk: BitMap) -> dict[str, BitMap]:
+    """Split tasks of a submission by their state, without reading any of them. Deleted ones are left out.
+
+    `bulk`: tasks that have no facts of their own and are not live. Only the steward knows which of them are running.
+    """
+    groups = core.scheduler.bulk.get((slot, name), ())
+    unfinished = bulk - submission.done
+    leased = unfinished & BitMap(index for group in groups for index in group.leased)
+    return {"succeeded": bulk & submission.done, "running": leased, "pending": unfinished - leased}
+
+
 def _count_submission_tasks(
     core: Core,
     slot: int,
@@ -51,18 +62,10 @@ def _count_submission_tasks(
     counts: Counter[tuple[str, str]],
 ) -> int:
     """Add the tasks of one submission to `counts`. Returns how many of them had to be read one by one."""
-    individual = BitMap(submission.tasks)
-    bulk = submission.present - individual
-    for state, amount in submission.count_outcomes(bulk).items():
-        counts[submission.tenant, state] += amount
+    individual = (BitMap(submission.tasks) | BitMap(live_indices)) & submission.present
+    for state, indices in split_bulk_tasks(core, slot, name, submission, submission.present - individual).items():
+        counts[submission.tenant, state] += len(indices)
 
-    unfinished = bulk - submission.done
-    leased = min(len(unfinished), sum(len(group.leased) for group in core.scheduler.bulk.get((slot, name), ())))
-    individual |= BitMap(live_indices)
-    counts[submission.tenant, "running"] += leased
-    counts[submission.tenant, "pending"] += max(0, len(unfinished - individual) - leased)
-
-    individual &= submission.present
     for index in individual:
         reader = TaskReader(core, TaskId(slot, name, index), core.scheduler.wall_ms)
         if not reader.desired.deleted:
