@@ -1,5 +1,7 @@
 """Finds the facts about a submission, a task or a run."""
 
+from collections.abc import Iterable
+
 import msgspec
 from pyroaring import BitMap
 
@@ -158,3 +160,15 @@ def _add_letters(letters: dict[str, LetterFact], fact: LetterList) -> None:
 def _letter_sort_key(letter: LetterFact) -> tuple[int, bytes]:
     """Rank the later dead letter higher. Within a millisecond the encoded bytes decide, so all replicas agree."""
     return letter.at_ms, msgspec.msgpack.encode(letter)
+
+
+def list_affected_indexes(key: str, fact: object) -> Iterable[int]:
+    """Return the indexes of the tasks that a fact is about."""
+    match fact:
+        case SubmitPart():
+            return range(fact.start, fact.start + len(fact.specs))
+        case Outcomes():
+            return BitMap().union(*(BitMap.deserialize(group.bits) for group in fact.groups))
+        case CommandFact():
+            return fact.indices
+    return [int(key.split("|")[2])]

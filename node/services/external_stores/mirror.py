@@ -34,7 +34,7 @@ from node.services.external_stores.rows import (
 from sharding.ids import TaskId, parse_task_id
 from sharding.ownership import Token
 from state.envelope import Writer
-from state.facts import CommandFact, Outcomes, SubmitPart
+from state.index import list_affected_indexes
 from state.ledger import FactChange, Ledger
 from state.snapshot import parse_submission_id
 
@@ -161,7 +161,7 @@ class Mirror:
         if slot in self._claims or slot in self._core.scheduler.owned_slots:
             for key, fact in changes:
                 if (submission := parse_submission_id(key)) is not None:
-                    self._changed.setdefault((slot, submission), BitMap()).update(_list_affected_indexes(key, fact))
+                    self._changed.setdefault((slot, submission), BitMap()).update(list_affected_indexes(key, fact))
 
     def _take_changed_submissions(self) -> TaskSelection:
         """Take the submissions that have waited longest, with about `ROWS_PER_CHUNK` tasks."""
@@ -246,18 +246,6 @@ class Mirror:
 def compute_row_version(ledger: Ledger) -> int:
     """Return a version that grows with each new steward, and then with each envelope."""
     return min(ledger.get_claim()[0] << 36 | sum(ledger.heads.values()), 2**63 - 1)
-
-
-def _list_affected_indexes(key: str, fact: object) -> Iterable[int]:
-    """Return the indexes of the tasks that a fact is about."""
-    match fact:
-        case SubmitPart():
-            return range(fact.start, fact.start + len(fact.specs))
-        case Outcomes():
-            return BitMap().union(*(BitMap.deserialize(group.bits) for group in fact.groups))
-        case CommandFact():
-            return fact.indices
-    return [int(key.split("|")[2])]
 
 
 async def _compare_rows(store: MirrorStore, table: str, rows: Sequence[MirrorRow]) -> list[MirrorDifference]:

@@ -120,6 +120,17 @@ class Replicas:
                         _record_miss(misses, error)
         raise self._build_no_replica_error(slot, misses)
 
+    async def wait_at_replica(self, slot: int, call: Call[None], seconds: float) -> bool:
+        """Send a call that takes up to `seconds` to the replica that `read` asks first. Return whether it succeeded."""
+        nodes = self.routes.list_replicas(slot, near=True)
+        if not nodes:
+            return False
+        try:
+            await self._rpc.call_node(nodes[0], call, timeout=seconds + READ_TIMEOUT)
+        except (NoAnswer, Refused):
+            return False
+        return True
+
     async def write(self, slot: int, call: Call[R]) -> R:
         """Ask one replica after the other. This node comes first if it is one."""
         nodes = self.routes.list_replicas(slot)

@@ -46,6 +46,7 @@ from node.services.tasks.targets import TaskTargets
 from node.services.tasks.task_text import TaskTexts
 from node.services.tasks.transfer import HistoryTransfer
 from node.services.tasks.waiting import RunWaits
+from node.services.tasks.watches import TaskWatches
 
 RETRY = Setting(
     "tasks.retry",
@@ -98,7 +99,7 @@ class TaskService(Service):
             self.submits,
             self.submits.upstream,
             self.reads,
-            RunWaits(replicas),
+            RunWaits(replicas, host.rpc, TaskWatches(host.core)),
             LogReads(host, replicas, store, self.reads),
             self._log_expiry,
             self.lists,

@@ -1,0 +1,136 @@
+"""Three real nodes: an event ends a wait, through any node. Reading the task again is only the fallback."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from collect_node import AsyncClient, ProblemError
+from collect_node.schema.tasks import Task
+from node.app import NodeApp
+from node.services.tasks import waiting
+from plugins.shared.concurrency import wait_for_event
+from tests.node.running import get_join_token, make_local_config, wait_until_ready
+from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
+
+pytestmark = pytest.mark.slow
+
+SPEC = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
+MANUAL = {**SPEC, "name": "manual", "schedule": "manual"}
+
+
+@pytest.fixture
+async def apps(tmp_path: Path) -> AsyncIterator[list[NodeApp]]:
+    async with AsyncExitStack() as stack:
+        apps: list[NodeApp] = []
+        for name in ("first", "second", "third"):
+            apps.append(NodeApp(make_local_config(tmp_path, name), join=get_join_token(apps[0]) if apps else None))
+            await apps[-1].start()
+            stack.push_async_callback(apps[-1].stop, leave=False)
+        await wait_until_ready(*apps)
+        yield apps
+
+
+@pytest.fixture
+async def client(apps: list[NodeApp]) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(apps[0].url, timeout=NEVER) as client:
+        yield client
+
+
+@pytest.fixture
+def held(monkeypatch: pytest.MonkeyPatch) -> set[asyncio.Event]:
+    """The events for which replicas wait at the moment."""
+    events: set[asyncio.Event] = set()
+
+    async def record_wait(event: asyncio.Event, seconds: float) -> None:
+        events.add(event)
+        try:
+            await wait_for_event(event, seconds)
+        finally:
+            events.remove(event)
+
+    monkeypatch.setattr(waiting, "wait_for_event", record_wait)
+    return events
+
+
+@pytest.fixture
+def _only_events(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waiting, "REREAD_INTERVAL", NEVER)
+    monkeypatch.setattr(waiting, "POLL_INTERVAL", NEVER)
+
+
+async def request_wait(app: NodeApp, ref: str | None) -> Task:
+    async with AsyncClient(app.url, timeout=HANG_TIMEOUT) as client, asyncio.timeout(HANG_TIMEOUT):
+        return await client.request("GET", f"/v1/tasks/{ref}/wait", Task, query={"timeout": NEVER})
+
+
+def set_paused(apps: list[NodeApp], *, paused: bool) -> None:
+    for app in apps:
+        app.core.executor.set_paused(paused=paused)
+
+
+@pytest.mark.core
+@pytest.mark.usefixtures("_only_events")
+async def test_an_event_ends_a_wait_through_any_node(
+    apps: list[NodeApp], client: AsyncClient, held: set[asyncio.Event]
+) -> None:
+    listeners = [list(app.core.listeners) for app in apps]
+    set_paused(apps, paused=True)
+    bulk = (await client.submit_batch(b"\n".join([json.dumps(SPEC).encode()] * 20))).ids
+    manual = await client.submit_task(MANUAL)
+    deleted = await client.submit_task({**MANUAL, "name": "deleted"})
+
+    def start_waits(ref: str | None) -> asyncio.Future[list[Task | BaseException]]:
+        return asyncio.gather(*(request_wait(app, ref) for app in apps), return_exceptions=True)
+
+    of_cancelled, of_bulk, of_manual, of_deleted = map(start_waits, (bulk[3], bulk[17], manual.id, deleted.id))
+    await wait_until(lambda: len(held) == 12, "all requests wait at a replica")
+
+    await client.control_task(bulk[3] or "", "cancel")
+    assert [isinstance(task, Task) and task.state for task in await of_cancelled] == ["cancelled"] * 3
+    await client.delete_task(deleted.id)
+    assert [isinstance(error, ProblemError) and error.problem.status for error in await of_deleted] == [404] * 3
+
+    set_paused(apps, paused=False)
+    await client.start_run(manual.id)
+    assert [isinstance(task, Task) and task.state for task in await of_bulk + await of_manual] == ["succeeded"] * 6
+    assert [app.core.listeners for app in apps] == listeners, "writes cost nothing when nobody waits"
+
+
+@pytest.mark.usefixtures("_only_events")
+async def test_no_end_is_missed_while_a_wait_begins(apps: list[NodeApp], client: AsyncClient) -> None:
+    for number in range(60):
+        task = await client.submit_task(SPEC)
+        assert (await request_wait(apps[number % 3], task.id)).state == "succeeded"
+
+
+async def test_a_wait_outlives_the_steward(apps: list[NodeApp], client: AsyncClient, held: set[asyncio.Event]) -> None:
+    task = await client.submit_task(MANUAL, durability=2)
+    (steward,) = (app for app in apps if app.me == task.steward)
+    survivor = next(app for app in apps if app is not steward)
+    answer = asyncio.create_task(request_wait(survivor, task.id))
+    await wait_until(lambda: held, "the request waits at the steward")
+
+    await steward.stop(leave=False)
+    async with AsyncClient(survivor.url) as other:
+        await other.start_run(task.id)
+    assert (await answer).state == "succeeded"
+
+
+async def test_a_replica_that_does_not_know_the_call_is_polled(
+    apps: list[NodeApp], client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    refusals: list[None] = []
+    for app in apps:
+        rpc = app.driver.rpc
+        rpc.register_operations({name: call for name, call in rpc._handlers.items() if name != "wait-for-change"})
+        monkeypatch.setattr(rpc, "on_unknown_call", lambda: refusals.append(None))
+    task = await client.submit_task(MANUAL)
+    answer = asyncio.create_task(request_wait(next(app for app in apps if app.me != task.steward), task.id))
+    await wait_until(lambda: refusals, "the replica has answered 501")
+
+    await client.start_run(task.id)
+    assert (await answer).state == "succeeded"
