@@ -271,11 +271,20 @@ class AsyncClient(Connection):
         else:
             tasks = [task] if isinstance(task, Task) else list(task)
         result = await runs.wait_for_runs(
-            lambda ref, run: self.get_task(ref, run=run), tasks, deadline=deadline, on_progress=on_progress
+            lambda ref, run: self.get_task(ref, run=run),
+            self._request_run_end,
+            tasks,
+            deadline=deadline,
+            on_progress=on_progress,
         )
         if check and result.state != "succeeded":
             raise RunFailed(result)
         return result
+
+    async def _request_run_end(self, ref: str, run: str | None) -> Task:
+        """Return the task when the run has ended, or else well before the client gives up on the node."""
+        seconds = max(1, int(min(runs.WAIT_REQUEST_TIME, self._timeout / 2)))
+        return await self._get(Task, "tasks", ref, "wait", run=run, timeout=seconds)
 
     async def _learn_nodes(self) -> None:
         """Learn the other nodes for a failover. If that fails, the next request reports why."""

@@ -23,7 +23,11 @@ from collect_node.schema.tasks import QUARANTINED, TERMINAL, Run, Task, explain_
 
 T = TypeVar("T")
 POLL_INTERVAL = 0.5
-"""Seconds between two requests for a task. The first requests follow each other faster, because most runs are short."""
+"""Seconds between two requests for a task."""
+REREAD_INTERVAL = 5.0
+"""The same in a wait that shows no progress. The mesh reports the end of a run, so these requests are a fallback."""
+WAIT_REQUEST_TIME = 10
+"""Seconds after which a node answers a request for the end of a run that continues."""
 RESPONSE_TIMEOUT = 60.0
 """Seconds without an answer after which a wait gives up. This outlasts a failover or a restart."""
 GRACE_PERIOD = 3.0
@@ -35,9 +39,20 @@ OnProgress = Callable[[RunResult], object]
 
 
 async def poll_mesh(read: Callable[[], Awaitable[T]], last: T) -> AsyncGenerator[tuple[T, str | None], None]:
+    """Yield what `_read_through_outages` does, with pauses. The first ones are shorter, because most runs are short."""
+    delay = POLL_INTERVAL / 16
+    async with contextlib.aclosing(_read_through_outages(read, last)) as answers:
+        async for answer in answers:
+            yield answer
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, POLL_INTERVAL)
+
+
+async def _read_through_outages(
+    read: Callable[[], Awaitable[T]], last: T
+) -> AsyncGenerator[tuple[T, str | None], None]:
     """Yield the answer of `read` again and again. For a while, an outage yields the `last` answer and the error."""
     last_answer = monotonic()
-    delay = POLL_INTERVAL / 16
     while True:
         try:
             last = await read()
@@ -49,8 +64,6 @@ async def poll_mesh(read: Callable[[], Awaitable[T]], last: T) -> AsyncGenerator
                 raise
             outage = str(error)
         yield last, outage
-        await asyncio.sleep(delay)
-        delay = min(2 * delay, POLL_INTERVAL)
 
 
 class AwaitedRun:
@@ -69,6 +82,14 @@ class AwaitedRun:
             self._update(await read(self.view.id, self._run_id))
             self._is_final = has_run_ended(self.view)
         return self.view
+
+    async def wait_for_end(self, wait: ReadTask) -> None:
+        """Return when the mesh says that the run has ended. `wait`: as in `wait_for_runs`. `view` is not changed."""
+        answer = self.view
+        while not has_run_ended(answer):
+            answer = await wait(self.view.id, self._run_id)
+            # The node has seen which run counts. By the next reading, a schedule may have started another one.
+            self._run_id = self._run_id or answer.started_run
 
     def _update(self, task: Task) -> None:
         """Set `view` from the latest answer about the task."""
@@ -110,10 +131,44 @@ def has_run_ended(task: Task) -> bool:
     return task.state in TERMINAL or task.reason_code == QUARANTINED
 
 
+class _RunEnds:
+    """Waits in the background until the runs have ended, with one request at a time."""
+
+    def __init__(self, runs: Sequence[AwaitedRun], wait: ReadTask) -> None:
+        self._runs = runs
+        self._wait = wait
+        self._should_read = asyncio.Event()
+        self._watcher: asyncio.Task[None] | None = None
+
+    async def pause(self, seconds: float) -> None:
+        """Sleep for this long, or until all runs have ended or a request has failed."""
+        self._watcher = self._watcher or asyncio.create_task(self._watch_runs())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._should_read.wait()
+        self._should_read.clear()
+
+    async def _watch_runs(self) -> None:
+        while True:
+            with contextlib.suppress(Unreachable, ProblemError):  # the next reading reports it
+                for run in self._runs:
+                    await run.wait_for_end(self._wait)
+            self._should_read.set()
+            await asyncio.sleep(POLL_INTERVAL)
+
+    async def aclose(self) -> None:
+        if self._watcher is not None:
+            self._watcher.cancel()
+            await asyncio.wait([self._watcher])
+
+
 async def wait_for_runs(
-    read: ReadTask, tasks: Sequence[Task], *, deadline: float, on_progress: OnProgress | None
+    read: ReadTask, wait: ReadTask, tasks: Sequence[Task], *, deadline: float, on_progress: OnProgress | None
 ) -> RunResult:
-    """Wait until the run of each task has ended. `deadline` is a time of `monotonic`. Raises WaitTimeout."""
+    """Wait until the run of each task has ended. `deadline` is a time of `monotonic`. Raises WaitTimeout.
+
+    `wait` sends a request to `/wait`. Its answer only says when to `read`, because it lacks some warnings.
+    """
     if names := [task.name or task.id for task in tasks if "sites" in task.spec]:
         raise InvalidInput(
             f"{names[0]} runs at its sites, each at its own pace, so there is no run to wait for; "
@@ -125,12 +180,14 @@ async def wait_for_runs(
         return [await run.refresh(read) for run in runs]
 
     result = summarize_runs([run.view for run in runs])
+    interval = REREAD_INTERVAL if on_progress is None else POLL_INTERVAL
     # The loop checks the deadline between two answers. This limit also ends a request that hangs.
     hard_timeout = None if deadline == math.inf else max(0.0, deadline - monotonic()) + GRACE_PERIOD
     try:
         async with (
             asyncio.timeout(hard_timeout) as limit,
-            contextlib.aclosing(poll_mesh(read_runs, result.tasks)) as answers,
+            contextlib.aclosing(_read_through_outages(read_runs, result.tasks)) as answers,
+            contextlib.aclosing(_RunEnds(runs, wait)) as ends,
         ):
             async for views, outage in answers:
                 result = replace(summarize_runs(views), outage=outage)
@@ -140,6 +197,7 @@ async def wait_for_runs(
                     return result
                 if monotonic() >= deadline:
                     break
+                await ends.pause(min(interval, deadline - monotonic()))
     except TimeoutError:
         if not limit.expired():  # `on_progress` has raised it
             raise

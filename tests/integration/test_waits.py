@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from collect_node import AsyncClient, ProblemError
+from collect_node.client import runs
 from collect_node.schema.tasks import Task
 from node.app import NodeApp
 from node.services.tasks import waiting
@@ -134,3 +135,22 @@ async def test_a_replica_that_does_not_know_the_call_is_polled(
 
     await client.start_run(task.id)
     assert (await answer).state == "succeeded"
+
+
+@pytest.mark.core
+@pytest.mark.usefixtures("_only_events")
+async def test_an_event_ends_the_wait_of_a_client(
+    apps: list[NodeApp], client: AsyncClient, held: set[asyncio.Event], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for interval in ("POLL_INTERVAL", "REREAD_INTERVAL", "WAIT_REQUEST_TIME"):
+        monkeypatch.setattr(runs, interval, NEVER)
+    set_paused(apps, paused=True)
+    tasks = [await client.submit_task(SPEC), await client.submit_task(MANUAL)]
+    quiet = asyncio.create_task(client.wait(tasks))
+    with_progress = asyncio.create_task(client.wait(tasks, on_progress=lambda _: None))
+    await wait_until(lambda: len(held) == 2, "both wait at a replica")
+
+    set_paused(apps, paused=False)
+    await client.start_run("manual")
+    async with asyncio.timeout(HANG_TIMEOUT):
+        assert [(await quiet).records, (await with_progress).records] == [2, 2]
