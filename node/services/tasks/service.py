@@ -99,7 +99,7 @@ class TaskService(Service):
             self.submits,
             self.submits.upstream,
             self.reads,
-            RunWaits(replicas, host.rpc, TaskWatches(host.core)),
+            RunWaits(replicas, store, host.rpc, TaskWatches(host.core)),
             LogReads(host, replicas, store, self.reads),
             self._log_expiry,
             self.lists,

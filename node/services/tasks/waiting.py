@@ -23,6 +23,7 @@ from node.problems import Refused
 from node.runtime.calls import Rpc
 from node.services.tasks.control_sites import build_site_refusal
 from node.services.tasks.replicas import READ_TASK, PathTask, ReadTask, Replicas, TaskRef
+from node.services.tasks.store import TaskStore
 from node.services.tasks.watches import TaskWatches
 from node.spec.endpoints import add_endpoints
 from plugins.shared.concurrency import wait_for_event
@@ -53,6 +54,7 @@ class RunWaits:
     tag = "tasks"
 
     replicas: Replicas
+    store: TaskStore
     rpc: Rpc
     watches: TaskWatches
 
@@ -95,7 +97,7 @@ class RunWaits:
         seconds = min(REREAD_INTERVAL, deadline - time.monotonic())
         call = WaitForChange(task, run, _summarize_state(seen), seconds)
         if not await self.replicas.wait_at_replica(task.slot, call, seconds):
-            # The replica is out of reach, or runs version 3.2.0, which does not know the call.
+            # The replica is out of reach, has deleted the task, or runs version 3.2.0, which does not know the call.
             await asyncio.sleep(min(POLL_INTERVAL, deadline - time.monotonic()))
 
     async def _read_with_retries(self, task: TaskRef, run: str | None, deadline: float) -> Task:
@@ -116,12 +118,21 @@ class RunWaits:
     @handles
     async def _answer_on_change(self, call: WaitForChange) -> None:
         with self.watches.watch_task(call.task) as changed:
-            # If this replica refuses, the caller has read another one, and the task or the run has yet to arrive here.
-            with contextlib.suppress(Refused):
+            try:
                 task = await self.rpc.call_local(ReadTask(str(call.task), call.run))
                 if _summarize_state(task) != call.seen:
                     return
+            except Refused:
+                # The caller has read another replica. Unless the task is deleted, it or its run has yet to arrive here.
+                if self._is_deleted(call.task):
+                    raise
             await wait_for_event(changed, call.seconds)
+
+    def _is_deleted(self, task: TaskId) -> bool:
+        try:
+            return self.store.open_possibly_deleted_task(str(task)).desired.deleted
+        except Refused:
+            return False
 
 
 def _summarize_state(task: Task) -> list[str]:
