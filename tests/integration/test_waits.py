@@ -12,7 +12,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.client import runs
 from collect_node.schema.tasks import Task
 from node.app import NodeApp
-from node.services.tasks import waiting
+from node.services.tasks import dependencies, waiting
 from plugins.shared.concurrency import wait_for_event
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
@@ -60,7 +60,6 @@ def held(monkeypatch: pytest.MonkeyPatch) -> set[asyncio.Event]:
 @pytest.fixture
 def _only_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "REREAD_INTERVAL", NEVER)
-    monkeypatch.setattr(waiting, "POLL_INTERVAL", NEVER)
 
 
 async def request_wait(app: NodeApp, ref: str | None) -> Task:
@@ -154,3 +153,28 @@ async def test_an_event_ends_the_wait_of_a_client(
     await client.start_run("manual")
     async with asyncio.timeout(HANG_TIMEOUT):
         assert [(await quiet).records, (await with_progress).records] == [2, 2]
+
+
+async def test_an_event_starts_the_tasks_that_come_after(
+    apps: list[NodeApp], client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+
+    async def record_pause(event: asyncio.Event, seconds: float) -> None:
+        pauses.append(seconds)
+        await wait_for_event(event, seconds)
+
+    monkeypatch.setattr(dependencies, "WATCH_TIME", NEVER)
+    monkeypatch.setattr(dependencies, "wait_for_event", record_pause)
+    await client.submit_task(MANUAL)
+    later = [await client.submit_task({**SPEC, "name": f"later-{number}", "after": ["manual"]}) for number in range(6)]
+
+    def count_informed_tasks() -> int:
+        return sum(task.upstream is not None for app in apps for task in app.core.scheduler.tasks.values())
+
+    await wait_until(lambda: count_informed_tasks() == len(later), "the stewards have read the upstream task")
+    monkeypatch.setattr(dependencies, "POLL_INTERVAL", NEVER)
+    await wait_until(lambda: sum(seconds > HANG_TIMEOUT for seconds in pauses) == len(apps), "no node polls")
+
+    await client.start_run("manual")
+    assert (await client.wait(later, timeout=HANG_TIMEOUT)).records == len(later)

@@ -26,6 +26,7 @@ class UpstreamTask(msgspec.Struct, frozen=True):
     """A task that another one waits for.
 
     `run`, `finished_ms`: its last successful run, if it has one. `status`: its present state, for users.
+    `id`: empty in the answer of a node of version 3.2.0.
     """
 
     name: str
@@ -34,6 +35,7 @@ class UpstreamTask(msgspec.Struct, frozen=True):
     run: str = ""
     finished_ms: int = 0
     superseded_by: str | None = None
+    id: str = ""
 
 
 class UpstreamState(msgspec.Struct, frozen=True):

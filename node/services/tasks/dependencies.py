@@ -7,6 +7,8 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Sequence
 
+from msgspec.structs import replace
+
 from collect_node.schema.tasks import ProblemItem
 from node.calls import Call, handles
 from node.clock import read_boottime
@@ -16,11 +18,16 @@ from node.problems import Refused, build_validation_error
 from node.service import ServiceHost
 from node.services.tasks.replicas import Replicas
 from node.services.tasks.store import TaskStore
+from node.services.tasks.watches import TaskWatches
 from node.spec.check import CheckedSpec
 from node.spec.dependencies import describe_cycle
+from plugins.shared.concurrency import wait_for_event
+from sharding.ids import TaskId, parse_task_id
 
 POLL_INTERVAL = 1.0
-"""Seconds between two readings of the upstream tasks."""
+"""Seconds between two readings of the upstream tasks, unless a replica reports a success earlier."""
+WATCH_TIME = 30.0
+"""Seconds for which a replica watches an upstream task for one call."""
 MAX_READS_PER_SECOND = 50
 """A node that has more upstream tasks to read than this reads each of them less often."""
 AT_SITES = "runs at sites"
@@ -36,12 +43,24 @@ class ReadUpstream(Call[UpstreamTask], name="upstream"):
     id: str
 
 
+class WaitForSuccess(Call[None], name="wait-for-success"):
+    """A steward -> a replica: answer when `run` is no longer the last successful run, or else after `seconds`."""
+
+    task: TaskId
+    run: str
+    seconds: float
+
+
 class UpstreamReader:
     def __init__(self, host: ServiceHost, replicas: Replicas) -> None:
         self._scheduler = host.core.scheduler
         self._replicas = replicas
         self._store = TaskStore(host)
         self._changing = asyncio.Lock()
+        self._watches = TaskWatches(host.core)
+        self._watched: set[tuple[TaskId, str]] = set()
+        """The task and the run of each `WaitForSuccess` that this node has open."""
+        self._should_read = asyncio.Event()
 
     @contextlib.asynccontextmanager
     async def check_dependencies(self, specs: Sequence[CheckedSpec]) -> AsyncIterator[dict[str, str]]:
@@ -66,19 +85,41 @@ class UpstreamReader:
 
     async def watch_upstream_tasks(self) -> None:
         """Keep `LiveTask.upstream` up to date, for the tasks that this node stewards."""
+        async with asyncio.TaskGroup() as calls:
+            while True:
+                self._should_read.clear()
+                reads = await self._update_dependents(calls)
+                least_pause = reads / MAX_READS_PER_SECOND
+                await asyncio.sleep(least_pause)
+                await wait_for_event(self._should_read, POLL_INTERVAL - least_pause)
+
+    async def _update_dependents(self, calls: asyncio.TaskGroup) -> int:
+        """Read the upstream tasks of all waiting tasks, and watch them. Return the number of names that were read."""
         scheduler = self._scheduler
-        while True:
-            by_tenant: dict[str, TasksByName] = {}
-            for key in sorted(scheduler.dependents):
-                if (task := scheduler.tasks.get(key)) is None or not task.effective.spec.after:
-                    scheduler.dependents.discard(key)
-                elif _is_waiting(task):
-                    state = await self._read_state(task, by_tenant.setdefault(task.tenant, {}))
-                    if state != task.upstream and _is_waiting(task):
-                        task.upstream = state
-                        scheduler.schedule_wakeup(task, read_boottime())
-                    await asyncio.sleep(0)
-            await asyncio.sleep(max(POLL_INTERVAL, sum(map(len, by_tenant.values())) / MAX_READS_PER_SECOND))
+        by_tenant: dict[str, TasksByName] = {}
+        for key in sorted(scheduler.dependents):
+            if (task := scheduler.tasks.get(key)) is None or not task.effective.spec.after:
+                scheduler.dependents.discard(key)
+            elif _is_waiting(task):
+                state = await self._read_state(task, by_tenant.setdefault(task.tenant, {}))
+                if state != task.upstream and _is_waiting(task):
+                    task.upstream = state
+                    scheduler.schedule_wakeup(task, read_boottime())
+                self._watch_for_successes(state.tasks, calls)
+                await asyncio.sleep(0)
+        return sum(map(len, by_tenant.values()))
+
+    def _watch_for_successes(self, tasks: Iterable[UpstreamTask], calls: asyncio.TaskGroup) -> None:
+        for upstream in tasks:
+            task = parse_task_id(upstream.id)
+            if task is not None and (task, upstream.run) not in self._watched:
+                self._watched.add((task, upstream.run))
+                calls.create_task(self._wait_for_success(task, upstream.run))
+
+    async def _wait_for_success(self, task: TaskId, run: str) -> None:
+        if await self._replicas.wait_at_replica(task.slot, WaitForSuccess(task, run, WATCH_TIME), WATCH_TIME):
+            self._should_read.set()
+        self._watched.remove((task, run))
 
     async def _read_state(self, task: LiveTask, known: TasksByName) -> UpstreamState:
         """Read the upstream tasks. Only if they have changed, search for a cycle."""
@@ -117,9 +158,20 @@ class UpstreamReader:
         return known[name]
 
     @handles
+    async def _answer_on_success(self, call: WaitForSuccess) -> None:
+        with self._watches.watch_task(call.task) as changed, contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(call.seconds):
+                while self._describe_upstream(str(call.task)).run == call.run:
+                    await changed.wait()
+                    changed.clear()
+
+    @handles
     async def _answer_upstream(self, call: ReadUpstream) -> UpstreamTask:
+        return replace(self._describe_upstream(call.id), id=call.id)
+
+    def _describe_upstream(self, task_id: str) -> UpstreamTask:
         """Describe a task for those that name it in `after`: its status, and its last successful run if it has one."""
-        reader = self._store.open_task(call.id)
+        reader = self._store.open_task(task_id)
         state = reader.get_state()[0]
         last_run = reader.get_last_run_state()
         status = f"last run {last_run}" if state == "scheduled" and last_run not in (None, "succeeded") else state
