@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -12,6 +12,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.client import runs
 from collect_node.schema.tasks import Task
 from node.app import NodeApp
+from node.core.protocol.jobs import Job
 from node.services.tasks import dependencies, waiting
 from plugins.shared.concurrency import wait_for_event
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
@@ -67,34 +68,43 @@ async def request_wait(app: NodeApp, ref: str | None) -> Task:
         return await client.request("GET", f"/v1/tasks/{ref}/wait", Task, query={"timeout": NEVER})
 
 
-def set_paused(apps: list[NodeApp], *, paused: bool) -> None:
+def hold_back_jobs(apps: list[NodeApp], monkeypatch: pytest.MonkeyPatch) -> asyncio.Future[None]:
+    """No node starts a job until the returned future has a result."""
+    gate = asyncio.Future[None]()
     for app in apps:
-        app.core.executor.set_paused(paused=paused)
+        runner = app.driver._runner
+
+        def submit_later(jobs: list[Job], submit: Callable[[list[Job]], None] = runner.submit_jobs) -> None:
+            gate.add_done_callback(lambda _: submit(jobs))
+
+        monkeypatch.setattr(runner, "submit_jobs", submit_later)
+    return gate
 
 
 @pytest.mark.core
 @pytest.mark.usefixtures("_only_events")
 async def test_an_event_ends_a_wait_through_any_node(
-    apps: list[NodeApp], client: AsyncClient, held: set[asyncio.Event]
+    apps: list[NodeApp], client: AsyncClient, held: set[asyncio.Event], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listeners = [list(app.core.listeners) for app in apps]
-    set_paused(apps, paused=True)
+    gate = hold_back_jobs(apps, monkeypatch)
     bulk = (await client.submit_batch(b"\n".join([json.dumps(SPEC).encode()] * 20))).ids
     manual = await client.submit_task(MANUAL)
+    cancelled = await client.submit_task({**MANUAL, "name": "cancelled"})
     deleted = await client.submit_task({**MANUAL, "name": "deleted"})
 
     def start_waits(ref: str | None) -> asyncio.Future[list[Task | BaseException]]:
         return asyncio.gather(*(request_wait(app, ref) for app in apps), return_exceptions=True)
 
-    of_cancelled, of_bulk, of_manual, of_deleted = map(start_waits, (bulk[3], bulk[17], manual.id, deleted.id))
+    of_cancelled, of_bulk, of_manual, of_deleted = map(start_waits, (cancelled.id, bulk[17], manual.id, deleted.id))
     await wait_until(lambda: len(held) == 12, "all requests wait at a replica")
 
-    await client.control_task(bulk[3] or "", "cancel")
+    await client.control_task(cancelled.id, "cancel")
     assert [isinstance(task, Task) and task.state for task in await of_cancelled] == ["cancelled"] * 3
     await client.delete_task(deleted.id)
     assert [isinstance(error, ProblemError) and error.problem.status for error in await of_deleted] == [404] * 3
 
-    set_paused(apps, paused=False)
+    gate.set_result(None)
     await client.start_run(manual.id)
     assert [isinstance(task, Task) and task.state for task in await of_bulk + await of_manual] == ["succeeded"] * 6
     assert [app.core.listeners for app in apps] == listeners, "writes cost nothing when nobody waits"
@@ -143,13 +153,13 @@ async def test_an_event_ends_the_wait_of_a_client(
 ) -> None:
     for interval in ("POLL_INTERVAL", "REREAD_INTERVAL", "WAIT_REQUEST_TIME"):
         monkeypatch.setattr(runs, interval, NEVER)
-    set_paused(apps, paused=True)
+    gate = hold_back_jobs(apps, monkeypatch)
     tasks = [await client.submit_task(SPEC), await client.submit_task(MANUAL)]
     quiet = asyncio.create_task(client.wait(tasks))
     with_progress = asyncio.create_task(client.wait(tasks, on_progress=lambda _: None))
     await wait_until(lambda: len(held) == 2, "both wait at a replica")
 
-    set_paused(apps, paused=False)
+    gate.set_result(None)
     await client.start_run("manual")
     async with asyncio.timeout(HANG_TIMEOUT):
         assert [(await quiet).records, (await with_progress).records] == [2, 2]

@@ -5,7 +5,6 @@ The node reads the task, and then asks a replica to answer as soon as the task h
 """
 
 import asyncio
-import contextlib
 import time
 from dataclasses import dataclass
 from typing import Annotated
