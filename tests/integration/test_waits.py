@@ -1,9 +1,11 @@
 """Three real nodes: an event ends a wait, through any node. Reading the task again is only the fallback."""
 
 import asyncio
+import itertools
 import json
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -61,6 +63,8 @@ def held(monkeypatch: pytest.MonkeyPatch) -> set[asyncio.Event]:
 @pytest.fixture
 def _only_events(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "REREAD_INTERVAL", NEVER)
+    monkeypatch.setattr(dependencies, "POLL_INTERVAL", NEVER)
+    monkeypatch.setattr(dependencies, "WATCH_TIME", NEVER)
 
 
 async def request_wait(app: NodeApp, ref: str | None) -> Task:
@@ -119,15 +123,16 @@ async def test_no_end_is_missed_while_a_wait_begins(apps: list[NodeApp], client:
 
 async def test_a_wait_outlives_the_steward(apps: list[NodeApp], client: AsyncClient, held: set[asyncio.Event]) -> None:
     task = await client.submit_task(MANUAL, durability=2)
+    later = await client.submit_task({**SPEC, "name": "later", "after": ["manual"]}, durability=2)
     (steward,) = (app for app in apps if app.me == task.steward)
     survivor = next(app for app in apps if app is not steward)
-    answer = asyncio.create_task(request_wait(survivor, task.id))
-    await wait_until(lambda: held, "the request waits at the steward")
+    answers = asyncio.gather(request_wait(survivor, task.id), request_wait(survivor, later.id))
+    await wait_until(lambda: len(held) == 2, "the requests wait at the stewards")
 
     await steward.stop(leave=False)
     async with AsyncClient(survivor.url) as other:
         await other.start_run(task.id)
-    assert (await answer).state == "succeeded"
+    assert [answer.state for answer in await answers] == ["succeeded"] * 2
 
 
 async def test_a_replica_that_does_not_know_the_call_is_polled(
@@ -165,26 +170,20 @@ async def test_an_event_ends_the_wait_of_a_client(
         assert [(await quiet).records, (await with_progress).records] == [2, 2]
 
 
-async def test_an_event_starts_the_tasks_that_come_after(
-    apps: list[NodeApp], client: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    pauses: list[float] = []
+@pytest.mark.usefixtures("_only_events")
+async def test_events_start_each_link_of_a_chain(apps: list[NodeApp], client: AsyncClient) -> None:
+    def has_steward(name: str) -> bool:
+        return any(task.submission.name == name for app in apps for task in app.core.scheduler.tasks.values())
 
-    async def record_pause(event: asyncio.Event, seconds: float) -> None:
-        pauses.append(seconds)
-        await wait_for_event(event, seconds)
-
-    monkeypatch.setattr(dependencies, "WATCH_TIME", NEVER)
-    monkeypatch.setattr(dependencies, "wait_for_event", record_pause)
     await client.submit_task(MANUAL)
-    later = [await client.submit_task({**SPEC, "name": f"later-{number}", "after": ["manual"]}) for number in range(6)]
+    names = ["manual", *(f"link-{number}" for number in range(6))]
+    for earlier, name in itertools.pairwise(names):
+        await wait_until(partial(has_steward, earlier), "a steward can watch the upstream task")
+        await client.submit_task({**SPEC, "name": name, "after": [earlier]})
 
-    def count_informed_tasks() -> int:
-        return sum(task.upstream is not None for app in apps for task in app.core.scheduler.tasks.values())
-
-    await wait_until(lambda: count_informed_tasks() == len(later), "the stewards have read the upstream task")
-    monkeypatch.setattr(dependencies, "POLL_INTERVAL", NEVER)
-    await wait_until(lambda: sum(seconds > HANG_TIMEOUT for seconds in pauses) == len(apps), "no node polls")
-
-    await client.start_run("manual")
-    assert (await client.wait(later, timeout=HANG_TIMEOUT)).records == len(later)
+    # The second time, each link has to wait again after a run of its own.
+    for count in (1, 2):
+        await client.start_run("manual")
+        async with asyncio.timeout(HANG_TIMEOUT):
+            while [run.state for run in await client.list_runs(names[-1])] != ["succeeded"] * count:
+                await asyncio.sleep(0.05)

@@ -45,6 +45,8 @@ class SchedulerState:
     """Set by the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
     has_outdated_members = False
     """Whether there are `outdated_nodes`. It follows gossip at once, while the health checks take a moment."""
+    request_upstream: Callable[[TaskKey], None] | None = None
+    """Asks the node to set `LiveTask.upstream` of a task that has begun to wait for its upstream tasks."""
 
     def __init__(
         self,

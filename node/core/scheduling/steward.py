@@ -487,8 +487,7 @@ class Steward:
         if (request := self.leasing.find_startable_run(task)) is not None:
             self._start_requested_run(task, request)
         self.results.finish_run_if_complete(task)
-        if task.run is not None or task.desired.paused:
-            task.upstream = None  # the next run must follow the upstream runs that are the latest by then
+        self._renew_upstream(task)
 
         if task.scheduled:  # even during a run: runs that fall due are skipped or queued
             self.scheduler.schedule_wakeup(task, self.scheduler.now + task.seconds_until_check(self.scheduler.wall_ms))
@@ -497,6 +496,13 @@ class Steward:
         elif not (task.recurring or task.has_unrecorded_end) and task.find_next_request() is None:
             self.scheduler.backlog.remove(task)
             self.scheduler.tasks.pop(task.id)
+
+    def _renew_upstream(self, task: LiveTask) -> None:
+        """Forget the state of the upstream tasks during a run or a pause, and ask for it afterwards."""
+        if task.run is not None or task.desired.paused:
+            task.upstream = None  # the next run must follow the upstream runs that are the latest by then
+        elif task.effective.spec.after and task.upstream is None and self.scheduler.request_upstream:
+            self.scheduler.request_upstream(task.id)
 
     def _queue_task(self, task: LiveTask) -> None:
         if task.desired.paused:

@@ -13,7 +13,7 @@ from collect_node.schema.tasks import ProblemItem
 from node.calls import Call, handles
 from node.clock import read_boottime
 from node.core.scheduling.dependencies import BLOCKED, UpstreamState, UpstreamTask, list_current_runs
-from node.core.scheduling.task import LiveTask
+from node.core.scheduling.task import LiveTask, TaskKey
 from node.problems import Refused, build_validation_error
 from node.service import ServiceHost
 from node.services.tasks.replicas import Replicas
@@ -25,7 +25,9 @@ from plugins.shared.concurrency import wait_for_event
 from sharding.ids import TaskId, parse_task_id
 
 POLL_INTERVAL = 1.0
-"""Seconds between two readings of the upstream tasks, unless a replica reports a success earlier."""
+"""Seconds between two readings of all upstream tasks. They update the status, and cover a replica that has died."""
+MIN_READ_INTERVAL = 0.02
+"""Seconds between two readings that events have caused. A replica that lags behind may report a change repeatedly."""
 WATCH_TIME = 30.0
 """Seconds for which a replica watches an upstream task for one call."""
 MAX_READS_PER_SECOND = 50
@@ -58,8 +60,10 @@ class UpstreamReader:
         self._store = TaskStore(host)
         self._changing = asyncio.Lock()
         self._watches = TaskWatches(host.core)
-        self._watched: set[tuple[TaskId, str]] = set()
-        """The task and the run of each `WaitForSuccess` that this node has open."""
+        self._watched: dict[tuple[TaskId, str], set[TaskKey]] = {}
+        """The task and the run of each `WaitForSuccess` that this node has open -> the tasks that wait for it."""
+        self._outdated: set[TaskKey] = set()
+        """The tasks whose upstream tasks are read next, without waiting for `POLL_INTERVAL`."""
         self._should_read = asyncio.Event()
 
     @contextlib.asynccontextmanager
@@ -85,19 +89,29 @@ class UpstreamReader:
 
     async def watch_upstream_tasks(self) -> None:
         """Keep `LiveTask.upstream` up to date, for the tasks that this node stewards."""
+        self._scheduler.request_upstream = self._mark_outdated
         async with asyncio.TaskGroup() as calls:
             while True:
-                self._should_read.clear()
-                reads = await self._update_dependents(calls)
-                least_pause = reads / MAX_READS_PER_SECOND
-                await asyncio.sleep(least_pause)
-                await wait_for_event(self._should_read, POLL_INTERVAL - least_pause)
+                reads = await self._update_dependents(self._scheduler.dependents, calls)
+                next_round = read_boottime() + max(POLL_INTERVAL, reads / MAX_READS_PER_SECOND)
 
-    async def _update_dependents(self, calls: asyncio.TaskGroup) -> int:
-        """Read the upstream tasks of all waiting tasks, and watch them. Return the number of names that were read."""
+                while read_boottime() < next_round:
+                    await wait_for_event(self._should_read, next_round - read_boottime())
+                    self._should_read.clear()
+                    outdated = self._outdated
+                    self._outdated = set()
+                    if await self._update_dependents(outdated, calls):
+                        await asyncio.sleep(MIN_READ_INTERVAL)
+
+    def _mark_outdated(self, dependent: TaskKey) -> None:
+        self._outdated.add(dependent)
+        self._should_read.set()
+
+    async def _update_dependents(self, keys: Iterable[TaskKey], calls: asyncio.TaskGroup) -> int:
+        """Read the upstream tasks of these tasks, and watch them. Return the number of names that were read."""
         scheduler = self._scheduler
         by_tenant: dict[str, TasksByName] = {}
-        for key in sorted(scheduler.dependents):
+        for key in sorted(keys):
             if (task := scheduler.tasks.get(key)) is None or not task.effective.spec.after:
                 scheduler.dependents.discard(key)
             elif _is_waiting(task):
@@ -105,21 +119,26 @@ class UpstreamReader:
                 if state != task.upstream and _is_waiting(task):
                     task.upstream = state
                     scheduler.schedule_wakeup(task, read_boottime())
-                self._watch_for_successes(state.tasks, calls)
+                self._watch_for_successes(key, state.tasks, calls)
                 await asyncio.sleep(0)
         return sum(map(len, by_tenant.values()))
 
-    def _watch_for_successes(self, tasks: Iterable[UpstreamTask], calls: asyncio.TaskGroup) -> None:
+    def _watch_for_successes(self, dependent: TaskKey, tasks: Iterable[UpstreamTask], calls: asyncio.TaskGroup) -> None:
         for upstream in tasks:
             task = parse_task_id(upstream.id)
-            if task is not None and (task, upstream.run) not in self._watched:
-                self._watched.add((task, upstream.run))
+            if task is None:  # it could not be read, or its replica runs version 3.2.0
+                continue
+            if (task, upstream.run) not in self._watched:
                 calls.create_task(self._wait_for_success(task, upstream.run))
+            self._watched.setdefault((task, upstream.run), set()).add(dependent)
 
     async def _wait_for_success(self, task: TaskId, run: str) -> None:
-        if await self._replicas.wait_at_replica(task.slot, WaitForSuccess(task, run, WATCH_TIME), WATCH_TIME):
-            self._should_read.set()
-        self._watched.remove((task, run))
+        call = WaitForSuccess(task, run, WATCH_TIME)
+        has_answered = await self._replicas.wait_at_replica(task.slot, call, WATCH_TIME)
+        dependents = self._watched.pop((task, run))
+        if has_answered:
+            for dependent in dependents:
+                self._mark_outdated(dependent)
 
     async def _read_state(self, task: LiveTask, known: TasksByName) -> UpstreamState:
         """Read the upstream tasks. Only if they have changed, search for a cycle."""
