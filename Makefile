@@ -177,7 +177,7 @@ fuzz: $(VENV)/ready
 	for target in $$($(BIN)/python -m tests.fuzz.targets); do \
 		$(BIN)/python -m tests.fuzz.guided $$target --seconds $(FUZZ_SECONDS) || exit 1; done
 
-bench: $(VENV)/ready $(if $(filter peers movers whole,$(ONLY)),.venv-$(ONLY)/ready) $(if $(filter movers,$(ONLY)),.venv-clickhouse/ready .venv-frames/ready) $(if $(filter anomalies,$(ONLY)),$(VENV)/series)
+bench: $(VENV)/ready $(if $(filter peers movers whole,$(ONLY)),.venv-$(ONLY)/ready) $(if $(filter small-tasks,$(ONLY)),$(PEERS)/ready) $(if $(filter movers,$(ONLY)),.venv-clickhouse/ready .venv-frames/ready) $(if $(filter anomalies,$(ONLY)),$(VENV)/series)
 	PYTHONHASHSEED=0 $(if $(filter anomalies,$(ONLY)),PYTHONPATH=$(VENV)/series) \
 		$(BIN)/python -m tests.bench $(if $(AGAINST),--against $(AGAINST)) $(if $(ONLY),--only $(ONLY)) $(ARGS)
 

@@ -41,7 +41,7 @@ BENCHMARKS = {
     "site-deletes": "a large delete through a site, against the insert of the same rows",
     "site-growth": "the memory of a site and of its main mesh over 10,000 runs; takes 35 minutes",
     "sites": "CPU and bytes for a row that a site delivers, a slow link, and the reports of 1,000 sites",
-    "small-tasks": "tasks of one GET and one row for PostgreSQL, against a plain loop with a pool",
+    "small-tasks": "CPU time, latency and memory of small tasks, against a plain loop, taskiq and Celery",
     "spread": "slow URLs on three hosts against one, idle traffic among 24 against 3, and empty tasks; needs root",
     "targets": "a task with many targets: three nodes against one, CPU for a target, and replicated state",
     "tenants": "what a token costs, and how tenants share three nodes",
@@ -118,6 +118,8 @@ def main() -> int:
     flags, others = parser.parse_known_args()
     if flags.only in BENCHMARKS:
         module = "tests.bench." + flags.only.replace("-", "_")
+        if flags.against:
+            others += ["--against", flags.against]
         os.execv(sys.executable, [sys.executable, "-m", module, *others])
     if others:
         parser.error(f"unknown arguments: {' '.join(others)}")

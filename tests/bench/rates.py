@@ -283,7 +283,7 @@ def _report_idle_cost(seconds: float = 10.0) -> str:
         before = [read_cpu_seconds(process) for process in processes]
         time.sleep(seconds)
         share = max((read_cpu_seconds(p) - was) / seconds for p, was in zip(processes, before, strict=True))
-        resident = max(sum(member.memory_info().rss for member in _list_process_tree(p)) for p in processes)
+        resident = max(map(read_resident_bytes, processes))
     return f"{resident / 1e6:.0f} MB, {share * 100:.1f} % of a core"
 
 
@@ -292,8 +292,13 @@ def _list_process_tree(process: psutil.Process) -> list[psutil.Process]:
 
 
 def read_cpu_seconds(process: psutil.Process) -> float:
-    """Seconds of processor time so far."""
-    return sum(member.cpu_times().user + member.cpu_times().system for member in _list_process_tree(process))
+    """Seconds of processor time so far, with that of the child processes, even if they have exited."""
+    return sum(sum(member.cpu_times()[:4]) for member in _list_process_tree(process))
+
+
+def read_resident_bytes(process: psutil.Process) -> int:
+    """The memory of the process and its children."""
+    return sum(member.memory_info().rss for member in _list_process_tree(process))
 
 
 def format_table(rows: Sequence[Row]) -> str:

@@ -34,12 +34,12 @@ class Ratio(NamedTuple):
     ratio: float
 
 
-def compare_alternately(ours: Measure, other: Measure) -> Ratio:
-    _, *rounds = [(ours(), other()) for _ in range(1 + ROUNDS)]  # the first one fills caches
+def compare_alternately(ours: Measure, other: Measure, rounds: int = ROUNDS) -> Ratio:
+    _, *pairs = [(ours(), other()) for _ in range(1 + rounds)]  # the first one fills caches
     return Ratio(
         *map(
             statistics.median,
-            zip(*((our_time, other_time, our_time / other_time) for our_time, other_time in rounds), strict=True),
+            zip(*((our_time, other_time, our_time / other_time) for our_time, other_time in pairs), strict=True),
         )
     )
 
@@ -70,21 +70,27 @@ def run_revision(revision: str = "", main: list[float] | None = None) -> Iterato
 
     `main`: gets the share of the main process, for each round.
     """
+    with extract_revision(revision) as code, run_nodes(1, "local", code=code) as (urls, (process,)):
+
+        def measure() -> float:
+            before, alone = read_cpu_seconds(process), sum(process.cpu_times()[:2])
+            asyncio.run(run_tasks(urls, TASKS))
+            whole = read_cpu_seconds(process) - before
+            if main is not None:
+                main.append((sum(process.cpu_times()[:2]) - alone) / whole)
+            return whole / TASKS
+
+        yield measure
+
+
+@contextmanager
+def extract_revision(revision: str) -> Iterator[str]:
+    """Yield a folder with the files of a revision. Without a revision it is empty."""
     with tempfile.TemporaryDirectory(prefix="bench-") as code:
         if revision:
             tree = subprocess.run(["git", "archive", revision], check=True, stdout=subprocess.PIPE)
             subprocess.run(["tar", "-x", "-C", code], check=True, input=tree.stdout)
-        with run_nodes(1, "local", code=code) as (urls, (process,)):
-
-            def measure() -> float:
-                before, alone = read_cpu_seconds(process), sum(process.cpu_times()[:2])
-                asyncio.run(run_tasks(urls, TASKS))
-                whole = read_cpu_seconds(process) - before
-                if main is not None:
-                    main.append((sum(process.cpu_times()[:2]) - alone) / whole)
-                return whole / TASKS
-
-            yield measure
+        yield code
 
 
 def compare_csv_to_jsonl() -> Ratio:

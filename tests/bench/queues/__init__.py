@@ -2,6 +2,8 @@
 
 It starts a worker process, submits tasks in the fastest way that the queue's client offers, and prints the tasks a
 second from the first submit until the queue is empty. A task only decodes its 200 bytes, and no result is kept.
+
+The programs `fetch_with_*` measure tasks of one GET instead; see `fetching`.
 """
 
 import os

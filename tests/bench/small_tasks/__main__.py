@@ -1,0 +1,231 @@
+"""Measures small tasks in about ten minutes, and fails if a figure misses its limit.
+
+A "real" task has named connections, a token, a transform, a rate key and a priority. It makes one GET, and upserts one
+row into PostgreSQL. A "fetch" task makes the GET and discards the record. An "empty" task does neither.
+
+CPU times are compared within one run, mostly with a plain loop of aiohttp and asyncpg. Latencies and rates need a quiet
+host. A run of all rows at the full scale updates docs/internals/performance.md.
+"""
+
+import argparse
+import math
+import re
+import statistics
+import sys
+from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+import uvloop
+
+from tests.bench import rates, ratios
+from tests.bench.peers import PAGE
+from tests.bench.small_tasks import meters
+from tests.bench.small_tasks.lab import EMPTY, Lab, System, run_api, run_database
+from tests.bench.small_tasks.meters import Cost, Load, measure_load, measure_plain_loop
+from tests.bench.small_tasks.probe import Request
+
+TABLE = re.compile(r"(?<=<!-- make bench ONLY=small-tasks -->\n).*?(?=<!-- end -->)", re.DOTALL)
+REAL_TASKS = 4000
+FETCH_TASKS = 8000
+EMPTY_TASKS = 100_000
+MAX_LATENCY_MS = 100
+PACE = 10_000
+"""Empty tasks a second. A slow host gets two thirds of its highest rate instead."""
+PACED_SECONDS = 30
+ROUNDS = 3
+"""How often this tree and another revision take turns."""
+LOOP = "x the loop"
+
+
+class Figure(NamedTuple):
+    """One line of the report. It is good if `value` is within `at_least` and `at_most`."""
+
+    name: str
+    value: float
+    unit: str
+    remark: str = ""
+    at_most: float = math.inf
+    at_least: float = -math.inf
+
+    @property
+    def is_good(self) -> bool:
+        return self.at_least <= self.value <= self.at_most
+
+    def format_row(self) -> str:
+        limit = ""
+        if math.isfinite(self.at_most):
+            limit = f"at most {self.at_most:,g}"
+        elif math.isfinite(self.at_least):
+            limit = f"at least {self.at_least:,g}"
+        if not self.is_good:
+            limit += ", **missed**"
+        digits = 0 if self.value >= 20 else 1
+        return f"| {self.name} | {self.value:,.{digits}f} {self.unit} | {limit} | {self.remark} |"
+
+
+def _describe_cost(cost: Cost) -> str:
+    return f"{cost.rate:,.0f} tasks/s, {cost.cpu * 1000:.2f} ms each"
+
+
+def _make_latency_figure(name: str, seconds: Sequence[float], at_most: float = MAX_LATENCY_MS) -> Figure:
+    p99 = sorted(seconds)[math.ceil(0.99 * len(seconds)) - 1]
+    remark = f"median {statistics.median(seconds) * 1000:.0f} ms of {len(seconds):,}"
+    return Figure(f"{name}, p99", p99 * 1000, "ms", remark, at_most)
+
+
+async def _measure_real_load(lab: Lab, *, nodes: int = 1, is_bulk: bool = True) -> tuple[Cost, float]:
+    """Return the cost of real tasks, and the CPU seconds of the plain loop just before."""
+    async with run_database("PostgreSQL") as sink:
+        loop = await measure_plain_loop(lab, sink)
+        return await measure_load(lab, Load(sink.build_real_task, REAL_TASKS, sink, nodes, is_bulk)), loop
+
+
+async def report_real(lab: Lab) -> AsyncIterator[Figure]:
+    cost, loop = await _measure_real_load(lab)
+    yield Figure("real", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=6)
+    yield Figure("real, the main process alone", cost.main_cpu / loop, LOOP, at_most=2)
+    yield _make_latency_figure("status during real", cost.latencies["status"])
+
+
+async def report_three_nodes(lab: Lab) -> AsyncIterator[Figure]:
+    cost, loop = await _measure_real_load(lab, nodes=3)
+    yield Figure("real, on three nodes", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=10)
+
+
+async def report_single_submits(lab: Lab) -> AsyncIterator[Figure]:
+    cost, loop = await _measure_real_load(lab, is_bulk=False)
+    yield Figure("real, one request with a key each", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=18)
+
+
+async def report_fetch(lab: Lab) -> AsyncIterator[Figure]:
+    loop = await measure_plain_loop(lab)
+    cost = await measure_load(lab, Load(lab.build_fetch_task, FETCH_TASKS))
+    yield Figure("fetch", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=6)
+    yield _make_latency_figure("status during fetch", cost.latencies["status"])
+
+
+async def report_queues(lab: Lab) -> AsyncIterator[Figure]:
+    for name in ("taskiq", "Celery"):
+        loop = await measure_plain_loop(lab)
+        cpu = meters.measure_queue(lab, f"fetch_with_{name.lower()}", FETCH_TASKS // 2)
+        yield Figure(f"fetch in {name} and Redis", cpu / loop, LOOP, f"{cpu * 1000:.2f} ms each")
+
+
+async def report_sinks(lab: Lab) -> AsyncIterator[Figure]:
+    async def measure_sink(system: System) -> Cost:
+        async with run_database(system) as sink:
+            return await measure_load(lab, Load(sink.build_real_task, REAL_TASKS, sink))
+
+    postgresql = await measure_sink("PostgreSQL")
+    others: tuple[System, ...] = ("MySQL", "MongoDB")
+    for system in others:
+        cost = await measure_sink(system)
+        yield Figure(f"real, into {system}", cost.cpu / postgresql.cpu, "x PostgreSQL", _describe_cost(cost), at_most=2)
+
+
+async def report_empty(lab: Lab) -> AsyncIterator[Figure]:
+    equal = await measure_load(lab, Load(lambda _: EMPTY, EMPTY_TASKS))
+    yield Figure("empty", equal.rate, "tasks/s", f"{equal.cpu * 1000:.2f} ms each")
+    mixed = await measure_load(lab, Load(lambda number: {**EMPTY, "priority": number % 10}, EMPTY_TASKS))
+    yield Figure("empty, mixed priorities", mixed.cpu / equal.cpu, "x equal ones", _describe_cost(mixed), at_most=1.5)
+
+
+async def report_waits(lab: Lab) -> AsyncIterator[Figure]:
+    for nodes, mesh in ((1, "one idle node"), (3, "three idle nodes")):
+        yield _make_latency_figure(f"submit until `/wait` answers, {mesh}", await meters.measure_waits(lab, nodes, 500))
+
+
+async def report_control(lab: Lab) -> AsyncIterator[Figure]:
+    requests: tuple[Request, ...] = ("status", "pause", "edit")
+    highest = await measure_load(lab, Load(lambda _: EMPTY, 3 * EMPTY_TASKS, requests=requests))
+    pace = min(PACE, highest.rate * 2 / 3)
+    paced = await measure_load(lab, Load(lambda _: EMPTY, round(pace * PACED_SECONDS), pace=pace, requests=requests))
+
+    for request in requests:
+        yield _make_latency_figure(f"{request} at a paced {paced.rate:,.0f} tasks/s", paced.latencies[request])
+    all_requests = [seconds for request in requests for seconds in highest.latencies[request]]
+    yield _make_latency_figure(f"all three at the highest rate, {highest.rate:,.0f} tasks/s", all_requests, math.inf)
+
+
+async def report_memory(lab: Lab) -> AsyncIterator[Figure]:
+    async with run_database("PostgreSQL") as sink:
+        size = await meters.measure_waiting_memory(lab, sink, 50_000)
+    yield Figure("memory of a waiting real task", size, "bytes", at_most=1000)
+
+
+ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
+    "real": report_real,
+    "three-nodes": report_three_nodes,
+    "single": report_single_submits,
+    "sinks": report_sinks,
+    "fetch": report_fetch,
+    "queues": report_queues,
+    "empty": report_empty,
+    "wait": report_waits,
+    "control": report_control,
+    "memory": report_memory,
+}
+
+
+def compare_revision(lab: Lab, revision: str) -> Figure:
+    """Compare the rate of empty tasks with that of another revision."""
+    tasks = meters.BATCH_SIZE * lab.scale_count(EMPTY_TASKS // meters.BATCH_SIZE)
+    with (
+        ratios.extract_revision(revision) as code,
+        rates.run_nodes(1, "lan") as (our_urls, _),
+        rates.run_nodes(1, "lan", code=code) as (other_urls, _),
+    ):
+        ours, other = (partial(_measure_rate, urls, tasks) for urls in (our_urls, other_urls))
+        result = ratios.compare_alternately(ours, other, rounds=ROUNDS)
+    remark = f"{result.ours:,.0f} and {result.other:,.0f} tasks/s"
+    return Figure(f"empty, against {revision}", 100 * result.ratio, "% of its rate", remark, at_least=80)
+
+
+def _measure_rate(urls: Sequence[str], tasks: int) -> float:
+    return uvloop.run(rates.run_tasks(urls, tasks))
+
+
+async def report_rows(lab: Lab, rows: Sequence[str]) -> list[Figure]:
+    figures = []
+    for row in rows:
+        async for figure in ROWS[row](lab):
+            print(figure.format_row(), flush=True)
+            figures.append(figure)
+    return figures
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.small_tasks", description=__doc__)
+    parser.add_argument("rows", nargs="*", metavar="ROW", help=f"{', '.join(ROWS)}; by default all")
+    parser.add_argument("--scale", type=float, default=1.0, help="multiplies the numbers of tasks")
+    parser.add_argument("--against", metavar="REVISION", help="also compare the rate of empty tasks with its rate")
+    flags = parser.parse_args()
+    rows = flags.rows or list(ROWS)
+    if unknown := set(rows) - ROWS.keys():
+        parser.error(f"unknown rows: {', '.join(sorted(unknown))}; choose from {', '.join(ROWS)}")
+    if "queues" in rows and not meters.PEERS_PYTHON.exists():
+        parser.error(f"{meters.PEERS_PYTHON} is missing; `make bench ONLY=small-tasks` installs it")
+
+    was_quiet = rates.is_quiet()
+    head = "| measured | result | limit | rate and CPU time, or median |\n|---|---:|---|---|"
+    print(head, flush=True)
+    with run_api() as api:
+        lab = Lab(api, flags.scale)
+        figures = uvloop.run(report_rows(lab, rows))
+        if flags.against:
+            figures.append(compare_revision(lab, flags.against))
+            print(figures[-1].format_row())
+
+    machine = f"Measured on {rates.describe_machine()}."
+    if not (was_quiet and rates.is_quiet()):
+        machine += " Other programs were busy, so rates and latencies are not comparable."
+    print(machine)
+    if not flags.rows and flags.scale == 1:
+        text = "\n".join([machine, "", head, *(figure.format_row() for figure in figures), ""])
+        PAGE.write_text(TABLE.sub(text, PAGE.read_text()))
+    return 0 if all(figure.is_good for figure in figures) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,199 @@
+"""Measures one load on a fresh mesh, or the plain loop. CPU time never includes the API or the database."""
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import aiohttp
+import asyncpg
+import msgspec
+import psutil
+
+from collect_node import AsyncClient
+from collect_node.schema.tasks import Task
+from tests.bench import rates
+from tests.bench.small_tasks.lab import SETTLE_SECONDS, Lab, Sink, Spec
+from tests.bench.small_tasks.probe import Latencies, Request, probe_mesh
+from tests.scenarios.mesh import Mesh
+from tests.support.servers import ROOT, run_redis
+
+BATCH_SIZE = 500
+"""Tasks in one bulk submit."""
+BULK_CLIENTS = 4
+SINGLE_CLIENTS = 32
+LOOP_TASKS = 3000
+LOOP_CONCURRENCY = 32
+LOOP_CONNECTIONS = 4
+LOAD_TIMEOUT = 600.0
+COUNT_INTERVAL = 0.25
+"""Seconds between two requests for the number of tasks that have ended."""
+PEERS_PYTHON = ROOT / ".venv-peers/bin/python"
+
+
+class Load(NamedTuple):
+    """Tasks for a mesh.
+
+    Attributes:
+        build_task: Returns the task with a number.
+        tasks: How many, before the scale is applied.
+        sink: The database of real tasks.
+        nodes: The size of the mesh.
+        is_bulk: False sends one request for each task. Each request has an Idempotency-Key.
+        pace: Tasks a second to submit. By default, as many as the mesh accepts.
+        requests: What the probe sends meanwhile.
+    """
+
+    build_task: Callable[[int], Spec]
+    tasks: int
+    sink: Sink | None = None
+    nodes: int = 1
+    is_bulk: bool = True
+    pace: float | None = None
+    requests: Sequence[Request] = ("status",)
+
+
+class Cost(NamedTuple):
+    """`rate`: tasks a second. `cpu`: seconds for a task. `main_cpu`: the same without the worker processes."""
+
+    rate: float
+    cpu: float
+    main_cpu: float
+    latencies: Latencies
+
+
+async def measure_load(lab: Lab, load: Load) -> Cost:
+    """Measure from the first submit until the last task has succeeded. Fails if a task fails or a row is missing."""
+    count = lab.scale_count(load.tasks)
+    lines = _encode_tasks(load.build_task, range(count))
+    async with lab.run_mesh(load.nodes, load.sink) as mesh, mesh.nodes[0].open_client() as client:
+        warm_tasks = await _warm_up(mesh, lambda number: load.build_task(count + number))
+
+        async with probe_mesh([node.url for node in mesh.nodes], load.requests) as latencies:
+            began, (cpu_before, main_before) = time.monotonic(), _read_cpu_seconds(mesh)
+            await _submit_tasks(mesh, lines, is_bulk=load.is_bulk, pace=load.pace)
+            await _wait_for_successes(client, warm_tasks + count)
+            seconds, (cpu, main) = time.monotonic() - began, _read_cpu_seconds(mesh)
+
+    if load.sink is not None:
+        rows = await load.sink.count_rows()
+        assert rows == warm_tasks + count, f"{rows} rows of {warm_tasks + count} tasks"
+    return Cost(count / seconds, (cpu - cpu_before) / count, (main - main_before) / count, latencies)
+
+
+async def measure_waits(lab: Lab, nodes: int, tasks: int) -> list[float]:
+    """Return for each task the seconds from its submit to the first node until `/wait` of the last node answers."""
+    async with lab.run_mesh(nodes) as mesh, mesh.nodes[0].open_client() as first, mesh.nodes[-1].open_client() as last:
+        await _warm_up(mesh, lab.build_fetch_task)
+        seconds = []
+        for number in range(lab.scale_count(tasks)):
+            began = time.perf_counter()
+            task = await first.submit_task(lab.build_fetch_task(number))
+            task = await last.request("GET", f"/v1/tasks/{task.id}/wait", Task)
+            seconds.append(time.perf_counter() - began)
+            assert task.state == "succeeded", task.reason
+    return seconds
+
+
+async def measure_waiting_memory(lab: Lab, sink: Sink, tasks: int) -> float:
+    """Return the resident bytes that one more real task takes while it waits for its rate key."""
+    count = lab.scale_count(tasks)
+    async with lab.run_mesh(1, sink, rate="1/h") as mesh:
+        node = psutil.Process(mesh.nodes[0].pid)
+        sizes = []
+        # The first tasks start the workers, and allocate the buffers of a submit.
+        for numbers in (range(count, count + BULK_CLIENTS * BATCH_SIZE), range(count)):
+            await _submit_tasks(mesh, _encode_tasks(sink.build_real_task, numbers))
+            await asyncio.sleep(2 * SETTLE_SECONDS)
+            sizes.append(rates.read_resident_bytes(node))
+    return (sizes[1] - sizes[0]) / count
+
+
+async def measure_plain_loop(lab: Lab, sink: Sink | None = None) -> float:
+    """Return the CPU seconds of aiohttp for one GET and, with a PostgreSQL `sink`, of asyncpg for one upsert.
+
+    All limits refer to this loop, so do not tune it.
+    """
+    upsert = "INSERT INTO plain VALUES ($1, $2) ON CONFLICT (id) DO UPDATE SET text = excluded.text"
+    numbers = iter(range(LOOP_TASKS))
+    pool = None
+
+    async def run_tasks(http: aiohttp.ClientSession) -> None:
+        for number in numbers:
+            async with http.get(f"{lab.api}/items/{number}") as response:
+                (row,) = await response.json()
+            if pool is not None:
+                await pool.execute(upsert, row["id"], row["note"])
+
+    async with contextlib.AsyncExitStack() as stack:
+        if sink is not None:
+            connect = asyncpg.create_pool(sink.url, min_size=LOOP_CONNECTIONS, max_size=LOOP_CONNECTIONS)
+            pool = await stack.enter_async_context(connect)
+            await pool.execute("CREATE TABLE IF NOT EXISTS plain (id text PRIMARY KEY, text text)")
+        began = time.process_time()
+        async with aiohttp.ClientSession() as http:
+            await asyncio.gather(*(run_tasks(http) for _ in range(LOOP_CONCURRENCY)))
+        return (time.process_time() - began) / LOOP_TASKS
+
+
+def measure_queue(lab: Lab, module: str, tasks: int) -> float:
+    """Return the CPU seconds for one GET in another task queue. `module`: its program in `tests.bench.queues`."""
+    command = [str(PEERS_PYTHON), "-m", f"tests.bench.queues.{module}", lab.api, str(lab.scale_count(tasks))]
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder, run_redis(Path(folder), "--appendonly", "yes") as url:
+        return float(subprocess.check_output(command, cwd=ROOT, env={**os.environ, "QUEUE_URL": url}))
+
+
+def _encode_tasks(build_task: Callable[[int], Spec], numbers: range) -> list[bytes]:
+    return [msgspec.json.encode(build_task(number)) for number in numbers]
+
+
+async def _warm_up(mesh: Mesh, build_task: Callable[[int], Spec]) -> int:
+    """Run some tasks, which start the workers and create the table. Return their number."""
+    count = 8 * len(mesh.nodes)
+    async with mesh.nodes[0].open_client() as client:
+        await client.wait(await client.submit_task(build_task(0)))
+        # Only tasks that run at the same time start more than one worker.
+        await client.wait([await client.submit_task(build_task(number)) for number in range(1, count)])
+    await asyncio.sleep(SETTLE_SECONDS)
+    return count
+
+
+async def _submit_tasks(mesh: Mesh, lines: Sequence[bytes], *, is_bulk: bool = True, pace: float | None = None) -> None:
+    """Submit through all nodes. The arguments are those of `Load`."""
+    size, clients = (BATCH_SIZE, BULK_CLIENTS) if is_bulk else (1, SINGLE_CLIENTS)
+    starts = iter(range(0, len(lines), size))
+    began = time.monotonic()
+
+    async def send_requests(number: int) -> None:
+        async with AsyncClient(mesh.nodes[number % len(mesh.nodes)].url, timeout=LOAD_TIMEOUT) as client:
+            for start in starts:
+                if pace is not None:
+                    await asyncio.sleep(began + start / pace - time.monotonic())
+                if is_bulk:
+                    answer = await client.submit_batch(b"\n".join(lines[start : start + size]))
+                    assert not answer.rejected, answer.rejected[0]
+                else:
+                    await client.submit_task(msgspec.Raw(lines[start]))
+
+    await asyncio.gather(*map(send_requests, range(clients)))
+
+
+async def _wait_for_successes(client: AsyncClient, count: int) -> None:
+    async with asyncio.timeout(LOAD_TIMEOUT):
+        while True:
+            states = (await client.get_cluster()).tasks
+            assert not any(states.get(state) for state in ("failed", "partial")), states
+            if states.get("succeeded", 0) >= count:
+                return
+            await asyncio.sleep(COUNT_INTERVAL)
+
+
+def _read_cpu_seconds(mesh: Mesh) -> tuple[float, float]:
+    """Return the CPU time of all processes of the nodes, and that of their main processes alone."""
+    nodes = [psutil.Process(node.pid) for node in mesh.nodes]
+    return sum(map(rates.read_cpu_seconds, nodes)), sum(sum(node.cpu_times()[:2]) for node in nodes)
