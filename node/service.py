@@ -57,7 +57,10 @@ C = TypeVar("C", bound=SharedRecords[Any])
 CANCEL_TIMEOUT = 15.0  # seconds that a cancelled coroutine has to clean up
 
 SubmitCheck = Callable[[str, Sequence[bytes]], Awaitable[None]]
-"""(tenant, canonical specs): raises Refused for tasks that may not be submitted now."""
+"""(tenant, canonical specs): raises Refused for tasks that may not be submitted now.
+
+It gets only one task of each template, so it may not depend on the priority or the plain options of the source.
+"""
 
 
 class Metric(NamedTuple):

@@ -304,6 +304,10 @@ class NodeHealth:
             voters_in={region: voters_in(region) for region in regions},
         )
 
+    def find_connection(self, key: str) -> ConnectionInfo | None:
+        """Look up one entry of `list_connections`."""
+        return self._secrets.list_connections().get(key) or self.secret_catalog.find_connection(key)
+
     def list_connections(self) -> dict[str, ConnectionInfo]:
         """Return the connections of the mesh, and those in this node's environment, by their keys."""
         return self.secret_catalog.list_connections() | self._secrets.list_connections()

@@ -74,12 +74,15 @@ class SecretCatalog(SharedRecords[SecretVersion]):
     def list_versions(self) -> list[SecretVersion]:
         return list(self._records.values())
 
+    def find_connection(self, name: str) -> ConnectionInfo | None:
+        """Return the connection that the secret of this name holds, if any."""
+        newest = self._records.get(name.encode())
+        applied = self.applied.get(name)
+        if applied is not None and (newest is None or applied.stamp >= newest.stamp):
+            newest = applied
+        return None if newest is None or newest.deleted else newest.connection
+
     def list_connections(self) -> dict[str, ConnectionInfo]:
         """Return the connections of all tenants, by the name of their secret."""
-        versions = sorted([*self._records.values(), *self.applied.values()], key=lambda version: version.stamp)
-        newest = {version.name: version for version in versions}
-        return {
-            version.name: version.connection
-            for version in newest.values()
-            if version.connection and not version.deleted
-        }
+        names = dict.fromkeys([*(version.name for version in self._records.values()), *self.applied])
+        return {name: connection for name in names if (connection := self.find_connection(name))}

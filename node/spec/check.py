@@ -23,10 +23,9 @@ from typing import Annotated, Any, Literal, TypeVar, Union, cast, get_args, get_
 import msgspec
 
 from collect_node.platform.processes import CpuLimitExceeded, call_with_cpu_limit
-from collect_node.plugin import PluginOptions, SinkTraits, Source, Transform
+from collect_node.plugin import SinkTraits, Source, Transform
 from collect_node.plugin.data import OutputFiles
 from collect_node.plugin.nesting import MAX_TASK_DEPTH, check_json_depth
-from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.tree import get_fixed_prefix, is_pattern, matches_pattern
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import (
@@ -47,16 +46,13 @@ from node.problems import MAX_ERRORS
 from node.spec import endpoint_rules, target_rules
 from node.spec.companions import explain_incomparable, explain_incomparable_sinks
 from node.spec.credentials import (
-    list_credential_warnings,
     refuse_crawl_credentials,
     refuse_sign_in_credentials,
     refuse_url_credentials,
 )
-from node.spec.effective import SpecShape, has_placed_sides
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
-from node.spec.placeholders import CHECKED_OPTIONS, has_placeholders
-from node.spec.plugins import PluginChecker, describe_plugin_usage
+from node.spec.plugins import FindConnection, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
 from node.spec.rules import check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
@@ -75,8 +71,6 @@ T = TypeVar("T")
 EMPTY_MAPPING: Mapping[str, Any] = MappingProxyType({})
 MAX_BYTES = 64 * 1024
 """Largest canonical spec. Every replica stores it, and every lease carries it."""
-MAX_SIMILAR_BYTES = 2048
-"""Longest task that is checked against a `SpecCache`. That check has no limit on its time."""
 MAX_MATCHED_LENGTH = 256
 """Characters up to which a sink's path is matched against a source's pattern. Longer ones could hold up the node, so
 only their folders are compared.
@@ -87,7 +81,7 @@ BURST_SECONDS = 0.25
 """For how long checks may follow each other without a pause."""
 _STREAMS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if field.name == "streams")
 _STEPS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if field.name == "steps")
-_ENCODER = msgspec.json.Encoder(order="deterministic")
+encode_spec = msgspec.json.Encoder(order="deterministic").encode
 _AT = re.compile(r" - at `\$?(?P<path>[^`]*)`$")
 _STEP = re.compile(r"\.(?P<key>[^.\[]+)|\[(?P<index>\d+|\.\.\.)\]")
 _LATE_COMMITS = (
@@ -130,6 +124,7 @@ class CheckedSpec(msgspec.Struct, frozen=True):
     """A task that passed. `data`: its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes.
 
     `hints`: a warning for each option that was written in an old spelling, or is probably a mistake.
+    `template`: the key of the template by which it has passed; empty after the full check. See `node.spec.templates`.
     """
 
     data: bytes
@@ -137,45 +132,14 @@ class CheckedSpec(msgspec.Struct, frozen=True):
     name: str | None
     spec: TaskSpec
     hints: tuple[str, ...] = ()
-
-
-class SpecCache(msgspec.Struct, frozen=True):
-    """A task that passed. For a task with the same shape, only the source's options need checking.
-
-    `usage`: how these tasks use their source. None if the source has no options that it could ignore.
-    `hints`: those about the sinks and transforms.
-    """
-
-    shape: SpecShape
-    spec: TaskSpec
-    usage: PluginUsage | None
-    hints: tuple[str, ...]
-    may_have_placeholders: bool
-
-    def check_similar_task(self, text: bytes) -> CheckedSpec | None:
-        """Check a task of the same shape. Returns None if it needs the full check, as with a path or a secret."""
-        parsed = self.shape.parse_source(text) if len(text) <= MAX_SIMILAR_BYTES else None
-        if parsed is None or (self.usage and list(parsed[1].find_ignored(self.usage))):
-            return None
-
-        source = parsed[0]
-        if self.may_have_placeholders and has_placeholders(source):
-            return None
-
-        spec = msgspec.structs.replace(self.spec, source=source)
-        data = _ENCODER.encode(spec)
-        # Secrets, placeholders, paths and programs are checked against the node and the mesh, not only by their type.
-        has_references = b'"secret"' in data or b"{target." in data or "path" in spec.source or "program" in spec.source
-        if (b"?" in data or b"@" in data) and list_credential_warnings(spec):  # in the query or the login of a URL
-            return None
-        is_deep = text.count(b"[") + text.count(b"{") > MAX_TASK_DEPTH
-        return None if has_references or is_deep else CheckedSpec(data, spec.tenant, spec.name, spec, self.hints)
+    template: bytes = b""
 
 
 class SpecChecker:
     """Checks tasks against the installed plugins and the current state of the mesh. Create one per request.
 
     `context`: if it is a function, it is called once, when a task names a path, a secret, a program or a node.
+    `find_connection`: looks up a connection by its key, and so saves building the context.
     `tenants`: the tenants created by an admin. `own`: the tenant of the sender's token; all tasks must belong to it.
     `assigned`: the tasks come from the main mesh of this site; see `node.sites.uplink.assignments`.
     """
@@ -185,32 +149,34 @@ class SpecChecker:
         registry: Registry,
         context: SpecContext | Callable[[], SpecContext],
         *,
+        find_connection: FindConnection | None = None,
         tenants: Mapping[str, TenantPolicy] = EMPTY_MAPPING,
         own: str | None = None,
         assigned: bool = False,
     ) -> None:
-        self._plugins = PluginChecker(registry, context)
-        self.previous: SpecCache | None = None
-        """For tasks that are similar to the last line."""
-        self._tenants = tenants
-        self._token_tenant = own
+        self.plugins = PluginChecker(registry, context, find_connection)
+        self.tenants = tenants
+        self.token_tenant = own
         self._assigned = assigned
         self._isolated: dict[str, PluginChecker] = {}
 
     def get_plugin_checker(self, spec: TaskSpec) -> PluginChecker:
         """Return a checker that knows only the folders and secrets that this task may use."""
         if not spec.isolated:
-            return self._plugins
+            return self.plugins
         if spec.tenant not in self._isolated:
-            policy = self._tenants.get(spec.tenant, TenantPolicy())
-            context = restrict_context(spec.tenant, policy, self._plugins.context)
-            self._isolated[spec.tenant] = PluginChecker(self._plugins.registry, context)
+            policy = self.tenants.get(spec.tenant, TenantPolicy())
+            self._isolated[spec.tenant] = PluginChecker(
+                self.plugins.registry,
+                lambda: restrict_context(spec.tenant, policy, self.plugins.context),
+                self.plugins.find_connection,
+            )
         return self._isolated[spec.tenant]
 
     def _assign_tenant(self, spec: TaskSpec, problems: SpecProblems) -> None:
         if self._assigned:
             spec.tenant = UPSTREAM
-        elif UPSTREAM in (spec.tenant, self._token_tenant):
+        elif UPSTREAM in (spec.tenant, self.token_tenant):
             problems.add(
                 "/tenant",
                 "is reserved for the tasks that a site gets from its main mesh",
@@ -224,15 +190,15 @@ class SpecChecker:
                 remedy="submit the task there, with `sites`",
             )
 
-        if self._token_tenant is not None:
-            if spec.tenant not in (DEFAULT, self._token_tenant):
+        if self.token_tenant is not None:
+            if spec.tenant not in (DEFAULT, self.token_tenant):
                 problems.add(
                     "/tenant",
-                    f"your token is for the tenant {self._token_tenant!r}",
+                    f"your token is for the tenant {self.token_tenant!r}",
                     value=spec.tenant,
                     remedy="leave out tenant",
                 )
-            spec.tenant = self._token_tenant
+            spec.tenant = self.token_tenant
         spec.isolated = self._is_tenant_isolated(spec.tenant)
 
     def _check_url_credentials(self, spec: TaskSpec, problems: SpecProblems) -> None:
@@ -240,59 +206,29 @@ class SpecChecker:
         if spec.targets and spec.targets.source:
             tables.append(("targets/source", spec.targets.source))
         for role, table in tables:
-            plugin = self._plugins.registry.find_plugin(
-                "sink" if role == "sink" else "source", str(table.get("plugin"))
-            )
-            if plugin is not None and "params" in plugin.Options.__struct_encode_fields__:
-                refuse_url_credentials(table, f"/{role}", problems)
-            refuse_crawl_credentials(table, f"/{role}", problems)
-            refuse_sign_in_credentials(table, f"/{role}", problems)
+            self._check_table_credentials(role, table, problems)
+
+    def _check_table_credentials(self, role: str, table: PluginTable, problems: SpecProblems) -> None:
+        plugin = self.plugins.registry.find_plugin("sink" if role == "sink" else "source", str(table.get("plugin")))
+        if plugin is not None and "params" in plugin.Options.__struct_encode_fields__:
+            refuse_url_credentials(table, f"/{role}", problems)
+        refuse_crawl_credentials(table, f"/{role}", problems)
+        refuse_sign_in_credentials(table, f"/{role}", problems)
 
     def _is_tenant_isolated(self, tenant: str) -> bool:
-        return self._token_tenant is not None or (tenant != DEFAULT and tenant in self._tenants)
+        return self.token_tenant is not None or (tenant != DEFAULT and tenant in self.tenants)
+
+    def accepts_source(self, sample: TaskSpec, source: PluginTable) -> bool:
+        """Check `source` in the place of that of a task that has passed, and bind it to its connection."""
+        problems = SpecProblems()
+        self._check_table_credentials("source", source, problems)
+        placed = self._check_own_placement(sample, source, "/source", problems)
+        spec = msgspec.structs.replace(sample, source=source)
+        _check_source(spec, self.get_plugin_checker(spec), problems, placed=placed)
+        return not (problems.items or problems.hints)
 
     def check_line(self, line: bytes) -> CheckedSpec:
-        """Check a task given as JSON text, reusing the result for the previous line. Raises InvalidSpec."""
-        if self.previous is not None and (checked := self.previous.check_similar_task(line)) is not None:
-            return checked
-        checked = self._check_task_json(line)
-        self.previous = self._build_cache(line, checked)
-        return checked
-
-    def build_lasting_cache(self, text: bytes, checked: CheckedSpec) -> SpecCache | None:
-        """Build a cache for later requests. Returns None if the check depended on the mesh's state, or on the time."""
-        if self._plugins.has_context or checked.spec.schedule is not None:
-            return None
-        return self._build_cache(text, checked)
-
-    def check_against_cache(self, cache: SpecCache, text: bytes) -> CheckedSpec | None:
-        """Check a task against a cache. Returns None if it needs the full check, as tasks of isolated tenants do."""
-        return None if self._is_tenant_isolated(cache.spec.tenant) else cache.check_similar_task(text)
-
-    def _build_cache(self, text: bytes, checked: CheckedSpec) -> SpecCache | None:
-        """Build a cache from a task that has passed. None: its check may not hold for other options of the source."""
-        spec = checked.spec
-        data = checked.data
-        source_class = self._plugins.registry.get_source(spec.source["plugin"])
-        has_credentials = b'"secret"' in data or b'"connection"' in data
-        runs_code = b'"program"' in data or b'"function"' in data or spec.steps
-        has_places = source_class.uses_paths or spec.targets or has_placed_sides(spec)
-        if has_credentials or runs_code or has_places:
-            return None
-        if checked.name is not None or has_stream_keys(spec, source_class) or b"{stream}" in data:
-            return None
-
-        can_ignore = source_class.Options.find_ignored is not PluginOptions.find_ignored
-        usage = describe_plugin_usage(checked.spec) if can_ignore else None
-        hints = tuple(hint for hint in checked.hints if not hint.startswith("source."))
-        options = {field.encode_name for field in msgspec.structs.fields(source_class.Options)}
-        may_have_placeholders = not CHECKED_OPTIONS.isdisjoint(options)
-        try:
-            return SpecCache(SpecShape(text, source_class), checked.spec, usage, hints, may_have_placeholders)
-        except RecursionError:  # the text has a key twice, and the first value was not checked
-            return None
-
-    def _check_task_json(self, line: bytes) -> CheckedSpec:
+        """Check a task given as JSON text. Raises InvalidSpec with every error."""
         try:
             value = parse_json(line)
         except ValueError as error:
@@ -364,7 +300,7 @@ class SpecChecker:
     def _check_converted_spec(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> CheckedSpec:
         """Apply the rules and check the plugins. `single`: the user gave one sink as a table, not a list."""
         self._assign_tenant(spec, problems)
-        check_rules(spec, lambda: self._plugins.context, problems)
+        check_rules(spec, lambda: self.plugins.context, problems)
         self._check_url_credentials(spec, problems)
 
         data = _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
@@ -374,7 +310,7 @@ class SpecChecker:
             target_rules.refuse_stray_placeholders(spec, problems)
 
         if spec.source is NO_SOURCE:
-            check_task_of_steps(spec, self._plugins.context, problems)
+            check_task_of_steps(spec, self.plugins.context, problems)
         else:
             if spec.sites is not None:
                 load_extension("sites:check-task")(spec, problems)
@@ -395,8 +331,8 @@ class SpecChecker:
             problems.add(pointer, "the source of a task with 'sites' runs at the sites", remedy="remove it")
         elif (placement := convert_fields(PlacementSpec, table["placement"], pointer, problems)) is None:
             return True
-        elif not self._plugins.context.runs_here:
-            check_placement(placement, pointer, lambda: self._plugins.context, problems)
+        elif not self.plugins.context.runs_here:
+            check_placement(placement, pointer, lambda: self.plugins.context, problems)
             table["placement"] = msgspec.to_builtins(placement)
         else:
             del table["placement"]
@@ -566,7 +502,7 @@ def _check_transforms(
 def _encode_spec_within_limit(spec: TaskSpec, problems: SpecProblems) -> bytes:
     """Return the canonical form of the task. Raises InvalidSpec if it is too large, or cannot be encoded."""
     try:
-        data = _ENCODER.encode(spec)
+        data = encode_spec(spec)
     except ValueError:
         message = "the task has text that is not Unicode, or a number with thousands of digits"
         raise InvalidSpec([*problems.items, ProblemItem(pointer="", message=message)]) from None

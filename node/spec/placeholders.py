@@ -35,11 +35,6 @@ def check_placeholders(table: Mapping[str, Any], filled: Collection[str], pointe
         )
 
 
-def has_placeholders(table: Mapping[str, Any]) -> bool:
-    """Check quickly whether `check_placeholders` could report anything."""
-    return any(_iter_placeholders(table, ()))
-
-
 def _iter_placeholders(table: Mapping[str, Any], filled: Collection[str]) -> Iterator[tuple[str, str]]:
     for option, value in table.items():
         if option in REQUEST_OPTIONS:

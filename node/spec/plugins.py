@@ -20,6 +20,7 @@ from collect_node.plugin import Plugin, SinkTraits, Source
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, check_hosts
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tree import get_fixed_prefix, is_in_data_dir, is_pattern
+from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import (
     CONNECTION_KEYS,
@@ -67,6 +68,9 @@ RESERVED_KEYS = {
 }
 _SQL_SYSTEMS = ("postgres", "postgresql", "mysql", "mariadb", "sqlite", "duckdb")
 
+FindConnection = Callable[[str], ConnectionInfo | None]
+"""Looks up a connection by the key that `make_connection_key` gives."""
+
 
 @dataclasses.dataclass(slots=True)
 class PluginChecker:
@@ -78,7 +82,12 @@ class PluginChecker:
 
     registry: Registry
     _context: SpecContext | Callable[[], SpecContext]
+    _find_connection: FindConnection | None = None
     at_sites: bool = False
+    seen_connections: dict[str, ConnectionInfo | None] = dataclasses.field(default_factory=dict)
+    """The connections that checks have asked for, by their keys."""
+    has_seen_paths: bool = False
+    """Whether a check has met a path, so that its result may depend on files."""
 
     @property
     def context(self) -> SpecContext:
@@ -90,6 +99,13 @@ class PluginChecker:
     def has_context(self) -> bool:
         """False as long as no check has asked for the context."""
         return isinstance(self._context, SpecContext)
+
+    def find_connection(self, key: str) -> ConnectionInfo | None:
+        """Look up a connection. All tasks of a request get the same answer."""
+        if key not in self.seen_connections:
+            find = self._find_connection or self.context.connections.get
+            self.seen_connections[key] = find(key)
+        return self.seen_connections[key]
 
     def check_table(
         self, role: str, table: Any, pointer: str, problems: SpecProblems, *, placed: bool, usage: PluginUsage
@@ -138,9 +154,8 @@ class PluginChecker:
         if not isinstance(table, dict) or CONNECTION_KEYS.isdisjoint(table):
             return
         name = table.get("connection")
-        connections = self.context.connections
-        if not isinstance(name, str) or (info := connections.get(make_connection_key(tenant, name))) is None:
-            known = sorted(info.name for info in connections.values() if info.tenant == tenant)
+        if not isinstance(name, str) or (info := self.find_connection(make_connection_key(tenant, name))) is None:
+            known = sorted(info.name for info in self.context.connections.values() if info.tenant == tenant)
             option = "" if tenant == "default" else f" --tenant {tenant}"
             remedy = suggest_closest_word(str(name), known, f"add it: collect connections add NAME URL{option}")
             message = f"the tenant {tenant} has no connection {redact_value(name)!r}"
@@ -365,6 +380,7 @@ class PluginChecker:
             role = "sink"
 
         for path in plugin.list_paths(options):
+            self.has_seen_paths = True
             location = f"{pointer}/path" if getattr(options, "path", None) == path else pointer
             root, relative = split_path(path)
             if (excess := explain_path_too_long(relative)) is not None:

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import functools
 import hashlib
+import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable
 from dataclasses import dataclass
@@ -24,9 +25,10 @@ from node.api.route import post
 from node.problems import Refused, build_refusal, build_validation_error
 from node.services.tasks.roots import may_have_paths
 from node.services.tasks.submit import Durability, Force, TaskSubmits
-from node.spec.check import MAX_SIMILAR_BYTES, CheckedSpec
+from node.spec.check import CheckedSpec
 from node.spec.effective import get_placement
 from node.spec.problems import InvalidSpec
+from node.spec.templates import TemplateChecker
 
 GROUP_SIZE = 500
 """Lines: the unit in which the mesh packs and places a bulk submit."""
@@ -38,8 +40,8 @@ MAX_LINE_BYTES = 256 * 1024
 """Maximum bytes in one line."""
 BATCH_TIMEOUT = 300.0
 """Seconds allowed for the whole body to arrive, not counting the time that the mesh spends on it."""
-LINES_PER_YIELD = 50
-"""Lines that are checked in one turn of the loop: about 2 ms."""
+TURN_SECONDS = 0.001
+"""For how long a request checks lines before it yields to other work. Several requests may do so in one turn."""
 MAX_GROUPS_IN_FLIGHT = 8
 """Groups that are being made durable while the next are checked; more would only hold memory."""
 MAX_CONCURRENT_SUBMITS = 64
@@ -55,7 +57,7 @@ class BulkSubmit:
         self, tasks: TaskSubmits, key: str, *, durability: int | None, force: bool, confirmed: bool, own: str | None
     ) -> None:
         self._tasks = tasks
-        self._checker = tasks.build_checker(own)
+        self._checker = TemplateChecker(tasks.build_checker(own))
         self._queue = tasks.check_queues[own]
         self._key = key
         self._durability = durability
@@ -73,21 +75,19 @@ class BulkSubmit:
         start = len(self._ids)
         self._ids.extend([None] * len(lines))
         checked: list[tuple[int, CheckedSpec]] = []
+        yield_at = 0.0
         for index, line in enumerate(lines, start):
-            if index % LINES_PER_YIELD == 0 or len(line) > MAX_SIMILAR_BYTES:
+            if time.monotonic() >= yield_at:
                 await asyncio.sleep(0)  # yield to other work, however fast the body arrives
+                yield_at = time.monotonic() + TURN_SECONDS
             if line.strip():
                 try:
-                    # A short line of the same shape as an earlier one needs only its source checked. Otherwise `spec`
-                    # is None.
-                    cache = self._checker.previous
-                    spec = None if cache is None else cache.check_similar_task(line)
+                    spec = self._checker.check_by_template(line)
                     if spec is None:
-                        spec = await self._queue.run_check(functools.partial(self._checker.check_line, line))
+                        spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, line))
                     checked.append((index, spec))
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
-                    await asyncio.sleep(0)  # an invalid line may take as long as many good ones
 
         for suffix, specs in split_group(checked):
             key = f"{self._key}/{start // GROUP_SIZE}{suffix}"

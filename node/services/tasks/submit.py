@@ -37,13 +37,14 @@ from node.services.tasks.losses import TaskLosses, should_keep_rows
 from node.services.tasks.path_index import MAX_INDEXED_TASKS
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
-from node.spec.check import CheckedSpec, CheckQueue, SpecCache, SpecChecker
+from node.spec.check import CheckedSpec, CheckQueue, SpecChecker
 from node.spec.connections import strip_connection_url
 from node.spec.effective import cache_checked_spec, decode_spec
 from node.spec.endpoints import describe_endpoint
 from node.spec.functions import DIGEST_MARK, SEND_REMEDY, list_sent_offers
 from node.spec.masks import may_hide_values
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
+from node.spec.templates import TemplateCache, TemplateChecker, pick_samples
 from plugins.registry import Registry
 from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import hash_task_name
@@ -135,8 +136,8 @@ class TaskSubmits:
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
         self._groups = GroupCommitter(self._write_group)
-        self._spec_cache: SpecCache | None = None
-        """Kept from an earlier submit, because clients tend to send similar tasks in a row."""
+        self._templates = TemplateCache()
+        """Those of single submits."""
 
     @post(
         "/v1/tasks",
@@ -177,7 +178,13 @@ class TaskSubmits:
     def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
         """Build a checker for what this node and the mesh have now. `own_tenant`: that of the sender's token."""
         host = self._host
-        return SpecChecker(host.registry, host.health.build_spec_context, tenants=host.quotas.tenants, own=own_tenant)
+        return SpecChecker(
+            host.registry,
+            host.health.build_spec_context,
+            find_connection=host.health.find_connection,
+            tenants=host.quotas.tenants,
+            own=own_tenant,
+        )
 
     async def check_task_file(self, task_file: Any, own_tenant: str | None = None) -> list[CheckedSpec]:
         """Check a decoded task file, and return its tasks. Raises Refused 422."""
@@ -197,18 +204,18 @@ class TaskSubmits:
     ) -> tuple[list[CheckedSpec], bool]:
         """Return the tasks of a submit, and whether it has `sinks`."""
         checker = self.build_checker(own_tenant)
+        templates = TemplateChecker(checker, self._templates)
         is_json = request.content_type != TOML
-        if is_json and self._spec_cache:
-            checked = checker.check_against_cache(self._spec_cache, body)
-            if checked:
-                return [checked], False
+        if is_json and (checked := templates.check_by_template(body)):
+            return [checked], False
 
         task_file = decode_task(request, body)
         with refuse_invalid_spec():
             specs = await checker.check_file_async(task_file, self.check_queues[own_tenant])
-        if is_json:
-            self._spec_cache = checker.build_lasting_cache(body, specs[0]) or self._spec_cache
-        return specs, "sinks" in task_file
+        has_sinks = "sinks" in task_file
+        if is_json and not has_sinks:
+            templates.add_template(body, specs[0])
+        return specs, has_sinks
 
     async def admit_tasks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
         """Return the canonical specs of one tenant. Raises Refused if a quota or a service does not admit them."""
@@ -218,11 +225,11 @@ class TaskSubmits:
 
     async def run_service_checks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
         """Return the canonical specs if all services admit them. A tenant at its quota may still change its tasks."""
-        canonical = [checked.data for checked in specs]
+        samples = [checked.data for checked in pick_samples(specs)]
         for service in self._host.services:
             for check in service.checks:
-                await check(specs[0].tenant, canonical)
-        return canonical
+                await check(specs[0].tenant, samples)
+        return [checked.data for checked in specs]
 
     def require_sent_code(self, specs: Sequence[CheckedSpec]) -> None:
         """Raise Refused 422 if a task names code that was not sent for its function and its tenant."""
@@ -273,12 +280,13 @@ class TaskSubmits:
     async def _create_tasks(
         self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool, confirmed: bool
     ) -> Submitted:
-        self.require_sent_code(specs)
+        samples = pick_samples(specs)
+        self.require_sent_code(samples)
         canonical = await self.admit_tasks(specs)
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)
 
-        choice = await self.homes.choose_home(specs, reserve=True)
+        choice = await self.homes.choose_home(samples, reserve=True)
         roots = choice.home.roots
         region = await self._home_regions.choose_region(specs, tied=self.roots.has_local_root(roots))
         if durability is None and self._host.config.state.durability == 1:

@@ -1,0 +1,320 @@
+"""Checks once what many tasks have in common.
+
+A *template* is all of a task except its priority and the plain options of its source. The first task of a template gets
+the full check. For a later one, the first rule that applies decides:
+
+1. It sends the same request to an API as an earlier task, except for plain values in the path, the query and the body.
+   No check depends on those.
+2. Its options can name no address, secret or placeholder. Their types are checked.
+3. Its source gets all checks of a source, which include those of its connection and of the hosts of its secrets.
+
+A template never refuses a task. It leaves it to the full check, which explains the error. So the answer for a task is
+the same with and without templates.
+
+A bulk submit has templates of its own. Single submits share theirs, and each request compares what the check has read
+from the mesh with the state of the mesh at that moment. So no change has to be announced to the cache.
+"""
+
+import re
+from collections import OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import PluginOptions, Source
+from collect_node.plugin.nesting import MAX_TASK_DEPTH, check_json_depth
+from collect_node.schema.access import TenantPolicy
+from collect_node.schema.connections import ConnectionInfo
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.check import MAX_BYTES, CheckedSpec, SpecChecker, encode_spec
+from node.spec.credentials import list_url_credentials
+from node.spec.effective import has_placed_sides
+from node.spec.model import SpecContext
+from node.spec.placeholders import CHECKED_OPTIONS
+from node.spec.streams import knows_keys
+from plugins.shared.options.decoding import OptionErrors, build_converter
+from plugins.traits import get_traits
+
+MAX_TEMPLATES = 256
+"""Templates in a cache. The one that was unused for the longest time makes room."""
+MAX_TASK_BYTES = 8192
+"""Longest task that has a template. Decoded, it may take thirty times its size in memory."""
+MAX_SOURCE_BYTES = 2048
+"""Longest source that is checked by itself. That check has no limit on its time."""
+
+_FULL_CHECK_OPTIONS = frozenset({
+    "placement", "path", "program", "function", "connection_url", "idle_timeout", "temporary_slot", "allow_hidden_rows",
+})  # fmt: skip
+"""The options of a source that are not plain, because the checks of other sections or of the services read them."""
+_PLAIN_URL = re.compile(r"(https?://[\w.:\[\]-]+/|/?)([\w~-][\w~./,@-]*(?:\?[\w~./,@:=&+-]*)?)", re.ASCII)
+"""The start of a URL, and a path and query without placeholders and escapes."""
+_PLAIN_VALUES = re.compile(rb"\{[^{/]*")
+"""The JSON of a table without inner tables, placeholders and URLs."""
+_PRIORITY = next(field for field in msgspec.structs.fields(TaskSpec) if field.name == "priority")
+_DEFAULT_PRIORITY = _PRIORITY.default
+_decode_priority = msgspec.json.Decoder(_PRIORITY.type).decode
+_decode = msgspec.json.Decoder(dict[str, Any]).decode
+_encode = msgspec.json.Encoder().encode
+
+
+class TemplateInputs(msgspec.Struct, frozen=True, kw_only=True):
+    """What the check of a template has read from the mesh.
+
+    `policy`: that of its tenant. `connections`: by their keys. `has_context`: it has also read the `SpecContext`.
+    """
+
+    policy: TenantPolicy | None
+    connections: Mapping[str, ConnectionInfo | None]
+    has_context: bool
+
+
+class Template(msgspec.Struct, frozen=True, kw_only=True):
+    """A task that has passed, and stands for others.
+
+    Attributes:
+        key: The common part of these tasks, as JSON.
+        sample: The task.
+        convert: Checks the types of the source's options. None if the source needs more than that.
+        base_url: For rule 1, what precedes the path in the URL, after it was bound to its connection.
+        inputs: None if the template serves only one request.
+
+    """
+
+    key: bytes
+    sample: CheckedSpec
+    convert: Callable[[PluginTable], object] | None
+    base_url: str = ""
+    inputs: TemplateInputs | None = None
+
+
+class _SplitRequest(msgspec.Struct, frozen=True):
+    """A task as rule 1 sees it. `key`: all but its plain values. `path` and `values`: the options that have them."""
+
+    key: bytes
+    path: str
+    values: PluginTable
+
+
+class TemplateCache:
+    """The most recently used templates. A key includes the tenant of the sender's token."""
+
+    def __init__(self) -> None:
+        self.templates = OrderedDict[bytes, Template]()
+        self._context: SpecContext | None = None
+
+    def add_template(self, key: bytes, template: Template) -> None:
+        self.templates[key] = template
+        if len(self.templates) > MAX_TEMPLATES:
+            self.templates.popitem(last=False)
+
+    def update_context(self, context: SpecContext) -> None:
+        """Drop the templates that were checked against another context."""
+        if context != self._context:
+            self._context = context
+            for key, template in list(self.templates.items()):
+                if template.inputs is not None and template.inputs.has_context:
+                    del self.templates[key]
+
+
+class TemplateChecker:
+    """Checks the tasks of one request. `shared`: templates that outlast the request."""
+
+    def __init__(self, checker: SpecChecker, shared: TemplateCache | None = None) -> None:
+        self._checker = checker
+        self._is_shared = shared is not None
+        self._cache = shared or TemplateCache()
+
+    def check_by_template(self, text: bytes) -> CheckedSpec | None:
+        """Check a task given as JSON. Returns None if it needs the full check."""
+        if (parts := self._split_task(text)) is None:
+            return None
+        key, source, priority = parts
+
+        request = _split_request(key, source) if "url" in source else None
+        if request is not None and (template := self._find_template(request.key)):
+            own = request.values | {"url": template.base_url + request.path}
+            return _build_task(template, template.sample.spec.source | own, priority)
+
+        template = self._find_template(key)
+        if template is None or not self._check_source(template, source):
+            return None
+        checked = _build_task(template, source, priority)
+        if checked is not None and request is not None:
+            self._add_request_template(request, replace(template, sample=checked))
+        return checked
+
+    def check_in_full(self, text: bytes) -> CheckedSpec:
+        """Check a task given as JSON, and keep its template. Raises InvalidSpec."""
+        checked = self._checker.check_line(text)
+        self.add_template(text, checked)
+        return checked
+
+    def add_template(self, text: bytes, checked: CheckedSpec) -> None:
+        """Keep the template of a task that the checker of this request has just passed, if it has one."""
+        spec = checked.spec
+        if not _has_template(checked) or (parts := self._split_task(text)) is None:
+            return
+        plugins = self._checker.get_plugin_checker(spec)
+        source_class = plugins.registry.get_source(spec.source["plugin"])
+        if not _has_plain_options(source_class) or get_traits(spec.source).has_dialect:
+            return
+        # Files and the time change without a trace in the state of the mesh.
+        if self._is_shared and (plugins.has_seen_paths or spec.schedule is not None):
+            return
+
+        key, source, _ = parts
+        convert = build_converter(source_class.Options) if _needs_only_types(source_class, source) else None
+        template = Template(key=key, sample=checked, convert=convert, inputs=self._record_inputs(spec))
+        self._cache.add_template(key, template)
+
+    def _split_task(self, text: bytes) -> tuple[bytes, PluginTable, int] | None:
+        """Return the key of a task's template, its source and its priority. None if it can have no template."""
+        if len(text) > MAX_TASK_BYTES:
+            return None
+        try:
+            check_json_depth(text, MAX_TASK_DEPTH)
+            task = _decode(text)
+            priority = _DEFAULT_PRIORITY
+            if "priority" in task:
+                priority = _decode_priority(_encode(task.pop("priority")))
+        except (msgspec.DecodeError, ValueError):
+            return None
+
+        source = task.pop("source", None)
+        if type(source) is not dict or not _FULL_CHECK_OPTIONS.isdisjoint(source):
+            return None
+        # The key is text, because Python treats 1, 1.0 and true as equal. An empty list stands for a missing option.
+        plugin = [source["plugin"]] if "plugin" in source else []
+        connection = [source["connection"]] if "connection" in source else []
+        return _encode((self._checker.token_tenant, plugin, connection, task)), source, priority
+
+    def _find_template(self, key: bytes) -> Template | None:
+        templates = self._cache.templates
+        if key not in templates:
+            return None
+        template = templates[key]
+
+        if (inputs := template.inputs) is not None:
+            checker = self._checker
+            if inputs.has_context:
+                self._cache.update_context(checker.plugins.context)
+            is_current = key in templates and inputs.policy == checker.tenants.get(template.sample.tenant)
+            for name in inputs.connections:
+                if checker.plugins.find_connection(name) != inputs.connections[name]:
+                    is_current = False
+            if not is_current:
+                templates.pop(key, None)
+                return None
+
+        templates.move_to_end(key)
+        return template
+
+    def _check_source(self, template: Template, source: PluginTable) -> bool:
+        """Apply rule 2 or 3, and bind the source to its connection. Returns whether it has passed."""
+        text = _encode(source)
+        if len(text) > MAX_SOURCE_BYTES:
+            return False
+        if template.convert is None or not _PLAIN_VALUES.fullmatch(text):
+            return b"{target." not in text and self._checker.accepts_source(template.sample.spec, source)
+
+        options = {**source}
+        del options["plugin"]
+        try:
+            template.convert(options)
+        except (msgspec.ValidationError, OptionErrors):
+            return False
+        return True
+
+    def _add_request_template(self, request: _SplitRequest, template: Template) -> None:
+        """Let later tasks with the request of the sample pass by rule 1."""
+        spec = template.sample.spec
+        if get_traits(spec.source).is_api:
+            base_url = spec.source["url"].removesuffix(request.path)
+            inputs = self._record_inputs(spec)
+            self._cache.add_template(request.key, replace(template, base_url=base_url, inputs=inputs))
+
+    def _record_inputs(self, spec: TaskSpec) -> TemplateInputs | None:
+        if not self._is_shared:
+            return None
+        plugins = self._checker.plugins
+        if plugins.has_context:
+            self._cache.update_context(plugins.context)
+        return TemplateInputs(
+            policy=self._checker.tenants.get(spec.tenant),
+            connections=dict(plugins.seen_connections),
+            has_context=plugins.has_context,
+        )
+
+
+def pick_samples(specs: Sequence[CheckedSpec]) -> Sequence[CheckedSpec]:
+    """Return one task of each template, and all tasks without one."""
+    if len(specs) == 1:
+        return specs
+    return list({checked.template or checked.data: checked for checked in specs}.values())
+
+
+def _build_task(template: Template, source: PluginTable, priority: int) -> CheckedSpec | None:
+    """Build the task with a source that has passed. Returns None if it is too large."""
+    spec = replace(template.sample.spec, source=source, priority=priority)
+    data = encode_spec(spec)
+    if len(data) > MAX_BYTES:
+        return None
+    return CheckedSpec(data, spec.tenant, None, spec, template.sample.hints, template.key)
+
+
+def _split_request(key: bytes, source: PluginTable) -> _SplitRequest | None:
+    """Separate the plain values of a request from the rest. `key`: that of the task's template."""
+    url = source["url"]
+    if type(url) is not str:
+        return None
+
+    start, path = url, ""
+    match = _PLAIN_URL.fullmatch(url)
+    if match and ".." not in url and not ("?" in url and list_url_credentials(url)):
+        # The path of an absolute URL decides whether it lies below the connection.
+        is_relative = match[1] in ("", "/")
+        if is_relative or "connection" not in source:
+            start, path = match.groups()
+
+    common = source | {"url": [start, bool(path)]}
+    values = {}
+    for option in ("params", "body"):
+        if type(table := source.get(option)) is dict and "secret" not in table:
+            values[option] = table
+            common[option] = {name: "" if _is_plain_value(value) else value for name, value in table.items()}
+    return _SplitRequest(key + _encode(common), path, values)
+
+
+def _is_plain_value(value: object) -> bool:
+    return type(value) in (int, float, bool) or (type(value) is str and "{" not in value)
+
+
+def _has_template(checked: CheckedSpec) -> bool:
+    """Check that no other section of a task depends on the plain options of its source."""
+    spec = checked.spec
+    if spec.name is not None or spec.steps or len(checked.data) > MAX_TASK_BYTES:
+        return False
+    if spec.targets is not None or spec.sites is not None or has_placed_sides(spec):
+        return False
+
+    names_streams = bool(spec.streams) or b"{stream}" in checked.data
+    # A bound keeps its spelling if the source sends it to an API.
+    has_bounds = spec.range is not None or (spec.incremental is not None and spec.incremental.start is not None)
+    return not (names_streams or has_bounds)
+
+
+def _has_plain_options(source: type[Source]) -> bool:
+    """Check that the options of a source choose no files and no tables, which the sinks would have to fit."""
+    chooses_tables = knows_keys(source) or source.offers_streams or source.stream_filters
+    return not (chooses_tables or source.uses_paths)
+
+
+def _needs_only_types(source: type[Source], table: PluginTable) -> bool:
+    """Check whether rule 2 can apply to a source."""
+    has_own_checks = source.list_hosts is not Source.list_hosts or (
+        source.Options.find_ignored is not PluginOptions.find_ignored
+    )
+    names_places = not CHECKED_OPTIONS.isdisjoint(source.Options.__struct_encode_fields__)
+    return not (has_own_checks or names_places or "connection" in table)
