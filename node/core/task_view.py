@@ -503,6 +503,8 @@ class TaskReader:
         if run and self.live_run and forecast and forecast.ends_in:
             run.eta_s = forecast.ends_in.expected
         updated = max(self.submission.created_ms, self.desired.updated_ms, _get_run_updated_ms(run))
+        created = self.desired.adopted_ms or self.submission.created_ms
+        created_at = format_timestamp(created)
 
         task = Task(
             id=str(self.id),
@@ -519,8 +521,8 @@ class TaskReader:
             last_fault=last_fault,
             dead_letters=0 if self.facts is NO_FACTS else len(merge.collect_letter_ids(self.facts)),
             revision=self.desired.revision,
-            created_at=format_timestamp(self.desired.adopted_ms or self.submission.created_ms),
-            updated_at=format_timestamp(updated),
+            created_at=created_at,
+            updated_at=created_at if updated == created else format_timestamp(updated),
             next_run_at=self._format_next_run(),
             steward=self.core.find_steward(self.id.slot),
             spec={**msgspec.to_builtins(self.effective.current), "priority": self.effective.priority},

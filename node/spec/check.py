@@ -225,7 +225,7 @@ class SpecChecker:
         placed = self._check_own_placement(sample, source, "/source", problems)
         spec = msgspec.structs.replace(sample, source=source)
         _check_source(spec, self.get_plugin_checker(spec), problems, placed=placed)
-        return not (problems.items or problems.hints)
+        return not (problems.items or problems.hints) and len(encode_spec(spec)) <= MAX_BYTES
 
     def check_line(self, line: bytes) -> CheckedSpec:
         """Check a task given as JSON text. Raises InvalidSpec with every error."""

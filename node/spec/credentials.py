@@ -5,6 +5,8 @@ from collections.abc import Iterator
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
+import msgspec
+
 from collect_node.plugin.remedies import Phrase
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.problems import SpecProblems
@@ -15,6 +17,11 @@ MIN_KEY_LENGTH = 16
 _URL_WITH_PASSWORD = re.compile(r"\w+://[^/?#]*:[^/?#]*@")
 _FREE_TABLES = (".auth.body", ".login.fields", "steps.env", "targets.values")
 """Tables in which the user chooses the names."""
+_REQUEST_TABLES = (".headers", ".params")
+_CREDENTIAL_PLACE = re.compile(
+    "|".join(["://", "config", *(table.rpartition(".")[2] for table in (*_REQUEST_TABLES, *_FREE_TABLES))]).encode()
+)
+"""The JSON of every task in which `_find_credentials` can find anything has one of these texts."""
 _AUTH_REMEDY = 'send it as {secret = "NAME"} in body or headers of auth'
 _SIGN_IN_URLS = {
     "auth/url": f"{_AUTH_REMEDY}, or move auth to a connection, which is stored as a secret",
@@ -28,6 +35,9 @@ _SIGN_IN_URLS = {
 
 def list_credential_warnings(spec: TaskSpec) -> list[str]:
     """Return one warning for each credential, with its location and the remedy."""
+    if not _CREDENTIAL_PLACE.search(msgspec.json.encode(spec)):
+        return []
+
     sections = {"source": spec.source, "sink": list(spec.sink), "transform": list(spec.transform)}
     if spec.streams:
         sections |= {f"streams.{name}.transform": rule.transform for name, rule in spec.streams.items()}
@@ -108,7 +118,7 @@ def _find_credentials(value: Any, location: str) -> Iterator[tuple[str, str]]:
     if isinstance(value, dict):
         if value.keys() == {"secret"} and isinstance(value["secret"], str):  # it only names a secret
             return
-        in_request = location.endswith((".headers", ".params"))
+        in_request = location.endswith(_REQUEST_TABLES)
         has_free_names = in_request or location.endswith(_FREE_TABLES) or ".config." in f"{location}."
         for key, inner in value.items():
             field_path = f"{location}.{key}"

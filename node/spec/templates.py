@@ -24,11 +24,11 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import PluginOptions, Source
-from collect_node.plugin.nesting import MAX_TASK_DEPTH, check_json_depth
+from collect_node.plugin.nesting import MAX_TASK_DEPTH
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.spec.check import MAX_BYTES, CheckedSpec, SpecChecker, encode_spec
+from node.spec.check import CheckedSpec, SpecChecker, encode_spec
 from node.spec.credentials import list_url_credentials
 from node.spec.effective import has_placed_sides
 from node.spec.model import SpecContext
@@ -38,9 +38,12 @@ from plugins.shared.options.decoding import OptionErrors, build_converter
 from plugins.traits import get_traits
 
 MAX_TEMPLATES = 256
-"""Templates in a cache. The one that was unused for the longest time makes room."""
+"""Templates in a cache. The oldest one makes room."""
 MAX_TASK_BYTES = 8192
-"""Longest task that has a template. Decoded, it may take thirty times its size in memory."""
+"""Longest task that has a template. Decoded, it may take thirty times its size in memory.
+
+A template and a task of this size together stay below the limit on the size of a task.
+"""
 MAX_SOURCE_BYTES = 2048
 """Longest source that is checked by itself. That check has no limit on its time."""
 
@@ -50,8 +53,6 @@ _FULL_CHECK_OPTIONS = frozenset({
 """The options of a source that are not plain, because the checks of other sections or of the services read them."""
 _PLAIN_URL = re.compile(r"(https?://[\w.:\[\]-]+/|/?)([\w~-][\w~./,@-]*(?:\?[\w~./,@:=&+-]*)?)", re.ASCII)
 """The start of a URL, and a path and query without placeholders and escapes."""
-_PLAIN_VALUES = re.compile(rb"\{[^{/]*")
-"""The JSON of a table without inner tables, placeholders and URLs."""
 _PRIORITY = next(field for field in msgspec.structs.fields(TaskSpec) if field.name == "priority")
 _DEFAULT_PRIORITY = _PRIORITY.default
 _decode_priority = msgspec.json.Decoder(_PRIORITY.type).decode
@@ -98,7 +99,7 @@ class _SplitRequest(msgspec.Struct, frozen=True):
 
 
 class TemplateCache:
-    """The most recently used templates. A key includes the tenant of the sender's token."""
+    """The newest templates. A key includes the tenant of the sender's token."""
 
     def __init__(self) -> None:
         self.templates = OrderedDict[bytes, Template]()
@@ -141,7 +142,7 @@ class TemplateChecker:
         if template is None or not self._check_source(template, source):
             return None
         checked = _build_task(template, source, priority)
-        if checked is not None and request is not None:
+        if request is not None:
             self._add_request_template(request, replace(template, sample=checked))
         return checked
 
@@ -171,10 +172,10 @@ class TemplateChecker:
 
     def _split_task(self, text: bytes) -> tuple[bytes, PluginTable, int] | None:
         """Return the key of a task's template, its source and its priority. None if it can have no template."""
-        if len(text) > MAX_TASK_BYTES:
+        may_be_deep = text.count(b"[") + text.count(b"{") > MAX_TASK_DEPTH
+        if may_be_deep or len(text) > MAX_TASK_BYTES:
             return None
         try:
-            check_json_depth(text, MAX_TASK_DEPTH)
             task = _decode(text)
             priority = _DEFAULT_PRIORITY
             if "priority" in task:
@@ -208,7 +209,6 @@ class TemplateChecker:
                 templates.pop(key, None)
                 return None
 
-        templates.move_to_end(key)
         return template
 
     def _check_source(self, template: Template, source: PluginTable) -> bool:
@@ -216,7 +216,8 @@ class TemplateChecker:
         text = _encode(source)
         if len(text) > MAX_SOURCE_BYTES:
             return False
-        if template.convert is None or not _PLAIN_VALUES.fullmatch(text):
+        may_name_something = b"/" in text or b"{" in text[1:]  # a URL, a placeholder, or a table such as a secret
+        if template.convert is None or may_name_something:
             return b"{target." not in text and self._checker.accepts_source(template.sample.spec, source)
 
         options = {**source}
@@ -230,7 +231,7 @@ class TemplateChecker:
     def _add_request_template(self, request: _SplitRequest, template: Template) -> None:
         """Let later tasks with the request of the sample pass by rule 1."""
         spec = template.sample.spec
-        if get_traits(spec.source).is_api:
+        if get_traits(spec.source).is_api and len(template.sample.data) <= MAX_TASK_BYTES:
             base_url = spec.source["url"].removesuffix(request.path)
             inputs = self._record_inputs(spec)
             self._cache.add_template(request.key, replace(template, base_url=base_url, inputs=inputs))
@@ -255,13 +256,9 @@ def pick_samples(specs: Sequence[CheckedSpec]) -> Sequence[CheckedSpec]:
     return list({checked.template or checked.data: checked for checked in specs}.values())
 
 
-def _build_task(template: Template, source: PluginTable, priority: int) -> CheckedSpec | None:
-    """Build the task with a source that has passed. Returns None if it is too large."""
+def _build_task(template: Template, source: PluginTable, priority: int) -> CheckedSpec:
     spec = replace(template.sample.spec, source=source, priority=priority)
-    data = encode_spec(spec)
-    if len(data) > MAX_BYTES:
-        return None
-    return CheckedSpec(data, spec.tenant, None, spec, template.sample.hints, template.key)
+    return CheckedSpec(encode_spec(spec), spec.tenant, None, spec, template.sample.hints, template.key)
 
 
 def _split_request(key: bytes, source: PluginTable) -> _SplitRequest | None:

@@ -42,6 +42,8 @@ BATCH_TIMEOUT = 300.0
 """Seconds allowed for the whole body to arrive, not counting the time that the mesh spends on it."""
 TURN_SECONDS = 0.001
 """For how long a request checks lines before it yields to other work. Several requests may do so in one turn."""
+LINES_PER_CLOCK_READ = 5
+"""A line of a template takes 10 to 500 microseconds."""
 MAX_GROUPS_IN_FLIGHT = 8
 """Groups that are being made durable while the next are checked; more would only hold memory."""
 MAX_CONCURRENT_SUBMITS = 64
@@ -77,17 +79,18 @@ class BulkSubmit:
         checked: list[tuple[int, CheckedSpec]] = []
         yield_at = 0.0
         for index, line in enumerate(lines, start):
-            if time.monotonic() >= yield_at:
+            if index % LINES_PER_CLOCK_READ == 0 and time.monotonic() >= yield_at:
                 await asyncio.sleep(0)  # yield to other work, however fast the body arrives
                 yield_at = time.monotonic() + TURN_SECONDS
-            if line.strip():
+            if (spec := self._checker.check_by_template(line)) is not None:
+                checked.append((index, spec))
+            elif line.strip():
                 try:
-                    spec = self._checker.check_by_template(line)
-                    if spec is None:
-                        spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, line))
+                    spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, line))
                     checked.append((index, spec))
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
+                await asyncio.sleep(0)  # the full check takes as long as many lines of a template
 
         for suffix, specs in split_group(checked):
             key = f"{self._key}/{start // GROUP_SIZE}{suffix}"

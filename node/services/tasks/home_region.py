@@ -146,8 +146,10 @@ class HomeRegions:
 
 def get_pinned_region(specs: Sequence[CheckedSpec]) -> str | None:
     """Return the region that all specs name; None if they name none, or several."""
-    named = {checked.spec.placement.region for checked in specs}
-    return named.pop() if len(named) == 1 else None
+    region = specs[0].spec.placement.region
+    if region is None or any(checked.spec.placement.region != region for checked in specs):
+        return None
+    return region
 
 
 def find_common_server(specs: Sequence[CheckedSpec]) -> HostPort | None:

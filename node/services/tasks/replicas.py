@@ -135,7 +135,8 @@ class Replicas:
         """Ask one replica after the other. This node comes first if it is one."""
         nodes = self.routes.list_replicas(slot)
         me = self.core.me
-        if me in self.core.ownership.placement.get_replicas(slot):
+        is_first = nodes[:1] == [me]
+        if not is_first and me in self.core.ownership.placement.get_replicas(slot):
             nodes = [me, *(node for node in nodes if node != me)]
         misses: list[NoAnswer | Refused] = []
         for node in nodes:

@@ -32,8 +32,13 @@ class TaskRoots:
 
     def find_used_roots(self, specs: Iterable[CheckedSpec]) -> dict[str, str]:
         """Map each root that these specs use to its fingerprint on this node, or else on the nodes that have it."""
-        with_paths = (checked for checked in specs if _MAY_HAVE_PATH.search(checked.data))
-        names = {name for checked in with_paths for name in self.list_root_names(checked.spec)}
+        names: set[str] = set()
+        for checked in specs:
+            if may_have_paths(checked):
+                names |= self.list_root_names(checked.spec)
+        if not names:
+            return {}
+
         known = self.health.roots
         if not names <= known.keys():
             known = self.health.find_peer_roots() | known

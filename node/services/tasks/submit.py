@@ -217,23 +217,25 @@ class TaskSubmits:
             templates.add_template(body, specs[0])
         return specs, has_sinks
 
-    async def admit_tasks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
-        """Return the canonical specs of one tenant. Raises Refused if a quota or a service does not admit them."""
+    async def admit_tasks(self, specs: Sequence[CheckedSpec]) -> None:
+        """Raise Refused if a quota or a service does not admit these tasks of one tenant."""
         if (exhausted := self._host.quotas.find_exhausted_quota(specs[0].tenant)) is not None:
             raise build_quota_error(exhausted)
-        return await self.run_service_checks(specs)
+        await self.run_service_checks(specs)
 
-    async def run_service_checks(self, specs: Sequence[CheckedSpec]) -> list[bytes]:
-        """Return the canonical specs if all services admit them. A tenant at its quota may still change its tasks."""
-        samples = [checked.data for checked in pick_samples(specs)]
+    async def run_service_checks(self, specs: Sequence[CheckedSpec]) -> None:
+        """Raise Refused unless all services admit the tasks. A tenant at its quota may still change its tasks."""
+        canonical = [checked.data for checked in specs]
         for service in self._host.services:
             for check in service.checks:
-                await check(specs[0].tenant, samples)
-        return [checked.data for checked in specs]
+                await check(specs[0].tenant, canonical)
 
     def require_sent_code(self, specs: Sequence[CheckedSpec]) -> None:
         """Raise Refused 422 if a task names code that was not sent for its function and its tenant."""
-        needed = {offer for checked in specs if b'"code"' in checked.data for offer in list_sent_offers(checked.spec)}
+        needed: set[str] = set()
+        for checked in specs:
+            if b'"code"' in checked.data:
+                needed.update(list_sent_offers(checked.spec))
         if not needed:
             return
         if missing := needed - self._host.health.build_spec_context().programs:
@@ -282,13 +284,15 @@ class TaskSubmits:
     ) -> Submitted:
         samples = pick_samples(specs)
         self.require_sent_code(samples)
-        canonical = await self.admit_tasks(specs)
+        await self.admit_tasks(samples)
+        canonical = [checked.data for checked in specs]
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)
 
         choice = await self.homes.choose_home(samples, reserve=True)
         roots = choice.home.roots
-        region = await self._home_regions.choose_region(specs, tied=self.roots.has_local_root(roots))
+        is_tied = bool(roots) and self.roots.has_local_root(roots)
+        region = await self._home_regions.choose_region(specs, tied=is_tied)
         if durability is None and self._host.config.state.durability == 1:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
         terms = SubmitTerms(
@@ -332,7 +336,8 @@ class TaskSubmits:
                 return self._build_submit_result(terms, key, known, specs)
             groups = self._place_groups(terms, key, canonical)
 
-        answer = await self._write_groups(terms, key, groups, reserved=await self._reserve_quota(tenant, groups))
+        reserved = await self._reserve_quota(tenant, groups, len(specs))
+        answer = await self._write_groups(terms, key, groups, reserved=reserved)
         return self._build_submit_result(terms, key, answer, specs, [task for group in groups for task in group.ids])
 
     def _place_groups(
@@ -406,9 +411,8 @@ class TaskSubmits:
                 "as one answers. To require two copies, submit with --durability 2"
             )
 
-    async def _reserve_quota(self, tenant: str, groups: Sequence[Submission]) -> int:
+    async def _reserve_quota(self, tenant: str, groups: Sequence[Submission], count: int) -> int:
         """Count the tasks against the quotas, and return their number. A resent request is not counted again."""
-        count = sum(len(group.ids) for group in groups)
         try:
             self._host.quotas.reserve_tasks(tenant, count)
         except Refused:

@@ -9,7 +9,7 @@ from collect_node.schema.spec import TaskSpec
 from node.spec.check import SpecChecker
 from node.spec.effective import MAX_CACHED_SPECS, cache_checked_spec, decode_spec, derive_templates
 from plugins.registry import Registry
-from tests.node.spec.test_shape import CONTEXT
+from tests.node.spec.test_templates import CONTEXT
 
 
 def derive_template(source: dict[str, Any], **more: Any) -> bytes:

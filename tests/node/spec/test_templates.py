@@ -103,8 +103,8 @@ URL_PIECES = [
 ]  # fmt: skip
 VALUES = [
     *(1, 2.5, True, None, "", "a", "https://me:pw@evil.org/", "evil.org", "known", "unknown", "{token}", "{since}"),
-    *("{page}", "{pag}", "${HOME}", "{target.id}", [1, "a"], [[1]], {"a": 1}, {"secret": "known"}, {"secret": "bound"}),
-    *({"secret": "unknown"}, {"secret": "acme.key"}, "a\r\nb", -1, 10**30),
+    *("{page}", "{pag}", "${HOME}", "a{target.id}", [1, "a"], [[1]], {"a": 1}, {"secret": "known"}),
+    *({"secret": "bound"}, {"secret": "unknown"}, {"secret": "acme.key"}, "a\r\nb", -1, 10**30),
 ]  # fmt: skip
 NAMES = ["id", "id", "id", "token", "secret", "Host", "Authorization", "Accept", "url"]
 OPTIONS: list[dict[str, Any]] = [

@@ -1,6 +1,6 @@
 """On a real node, a change reaches the next submit, although tasks of the same template have just passed."""
 
-from typing import Any
+from typing import Any, Self
 
 import pytest
 from aiohttp import test_utils, web
@@ -22,6 +22,10 @@ class Api(test_utils.RawTestServer):
     def __init__(self) -> None:
         super().__init__(self.answer)
         self.seen: list[tuple[str, str]] = []
+
+    async def __aenter__(self) -> Self:
+        await self.start_server()
+        return self
 
     async def answer(self, request: web.BaseRequest) -> web.Response:
         self.seen.append((request.path, request.headers["Authorization"]))
