@@ -40,7 +40,7 @@ from node.terminal.failures import UsageError
 from node.terminal.inputs import confirm_losses
 from plugins.registry import Registry
 from plugins.shared.network.policy import CALLER_POLICY
-from plugins.sql.pool import close_pools
+from plugins.shared.network.pools import close_pools
 from state.facts import StreamState
 
 DIFF_WORDING = ARGUMENT_WORDING | {

@@ -2,6 +2,7 @@
 
     system       describes its URLs to commands, connections and the web page
     connection   the options that all MongoDB plugins share; connects, and explains errors
+    pool         lets the sinks of a process share their clients
     values       BSON values as JSON values
     types        maps BSON values to typed values, and back
     queries      the filters that cut a collection into shards and select documents

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import re
-from collections.abc import Container, Iterator
+from collections.abc import Container, Hashable, Iterator
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, TypeAlias
 from urllib.parse import parse_qs, unquote, urlsplit
 
@@ -14,6 +14,7 @@ from collect_node.plugin.context import Network
 from collect_node.plugin.faults import LOCAL_FAULT
 from collect_node.plugin.options import InvalidOption, Secret, about, check_driver_url
 from collect_node.plugin.remedies import THE_URL, Rerun
+from plugins.mongodb.pool import Client, ClientKey, ClientPool, PooledClient
 from plugins.mongodb.system import SYSTEM
 from plugins.shared.network.net import (
     Route,
@@ -29,7 +30,6 @@ from plugins.shared.options.decoding import suggest_nearest_name
 from plugins.shared.tables.names import INTERNAL_PREFIX
 
 if TYPE_CHECKING:
-    from pymongo import AsyncMongoClient
     from pymongo.asynchronous.collection import AsyncCollection
     from pymongo.asynchronous.database import AsyncDatabase
 
@@ -87,42 +87,82 @@ class MongoOptions(PluginOptions, kw_only=True):
 
 
 class MongoConnection:
-    """The connection of one plugin. It opens on first use."""
+    """The connection of one plugin. It opens on first use.
 
-    def __init__(self, options: MongoOptions, network: Network | None = None) -> None:
+    `shared`: `PluginContext.shared`, to share the client with other plugins. The plugin must then close its cursors and
+    sessions itself, and use the client only within `translate_errors`.
+    """
+
+    def __init__(
+        self, options: MongoOptions, network: Network | None = None, *, shared: dict[Hashable, Any] | None = None
+    ) -> None:
         self._options = options
         self._route = get_route(network)
         self._network = None if self._route.tunnel else network  # a tunnel checks its targets itself
-        self._client: AsyncMongoClient[dict[str, Any]] | None = None
+        self._key = ClientKey(network, options.url, options.password, options.timeout)
+        self._owns_pool = shared is None
+        self._pool: ClientPool = ClientPool() if shared is None else shared.setdefault(ClientPool, ClientPool())
+        self._pooled: PooledClient | None = None
 
-    async def get_client(self) -> "AsyncMongoClient[dict[str, Any]]":
-        if self._client is None:
-            from pymongo import AsyncMongoClient
-            from pymongo.asynchronous.uri_parser import parse_uri
+    async def get_client(self) -> Client:
+        pooled = self._pooled or await self._acquire_client()
+        await pooled.start()
+        return pooled.client
 
+    async def _acquire_client(self) -> PooledClient:
+        url_options = await self._check_url()
+        if self._pooled is None:  # a concurrent call may have been faster
+            self._pooled = self._pool.acquire(self._key, lambda: self._create_client(url_options))
+        return self._pooled
+
+    async def _check_url(self) -> Container[str]:
+        """Check the servers of the URL, even if a client for them is open. Returns the names of the URL's options."""
+        from pymongo.asynchronous.uri_parser import parse_uri
+
+        try:
+            parsed = await parse_uri(self._options.url)
+        except ValueError as error:
+            raise Permanent(f"url: {error}", code="options") from None
+        if self._network is not None:
+            for host, port in parsed["nodelist"]:
+                await self._network.check_host(host, port or 0)
+
+        fails_early = self._route.tunnel is not None or get_policy(self._network).is_attended
+        if fails_early and not self._pool.has_answering_server(self._key):
+            await _probe_servers(parsed["nodelist"], self._route.tunnel)
+        url_options: Container[str] = parsed["options"]
+        return url_options
+
+    def _create_client(self, url_options: Container[str]) -> Client:
+        from pymongo import AsyncMongoClient
+
+        defaults: dict[str, Any] = {
+            "appname": "collect-node",
+            "connectTimeoutMS": CONNECT_TIMEOUT_MS,
+            "serverSelectionTimeoutMS": CONNECT_TIMEOUT_MS,
+            "socketTimeoutMS": self._options.timeout * 1000,
+            "w": "majority",
+            "journal": True,
+        }
+        own = {name: value for name, value in defaults.items() if name not in url_options}
+        with _build_route_options(self._route, self._network) as routed:
+            return AsyncMongoClient(self._options.url, password=self._options.password, **own, **routed)
+
+    @contextlib.contextmanager
+    def translate_errors(self) -> Iterator[None]:
+        """Raise the driver's errors as CollectErrors. After an error or a cancellation, the client is not lent again.
+
+        Its login may have been revoked, or the server may still be running a request in one of its sessions.
+        """
+        from pymongo.errors import PyMongoError
+
+        with translate_mongo_errors(self._options):
             try:
-                parsed = await parse_uri(self._options.url)
-            except ValueError as error:
-                raise Permanent(f"url: {error}", code="options") from None
-            if self._network is not None:
-                for host, port in parsed["nodelist"]:
-                    await self._network.check_host(host, port or 0)
-
-            defaults: dict[str, Any] = {
-                "appname": "collect-node",
-                "connectTimeoutMS": CONNECT_TIMEOUT_MS,
-                "serverSelectionTimeoutMS": CONNECT_TIMEOUT_MS,
-                "socketTimeoutMS": self._options.timeout * 1000,
-                "w": "majority",
-                "journal": True,
-            }
-            own = {name: value for name, value in defaults.items() if name not in parsed["options"]}
-
-            if self._route.tunnel is not None or get_policy(self._network).is_attended:
-                await _probe_servers(parsed["nodelist"], self._route.tunnel)
-            with _build_route_options(self._route, self._network) as routed:
-                self._client = AsyncMongoClient(self._options.url, password=self._options.password, **own, **routed)
-        return self._client
+                yield
+            except (PyMongoError, asyncio.CancelledError):
+                if self._pooled is not None:
+                    self._pool.expire(self._pooled)
+                raise
 
     async def get_database(self) -> Database:
         return (await self.get_client()).get_default_database()
@@ -156,10 +196,12 @@ class MongoConnection:
         return await self.get_collection(wanted)
 
     async def close(self) -> None:
-        client = self._client
-        self._client = None
-        if client is not None:
-            await client.close()
+        pooled = self._pooled
+        self._pooled = None
+        if pooled is not None:
+            self._pool.release(pooled)
+        if self._owns_pool:
+            await self._pool.close()
 
 
 async def _probe_servers(seeds: list[tuple[str, int]], tunnel: SocketOpener | None) -> None:

@@ -67,13 +67,7 @@ from collect_node.plugin.tables import (
 from collect_node.plugin.types import NULL, Type
 from plugins.capabilities import DeletesByKey, KeptRows, ListsCopies, ReopensGenerations, RowKeys, TracksNewestRows
 from plugins.mongodb import runs, scopes, validation, verify
-from plugins.mongodb.connection import (
-    Collection,
-    MongoConnection,
-    MongoOptions,
-    has_transactions,
-    translate_mongo_errors,
-)
+from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, has_transactions
 from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.incremental import find_present_maximum
 from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
@@ -146,7 +140,7 @@ class MongoSink(
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._mongo = MongoConnection(self.options, context.network)
+        self._mongo = MongoConnection(self.options, context.network, shared=context.shared)
         self._buffer = WriteBuffer()
         self._staging: StagingCollection | None = None
         self._changes: ChangeCollections | None = None
@@ -162,7 +156,7 @@ class MongoSink(
     async def open(self, context: SinkContext) -> Checkpoint:
         scope = self.context.scope
         self._context = context
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             self._collection = await self._mongo.get_collection()
             self._positions: Collection = self._collection.database[POSITIONS]
             self._upserts = UpsertCollection(self._collection, context.task, self.context)
@@ -204,7 +198,7 @@ class MongoSink(
         documents = self._encode_batch(batch)
         if self._changes is not None:
             if batch.change is None or batch.change.continues:  # otherwise it is a checkpoint
-                with translate_mongo_errors(self.options):
+                with self._mongo.translate_errors():
                     await self._changes.add_batch(batch, documents)
             return
 
@@ -214,7 +208,7 @@ class MongoSink(
         await self._refuse_invalid(batch, documents)
 
         if self._staging is not None:
-            with translate_mongo_errors(self.options):
+            with self._mongo.translate_errors():
                 await self._refuse_taken_ids(batch, documents)
                 replaces = self._context.replaces
                 await self._upserts.claim_fields(batch.records, replaces=replaces, appends=not replaces)
@@ -223,7 +217,7 @@ class MongoSink(
             return
 
         upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             await self._refuse_outdated(batch, upserts)
             await self._upserts.claim_fields(batch.records)
         self._buffer.add(batch.end, upserts, sum(map(len, documents)))
@@ -231,7 +225,7 @@ class MongoSink(
 
     async def _add_removals(self, batch: Batch, documents: Sequence[bytes]) -> None:
         is_soft = self.options.on_delete == "soft_delete"
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             upserts = [build_upsert(data, self._list_key_fields(self._context.key)) for data in documents]
             is_shared = not self.context.scope and (
                 self._has_joined or await verify.has_other_writer(self._collection, self._context.task)
@@ -256,7 +250,7 @@ class MongoSink(
     async def _refuse_invalid(self, batch: Batch, documents: Sequence[bytes]) -> None:
         if not (self._validator and documents):
             return
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             invalid = await validation.find_invalid(self._collection, self._validator, documents)
         if invalid:
             reason = f"the validator of {self._collection.name!r} refuses it; correct the row, or change the validator"
@@ -284,7 +278,7 @@ class MongoSink(
     async def commit(self, expected: Position, to: Checkpoint) -> None:
         steps = self._buffer.take_batches()
         self._max_cursor = to.max_cursor
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             if (changes := self._changes) is not None:
                 await changes.commit(
                     lambda session: self._advance_checkpoint(expected, to.position, changes.count, session=session)
@@ -307,7 +301,7 @@ class MongoSink(
                 await self._advance_checkpoint(expected, to.position)
 
     async def publish(self, run: RunSummary) -> None:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             bookmarks = open_bookmarks(collection, run.task, self.context)
             await publish_run(collection, run, self.context, bookmarks)
@@ -326,7 +320,7 @@ class MongoSink(
         return CollectionMarks(await self._mongo.get_collection(), task)
 
     async def check_rows(self, task: str, generation: int) -> RowCheck:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             return await (await self._open_marks(task)).check_rows(generation)
 
     @staticmethod
@@ -336,11 +330,11 @@ class MongoSink(
     async def list_copies(self, task: str) -> Sequence[str]:
         if STREAM_PLACEHOLDER in self.options.url:  # each stream has another database
             return []
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             return await (await self._mongo.get_database())[scopes.TASKS].distinct("collection", {"task": task})
 
     async def read_content(self, task: str) -> SinkContent:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             content = await verify.read_content(await self._mongo.get_collection(), task)
         if content.history.identity or not content.has_records:
             return content
@@ -348,7 +342,7 @@ class MongoSink(
 
     async def describe_copy(self, copy: CopyContext) -> StoredCopy:
         stored = await super().describe_copy(copy)
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._open_copy(copy)
             seeks = await collection.has_key_index()
             is_shared = not self.context.scope and await verify.is_collection_shared(collection.destination, copy.task)
@@ -374,24 +368,24 @@ class MongoSink(
         )
 
     async def read_copy(self, copy: CopyContext, selection: RowSelection) -> AsyncGenerator[Batch, None]:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             async with contextlib.aclosing((await self._open_copy(copy)).read_documents(selection)) as batches:
                 async for batch in batches:
                     yield batch
 
     async def count_copy(self, copy: CopyContext) -> int:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._open_copy(copy)
             limit: dict[str, Any] = {"limit": copy.count_limit} if copy.count_limit else {}
             return await collection.destination.count_documents(collection.live, **limit)
 
     async def find_highest_value(self, copy: CopyContext, field: str, now: float) -> Any:  # noqa: ARG002 -- the contract's
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             return await find_present_maximum(collection, scopes.match_scope(self.context.scope), field, now)
 
     async def was_erased(self, copy: CopyContext) -> bool:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             return await verify.was_erased((await self._open_copy(copy)).destination, copy.task)
 
     async def repair_copy(self, copy: CopyContext, repair: Repair) -> bool:
@@ -407,7 +401,7 @@ class MongoSink(
             reason = error.reason if isinstance(error, RecordError) else error
             raise Permanent(f"a document of the repair is refused: {reason}", code="not-repairable") from None
 
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             on_delete = choose_on_delete(self.options.on_delete, changes=copy.changes)
 
             # Only a mirror has the fields that describe a change. Other copies mark a deletion by its time alone.
@@ -434,17 +428,17 @@ class MongoSink(
                     return await session.with_transaction(write)
 
     async def track_keys(self, copy: CopyContext, *, has_untracked_rows: bool) -> None:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             seen_keys = runs.SeenKeys(await self._mongo.get_collection(), copy.task, self._list_key_fields(copy.key))
             await seen_keys.track_all_runs(self.context.scope, has_untracked_rows=has_untracked_rows)
 
     async def adopt_rows(self, copy: CopyContext) -> None:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             seen_keys = runs.SeenKeys(await self._mongo.get_collection(), copy.task, self._list_key_fields(copy.key))
             await seen_keys.adopt_documents(self.context.scope)
 
     async def read_keys(self, copy: CopyContext, among: RowKeys | None = None) -> AsyncGenerator[Batch, None]:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._open_copy(copy)
             selected = {} if among is None else collection.match_keys(among)
             async with contextlib.aclosing(collection.read_keys(selected)) as batches:
@@ -452,7 +446,7 @@ class MongoSink(
                     yield batch
 
     async def read_own_keys(self, copy: CopyContext, *, unseen_by: str = "") -> AsyncGenerator[Batch, None]:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._open_copy(copy)
             seen_keys = runs.SeenKeys(collection.destination, copy.task, self._list_key_fields(copy.key))
             async with contextlib.aclosing(seen_keys.build_own_filters(unseen_by)) as filters:
@@ -461,7 +455,7 @@ class MongoSink(
                         yield batch
 
     async def delete_keys(self, copy: CopyContext, run: SinkContext, keys: RowKeys) -> KeptRows:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._open_copy(copy)
             documents = list(filter(None, [await collection.find_document(key) for key in keys]))
             seen_keys = runs.SeenKeys(collection.destination, copy.task, self._list_key_fields(copy.key))
@@ -486,23 +480,23 @@ class MongoSink(
 
     async def compute_fingerprint(self, task: str, previous: str) -> str:  # noqa: ARG002 -- the contract's
         checksum = 0
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             async for documents in (await self._mongo.get_collection()).find_raw_batches(sort=[("_id", 1)]):
                 checksum = zlib.crc32(cast("bytes", documents), checksum)
         return str(checksum)
 
     async def reopen_generation(self, task: str) -> None:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             await runs.lower_fence(await self._mongo.get_collection(), task)
 
     async def take_over(self, task: str) -> None:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             await collection.database[runs.KEYS].delete_many({"collection": collection.name, "task": {"$ne": task}})
             await verify.take_over_collection(collection, task)
 
     async def read_history(self, task: str) -> SinkHistory:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             history = await verify.read_history(collection, task)
             if history.identity or self.context.scope:
@@ -510,21 +504,21 @@ class MongoSink(
             return msgspec.structs.replace(history, others=await verify.list_other_writers(collection, task))
 
     async def write_identity(self, task: str, identity: str) -> None:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             if self.context.scope:
                 await scopes.claim_collection(collection, task, self.context.scope)
             await verify.write_identity(collection, task, identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             return await verify.verify_published(collection, task, self.context.scope, accept=accept)
 
     async def verify_shards(
         self, context: SinkContext, shards: Sequence[str], *, discard: bool
     ) -> Mapping[str, Position]:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             await verify.restart_emptied_upsert(collection, context, self.context.scope)
             return await verify.verify_shards(collection, context, shards, discard=discard)
@@ -535,7 +529,7 @@ class MongoSink(
             return 0
         wanted = {"$or": [{erasure.field: condition} for condition in _build_erase_conditions(erasure)]}
         wanted |= scopes.match_scope(self.context.scope)
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             count = await collection.count_documents(wanted)
             if count and erasure.spares_shared and await verify.list_other_writers(collection, erasure.task):
@@ -554,7 +548,7 @@ class MongoSink(
             return deleted
 
     async def find_remains(self, erasure: Erasure) -> list[str]:
-        with translate_mongo_errors(self.options):
+        with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
             async for shard in collection.database[POSITIONS].find(
                 {"task": erasure.task, "collection": collection.name}

@@ -13,10 +13,11 @@ A connection returns to the pool only if it is open, outside of a transaction, a
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Hashable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from plugins.shared.concurrency import TaskSet
+from plugins.shared.network.pools import Pool
 from plugins.sql.database import Database, build_lock_wait_error
 
 MAX_CONNECTIONS = 8
@@ -43,7 +44,7 @@ class PooledConnection(NamedTuple):
     expires: float
 
 
-class ConnectionPool:
+class ConnectionPool(Pool):
     """The open connections to one database.
 
     `connect` opens a new connection. `bounded`: at most `MAX_CONNECTIONS` are lent at once.
@@ -129,8 +130,3 @@ class ConnectionPool:
         if timer := self._idle.pop(connection, None):
             timer.cancel()
         self._closing.start(connection.db.close())
-
-
-async def close_pools(shared: Mapping[Hashable, object]) -> None:
-    """Close the idle connections of all pools in a `PluginContext.shared`."""
-    await asyncio.gather(*(pool.close() for pool in shared.values() if isinstance(pool, ConnectionPool)))

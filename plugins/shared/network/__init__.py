@@ -4,6 +4,7 @@
     policy           whose rights a process has, whether a user waits for it, and whether it lasts
     tunnel           opens connections through an SSH server
     tls              gives the TLS files of a connection to the drivers
+    pools            closes the connection pools that the plugins of a process share
     endpoint_errors  says whether the source or the sink has failed
     apprise_process  sends one alert with Apprise, in a process of its own
 
