@@ -76,9 +76,13 @@ async def track_refresh(collection: Collection, context: SinkContext) -> bool:
 
 async def forget_lost_writers(collection: Collection, task: str) -> None:
     """If a collection was dropped or emptied, forget its other tasks. New documents would hide the loss from them."""
+    if await collection.find_one({}, {"_id": 1}):
+        return
+
     database = collection.database
     others = {"collection": collection.name, "task": {"$ne": task}, "min_documents": {"$gt": 0}}
     tasks = await database[TASKS].distinct("task", others)
+    # Look again: one of these tasks may have just written its first documents.
     if tasks and not await collection.find_one({}, {"_id": 1}):
         for name in (POSITIONS, KEYS, RUNS, TASKS):
             await database[name].delete_many(

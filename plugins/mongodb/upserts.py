@@ -116,13 +116,14 @@ class UpsertCollection:
         # `is_own`: the task has written all documents. A scope (such as a site) looks only at its own.
         is_own = bool(self.context.scope)
         if not is_own:
-            states = await self.collection.database[TASKS].find({"collection": self.collection.name}).to_list()
-            own = next((state for state in states if state["task"] == self.task), {})
+            tasks = self.collection.database[TASKS]
+            own = await tasks.find_one({"_id": f"{self.task} {self.collection.name}"}) or {}
             if not (own.get("min_documents") or own.get("mirrored")):  # the task has not written here before
                 return
 
             # `joined` and `shared` both say that the collection had documents from elsewhere when the task came.
-            is_own = len(states) == 1 and not (own.get("joined") or own.get("shared"))
+            is_only_writer = await tasks.count_documents({"collection": self.collection.name}, limit=2) == 1
+            is_own = is_only_writer and not (own.get("joined") or own.get("shared"))
 
         written = await self.read_written_fields()
         if written is None and (self.context.scope or not is_own):

@@ -238,3 +238,15 @@ async def test_a_client_serves_no_more_sinks_than_it_has_connections(worker: Wor
         before = worker.count_opened()
         await worker.run_task(1, url=url)
         assert worker.count_opened() - before >= 2
+
+
+async def test_a_small_task_does_not_read_the_states_of_all_others(worker: Worker) -> None:
+    await worker.run_task(1)
+    earlier = [f"earlier-{number:032}" for number in range(2000)]
+    states = [{"_id": f"{task} items", "task": task, "collection": "items", "min_documents": 1} for task in earlier]
+    worker.database["_collect_tasks"].insert_many(states)
+
+    worker.database.command("profile", 2)
+    await worker.run_task(2)
+    requests = worker.database["system.profile"].find({"appName": worker.name})
+    assert 0 < sum(request.get("responseLength", 0) for request in requests) < 40_000
