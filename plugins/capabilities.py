@@ -8,7 +8,7 @@ import dataclasses
 from abc import abstractmethod
 from collections.abc import AsyncGenerator, Callable, Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple, TypeVar, cast
+from typing import Any, ClassVar, Literal, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -202,12 +202,16 @@ class InspectedTable(NamedTuple):
 class CommitsGroups(Capability):
     """Small runs share their statements and transactions: the streams of one task, or many tasks with equal sinks."""
 
+    commits_plans: ClassVar[bool] = True
+    """False: it would decline each commit with a plan, so the node offers only runs that need none."""
+
     @abstractmethod
     async def commit_many(self, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
         """Store and publish each run in one atomic step, and return the commits that this call has stored.
 
         The other methods must afterwards answer as if these runs had been opened, committed and published. The node
         takes those steps for all other commits, also after an error. So the sink may decline any, and store nothing.
+        Without transactions, it may also leave a declined run in a state from which those steps continue.
         This instance is never opened. Without commits, it only connects and prepares its state.
         """
 
@@ -216,14 +220,17 @@ class CommitsGroups(Capability):
         return {}
 
     @classmethod
-    @abstractmethod
     async def inspect_sinks(
-        cls, task: str, sinks: Sequence[Sink[Any]], needs_fingerprint: Callable[[SinkContent], bool]
+        cls,
+        task: str,  # noqa: ARG003 -- for others
+        sinks: Sequence[Sink[Any]],
+        needs_fingerprint: Callable[[SinkContent], bool],  # noqa: ARG003 -- for others
     ) -> Sequence[InspectedTable | None]:
         """Describe what each sink holds, without changing it. None: that sink must be asked by itself.
 
         It must be None for foreign content, and if the sink has unpublished records.
         """
+        return [None] * len(sinks)
 
 
 class AcceptsStructs(Capability):

@@ -13,6 +13,7 @@
     events       turns its events into changes with the values of their time
     server       checks that a server and its collections can be followed
     sink         writes documents and the shard's position
+    group_commit stores the first runs of many small tasks together
     upserts      writes documents by key, and keeps the fields that the task has never written
     runs         shuts out late runs, and finds the documents that a full run has not seen
     validation   fits records to the validator of the user's collection

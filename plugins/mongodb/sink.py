@@ -8,7 +8,7 @@ See `plugins.mongodb.upserts` for the documents, and `plugins.mongodb.runs` for 
 `append` and `replace` write into a staging collection until the run is published; see `plugins.mongodb.staging`.
 
 The records of a source that captures changes take another way; see `plugins.mongodb.mirror`. For a collection that
-scopes share, see `plugins.mongodb.scopes`.
+scopes share, see `plugins.mongodb.scopes`. Small tasks share their commits; see `plugins.mongodb.group_commit`.
 
 Positions are in the collection `_collect_positions`, one document for each shard.
 """
@@ -65,16 +65,26 @@ from collect_node.plugin.tables import (
     find_ignored_deletes,
 )
 from collect_node.plugin.types import NULL, Type
-from plugins.capabilities import DeletesByKey, KeptRows, ListsCopies, ReopensGenerations, RowKeys, TracksNewestRows
+from plugins.capabilities import (
+    CommitsGroups,
+    DeletesByKey,
+    KeptRows,
+    ListsCopies,
+    ReopensGenerations,
+    RowKeys,
+    RunCommit,
+    TracksNewestRows,
+)
 from plugins.mongodb import runs, scopes, validation, verify
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, has_transactions
 from plugins.mongodb.copies import CollectionCopy
+from plugins.mongodb.group_commit import GroupCommit
 from plugins.mongodb.incremental import find_present_maximum
 from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
 from plugins.mongodb.newest_rows import CollectionMarks
-from plugins.mongodb.staging import POSITIONS, StagingCollection, match_run, open_bookmarks, publish_run
+from plugins.mongodb.staging import POSITIONS, StagingCollection, build_position, open_bookmarks, publish_run
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
-from plugins.mongodb.upserts import Upsert, UpsertCollection, build_upsert, find_existing
+from plugins.mongodb.upserts import Upsert, UpsertCollection, build_upsert, create_key_index, find_existing
 from plugins.shared.options.kinds import LOGIN
 from plugins.shared.tables.buffer import BufferedBatch, WriteBuffer
 from plugins.shared.tables.row_marks import (
@@ -125,6 +135,7 @@ class MongoSink(
     ListsCopies,
     TracksNewestRows,
     DeletesByKey,
+    CommitsGroups,
 ):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
@@ -132,6 +143,7 @@ class MongoSink(
     defining_options = frozenset({"url", "collection", "types", "on_delete"})
     modes = frozenset({"upsert", "append", "replace"})
     typed = stages_runs = mirrors_changes = removes_rows = separates_sites = keeps_bookmarks = True
+    commits_plans = False
 
     @staticmethod
     def choose_column(options: MongoSinkOptions, field: Field) -> Field:
@@ -165,7 +177,7 @@ class MongoSink(
             if not context.replaces:
                 await open_bookmarks(self._collection, context.task, self.context).finish_pending_run()
             if not context.changes:
-                self._validator = await validation.read_validator(self._collection)
+                self._validator = validation.get_validator(await self._collection.options())
                 self._types = validation.list_declared_types(self._validator) | self.options.types
             if not (scope or context.changes or context.consumed):
                 await runs.forget_lost_writers(self._collection, context.task)
@@ -315,6 +327,14 @@ class MongoSink(
                 await seen_keys.finish_refresh(run, on_delete, self.context)
             await verify.record_published_count(collection, run, self.context.scope)
             await marks.publish_marks(run)
+
+    async def commit_many(self, commits: Sequence[RunCommit]) -> set[RunCommit]:
+        try:
+            with self._mongo.translate_errors():
+                group = GroupCommit(await self._mongo.get_collection(), self.options.types, self._encode_record)
+                return await group.store_runs([commit for commit in commits if commit.plugin.options == self.options])
+        finally:
+            await self._mongo.close()  # each group borrows its client anew, so that an old login expires under load too
 
     async def _open_marks(self, task: str) -> CollectionMarks:
         return CollectionMarks(await self._mongo.get_collection(), task)
@@ -579,41 +599,17 @@ class MongoSink(
         if is_refresh or deletes or await seen_keys.is_always_tracked():
             self._seen_keys = seen_keys
             await self._seen_keys.create_index()
-        if not self.context.scope:
-            await self._create_key_index(context.key)
+        if not self.context.scope and list(context.key) != ["_id"]:
+            await self._upserts.refuse_case_twin_fields(context.key)
+            await create_key_index(self._collection, context.key)
         return checkpoint
-
-    async def _create_key_index(self, key: Sequence[str]) -> None:
-        from pymongo.errors import DuplicateKeyError
-
-        if list(key) == ["_id"]:
-            return
-        await self._upserts.refuse_case_twin_fields(key)
-        try:
-            await self._collection.create_index([(field, 1) for field in key], unique=True)
-        except DuplicateKeyError:
-            raise Permanent(
-                f"several documents of {self._collection.name!r} have the same {', '.join(key)}, or none; "
-                "correct or delete them, or choose another key",
-                code="key",
-            ) from None
 
     async def _load_checkpoint(self) -> Checkpoint:
         """Return the shard's position. Its checkpoint is created if it is missing."""
         from pymongo import ReturnDocument
 
-        context = self._context
-        null = encode_position(None)
-        shard_fields = {**match_run(self._collection, context.task, context.run), "shard": context.shard}
-        self._checkpoint_filter = {"_id": " ".join(shard_fields.values())}
-        initial = {
-            **shard_fields,
-            "generation": context.generation,
-            "position": null,
-            "high": null,
-            "records": 0,
-            "marks": [],
-        }
+        initial = build_position(self._collection, self._context, Checkpoint(), 0)
+        self._checkpoint_filter = {"_id": initial.pop("_id")}
         stored: Any = await self._positions.find_one_and_update(
             self._checkpoint_filter, {"$setOnInsert": initial}, upsert=True, return_document=ReturnDocument.AFTER
         )

@@ -13,6 +13,8 @@ transaction.
 
 Publishing is one aggregation, which MongoDB applies atomically. Its last step fails if the run may no longer be
 published, so a node that was paused midway cannot overwrite a newer result.
+
+A run that `group_commit` has stored has no staging collection. Its position holds the documents until they are written.
 """
 
 import hashlib
@@ -23,20 +25,21 @@ import bson
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import PluginContext, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Checkpoint, PluginContext, Retryable, RunSummary, SinkContext
 from collect_node.plugin.context import Scope
 from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.runs import (
     Publication,
     build_superseded_error,
     decide_publication,
+    encode_position,
     rank_run,
 )
 from collect_node.plugin.tables import build_foreign_rows_error, build_taken_error, explain_lost_values
 from plugins.mongodb.bookmarks import BookmarkStore
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS, find_replaced, match_scope
-from plugins.mongodb.upserts import FIELDS, UpsertCollection, select_fields
+from plugins.mongodb.upserts import FIELDS, UpsertCollection, build_operation, build_upsert, select_fields
 from plugins.shared.tables.names import INTERNAL_PREFIX
 
 POSITIONS = f"{INTERNAL_PREFIX}positions"
@@ -66,12 +69,9 @@ class StagingCollection:
             if other:
                 raise build_taken_error(f"the collection {self._collection.name!r}", other)
 
-        run = match_run(self._collection, context.task, context.run)
+        run = build_run(self._collection, context, "open")
         stored: Any = await runs.find_one_and_update(
-            {"_id": _format_run_id(self._collection, context.task, context.run)},
-            {"$setOnInsert": {**run, "generation": context.generation, "state": "open"}},
-            upsert=True,
-            return_document=ReturnDocument.AFTER,
+            {"_id": run.pop("_id")}, {"$setOnInsert": run}, upsert=True, return_document=ReturnDocument.AFTER
         )
         if stored["state"] == "dropped":
             raise build_superseded_error(context.run)
@@ -222,7 +222,11 @@ async def _move_staged_records(
     """
     from pymongo.errors import OperationFailure
 
-    commit_ids = await _list_commit_ids(collection, run)
+    query = {**match_run(collection, run.task, run.run), "shard": {"$in": list(run.shards)}}
+    shards = await collection.database[POSITIONS].find(query).to_list()
+    commit_ids = await _list_commit_ids(collection, run, shards)
+    for shard in shards:
+        await _write_held_documents(collection, shard)
     staged = get_staging_collection(collection, run.task, run.run)
 
     # If a run matches `late`, converting its `_id` to a number fails, and so does the whole aggregation.
@@ -276,15 +280,21 @@ async def _delete_unless_late(collection: Collection, query: dict[str, Any], run
         return await session.with_transaction(delete)
 
 
-async def _list_commit_ids(collection: Collection, run: RunSummary) -> list[ObjectId]:
-    """List the ids of all commits. Raises Retryable if committed records are missing."""
-    query = {**match_run(collection, run.task, run.run), "shard": {"$in": list(run.shards)}}
-    shards = await collection.database[POSITIONS].find(query).to_list()
+async def _write_held_documents(collection: Collection, shard: dict[str, Any]) -> None:
+    """Write the documents that a group has committed with this position. It may have written some of them."""
+    if shard.get("held"):
+        await collection.bulk_write([build_operation(build_upsert(data, ["_id"])) for data in shard["held"]])
+        await collection.database[POSITIONS].update_one({"_id": shard["_id"]}, {"$set": {"held": []}})
+
+
+async def _list_commit_ids(collection: Collection, run: RunSummary, shards: Sequence[dict[str, Any]]) -> list[ObjectId]:
+    """List the ids of all commits in the positions `shards`. Raises Retryable if committed records are missing."""
     commit_ids = [commit_id for shard in shards for commit_id in shard["marks"]]
     records = sum(shard["records"] for shard in shards)
     staging = get_staging_collection(collection, run.task, run.run)
     staged_count = await staging.count_documents({"mark": {"$in": commit_ids}})
-    if staged_count < records or (len(shards) < len(run.shards) and records < run.records):
+    never_staged = sum(shard.get("unstaged", 0) for shard in shards)
+    if staged_count + never_staged < records or (len(shards) < len(run.shards) and records < run.records):
         raise Retryable(
             f"rows that this run committed are missing: somebody has emptied a collection {INTERNAL_PREFIX}…; "
             f"{Phrase('resubmit')}",
@@ -307,6 +317,35 @@ async def _drop_old_run(collection: Collection, run: dict[str, Any], *, replaces
 def match_run(collection: Collection, task: str, run: Any) -> dict[str, Any]:
     """Match the documents of a run in `RUNS` or `POSITIONS`. `run`: its id, or a condition on it."""
     return {"task": task, "collection": collection.name, "run": run}
+
+
+def build_run(collection: Collection, shard: SinkContext, state: str) -> dict[str, Any]:
+    """Build the document of a shard's run in `RUNS`."""
+    run = match_run(collection, shard.task, shard.run)
+    return {
+        "_id": _format_run_id(collection, shard.task, shard.run),
+        **run,
+        "generation": shard.generation,
+        "state": state,
+    }
+
+
+def build_position(collection: Collection, shard: SinkContext, at: Checkpoint, records: int) -> dict[str, Any]:
+    """Build the document of a shard in `POSITIONS`, without staged records."""
+    return {
+        "_id": format_position_id(collection, shard),
+        **match_run(collection, shard.task, shard.run),
+        "shard": shard.shard,
+        "generation": shard.generation,
+        "position": encode_position(at.position),
+        "high": encode_position(at.max_cursor),
+        "records": records,
+        "marks": [],
+    }
+
+
+def format_position_id(collection: Collection, shard: SinkContext) -> str:
+    return f"{shard.task} {collection.name} {shard.run} {shard.shard}"
 
 
 def _format_run_id(collection: Collection, task: str, run: str) -> str:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import bson
 from bson.raw_bson import RawBSONDocument
 
-from collect_node.plugin import PluginContext, Record, ordering
+from collect_node.plugin import Permanent, PluginContext, Record, ordering
 from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, check_added_values
@@ -27,7 +27,7 @@ FIELDS = f"{INTERNAL_PREFIX}fields"
 KEYS_PER_QUERY = 2000
 SAMPLED_DOCUMENTS = 100
 """How many documents are searched for a field whose name differs only in case from a new one."""
-_ADDED_FIELDS = ("_id", SOURCE_ID, DELETED_AT, CHANGE, CHANGED_AT)
+ADDED_FIELDS = frozenset({"_id", SOURCE_ID, DELETED_AT, CHANGE, CHANGED_AT})
 
 
 class Upsert(NamedTuple):
@@ -54,7 +54,7 @@ def match_key(key: Mapping[str, Any], *, is_collated: bool = False) -> dict[str,
     return query
 
 
-def _match_upserts(upserts: Sequence[Upsert]) -> Iterator[dict[str, Any]]:
+def match_upserts(upserts: Sequence[Upsert]) -> Iterator[dict[str, Any]]:
     """Yield filters that together match at least the documents with these keys."""
     for start in range(0, len(upserts), KEYS_PER_QUERY):
         keys = [upsert.key for upsert in upserts[start : start + KEYS_PER_QUERY]]
@@ -78,6 +78,34 @@ def select_fields(names: Sequence[str], document: Any = "$$ROOT") -> dict[str, A
     return {"$arrayToObject": {"$filter": {"input": {"$objectToArray": document}, "cond": is_listed}}}
 
 
+def identify_field(collection: Collection, task: str, name: str) -> dict[str, str]:
+    """Return the `_id` in `FIELDS` which says that a task writes a field."""
+    return {"task": task, "collection": collection.name, "field": name}
+
+
+async def list_stored_fields(collection: Collection, selection: Mapping[str, Any], session: Any = None) -> set[str]:
+    """List the top-level fields of the documents that pass `selection`, a step of an aggregation."""
+    shape = {"$map": {"input": {"$objectToArray": "$$ROOT"}, "in": "$$this.k"}}
+    shapes = await collection.aggregate([selection, {"$group": {"_id": shape}}], session=session, allowDiskUse=True)
+    return {name async for shape in shapes for name in shape["_id"]}
+
+
+async def create_key_index(collection: Collection, key: Sequence[str]) -> None:
+    """Create the unique index of a key, unless it exists. Raises Permanent if documents have equal keys."""
+    from pymongo.errors import DuplicateKeyError
+
+    if list(key) == ["_id"]:
+        return
+    try:
+        await collection.create_index([(field, 1) for field in key], unique=True)
+    except DuplicateKeyError:
+        raise Permanent(
+            f"several documents of {collection.name!r} have the same {', '.join(key)}, or none; "
+            "correct or delete them, or choose another key",
+            code="key",
+        ) from None
+
+
 @dataclasses.dataclass(eq=False)
 class UpsertCollection:
     """A collection into which a task writes."""
@@ -87,22 +115,21 @@ class UpsertCollection:
     context: PluginContext
 
     def __post_init__(self) -> None:
-        self._written = set(_ADDED_FIELDS)
+        self._written = set(ADDED_FIELDS)
         self._is_collated: bool | None = None
 
     def _identify_field(self, name: str) -> dict[str, str]:
-        return {"task": self.task, "collection": self.collection.name, "field": name}
+        return identify_field(self.collection, self.task, name)
 
     async def read_written_fields(self) -> set[str] | None:
         """Return the fields that the task has ever written, or None if it has never written to the collection."""
         own = {"_id.task": self.task, "_id.collection": self.collection.name}
         names = {claim["_id"]["field"] async for claim in self.collection.database[FIELDS].find(own)}
-        return {*names, *_ADDED_FIELDS} if names else None
+        return {*names, *ADDED_FIELDS} if names else None
 
     async def refuse_case_twin_fields(self, names: Names[str]) -> None:
         """Raise Permanent if the documents of the user spell one of these fields in another case."""
-        sample = self.collection.with_options(codec_options=RAW_OPTIONS).find(limit=SAMPLED_DOCUMENTS)
-        stored = {name async for document in sample for name in document}
+        stored = await list_stored_fields(self.collection, {"$limit": SAMPLED_DOCUMENTS})
         new = {name.casefold(): name for name in names if name not in stored}
         twins = {name for name in stored if name.casefold() in new and name not in names}
         if twins:
@@ -164,12 +191,7 @@ class UpsertCollection:
 
     async def find_other_fields(self, query: Mapping[str, Any], session: Any = None) -> list[str]:
         """List the fields of the matching documents that the task has never written."""
-        steps: list[dict[str, Any]] = [
-            {"$match": query},
-            {"$group": {"_id": {"$map": {"input": {"$objectToArray": "$$ROOT"}, "in": "$$this.k"}}}},
-        ]
-        shapes = await self.collection.aggregate(steps, session=session, allowDiskUse=True)
-        names = {name async for shape in shapes for name in shape["_id"]} - self._written
+        names = await list_stored_fields(self.collection, {"$match": query}, session) - self._written
         if names:
             stored = self.collection.database[FIELDS].find({"_id": {"$in": list(map(self._identify_field, names))}})
             self._written |= {claim["_id"]["field"] async for claim in stored}
@@ -178,7 +200,7 @@ class UpsertCollection:
     async def build_operations(self, writes: Sequence[Any], session: Any) -> list[Any]:
         """Turn each `Upsert` among some writes into an operation for `bulk_write`."""
         kept: set[str] = set()
-        for query in _match_upserts([write for write in writes if isinstance(write, Upsert)]):
+        for query in match_upserts([write for write in writes if isinstance(write, Upsert)]):
             kept.update(await self.find_other_fields(query, session))
         is_collated = bool(self._is_collated)
         return [
@@ -196,13 +218,13 @@ class UpsertCollection:
         return [UpdateOne(query | {DELETED_AT: None}, mark) if is_soft else DeleteOne(query) for query in queries]
 
     async def may_have_keys(self, upserts: Sequence[Upsert]) -> bool:
-        return any([await self.collection.count_documents(query, limit=1) for query in _match_upserts(upserts)])
+        return any([await self.collection.count_documents(query, limit=1) for query in match_upserts(upserts)])
 
     async def find_outdated(self, upserts: Sequence[Upsert], version_field: str) -> list[int]:
         """Return the indexes of the upserts whose stored document has a higher value in `version_field`."""
         stored: dict[tuple[Any, ...], Any] = {}
         documents: Any = self.collection.with_options(codec_options=JSON_OPTIONS)
-        for query in _match_upserts(upserts):
+        for query in match_upserts(upserts):
             async for document in documents.find(query):
                 stored[_freeze_key(document, upserts[0].key)] = ordering.get_field(document, version_field)
         outdated = []
@@ -219,7 +241,7 @@ async def find_existing(collection: Collection, upserts: Mapping[int, Upsert]) -
     """Return the numbers of the documents whose `_id`, which is their key, the collection has."""
     documents: Any = collection.with_options(codec_options=JSON_OPTIONS)
     stored = set()
-    for query in _match_upserts(list(upserts.values())):
+    for query in match_upserts(list(upserts.values())):
         stored |= {_freeze_key(document, ["_id"]) async for document in documents.find(query, {"_id": 1})}
     keys = {number: bson.decode(bson.encode(upsert.key), JSON_OPTIONS) for number, upsert in upserts.items()}
     return [number for number, key in keys.items() if _freeze_key(key, ["_id"]) in stored]

@@ -26,9 +26,8 @@ _TYPE_NAMES = {
 }
 
 
-async def read_validator(collection: Collection) -> Mapping[str, Any]:
-    """Return the query that each new document must match; empty if the collection takes any."""
-    options = await collection.options()
+def get_validator(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the query that each new document of a collection with these options must match; empty if it takes any."""
     is_enforced = options.get("validationLevel") != "off" and options.get("validationAction") != "warn"
     return options.get("validator", {}) if is_enforced else {}
 

@@ -41,7 +41,7 @@ async def list_other_writers(collection: Collection, task: str) -> dict[str, str
     """Return `SinkHistory.others`. A task that has stored nothing but its identity has not written yet."""
     has_written = [{"min_documents": {"$gt": 0}}, {"shared": {"$exists": True}}]
     query = {"collection": collection.name, "task": {"$ne": task}, "$or": has_written}
-    states = await collection.database[TASKS].find(query).to_list(MAX_LISTED_WRITERS)
+    states = await collection.database[TASKS].find(query, limit=MAX_LISTED_WRITERS).to_list()
     if not (states and await collection.find_one({}, {"_id": 1})):
         return {}
     return {state["task"]: state.get("identity", "") for state in states}
@@ -191,10 +191,14 @@ async def _count_documents(collection: Collection, scope: Scope = NO_SCOPE) -> i
     return await collection.count_documents(match_scope(scope), limit=MAX_VERIFIED_ROWS)
 
 
+def format_state_id(collection: Collection, task: str) -> str:
+    return f"{task} {collection.name}"
+
+
 async def read_state(collection: Collection, task: str) -> dict[str, Any]:
-    return await collection.database[TASKS].find_one({"_id": f"{task} {collection.name}"}) or {}
+    return await collection.database[TASKS].find_one({"_id": format_state_id(collection, task)}) or {}
 
 
 async def update_state(collection: Collection, task: str, change: dict[str, Any]) -> None:
     change = {**change, "$setOnInsert": {"task": task, "collection": collection.name}}
-    await collection.database[TASKS].update_one({"_id": f"{task} {collection.name}"}, change, upsert=True)
+    await collection.database[TASKS].update_one({"_id": format_state_id(collection, task)}, change, upsert=True)

@@ -103,7 +103,10 @@ def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
     if len(facts.spec.sink) != 1 or facts.job.sink_nodes:
         return None
     sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
-    return sink if issubclass(sink, CommitsGroups) else None
+    if not issubclass(sink, CommitsGroups):
+        return None
+    has_plan = facts.job.key.kind != "solo" or facts.job.target
+    return sink if sink.commits_plans or not has_plan else None
 
 
 def stages_files(facts: JobFacts) -> bool:

@@ -438,9 +438,9 @@ async def test_a_frozen_node_does_not_overwrite_a_newer_result(
     await collection.commit_rows(R2, ROWS[:3])
     look = staging._list_commit_ids
 
-    async def frozen(target: Any, run: RunSummary) -> Any:
+    async def frozen(target: Any, run: RunSummary, shards: Any) -> Any:
         monkeypatch.setattr(staging, "_list_commit_ids", look)
-        marks = await look(target, run)
+        marks = await look(target, run, shards)
         await collection.publish(R2, replaces=True)
         return marks
 
