@@ -250,3 +250,13 @@ async def test_a_small_task_does_not_read_the_states_of_all_others(worker: Worke
     await worker.run_task(2)
     requests = worker.database["system.profile"].find({"appName": worker.name})
     assert 0 < sum(request.get("responseLength", 0) for request in requests) < 40_000
+
+
+async def test_an_old_password_expires_between_two_groups(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One sink commits all groups for as long as tasks are waiting."""
+    monkeypatch.setattr(pool, "MAX_LIFETIME", 0)
+    async with worker.open_sink() as committing:
+        await committing.commit_many([])
+        worker.change_password()
+        with pytest.raises(Permanent, match="refused the login"):
+            await committing.read_history("task")
