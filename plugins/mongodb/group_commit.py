@@ -80,7 +80,7 @@ def _prepend_id(data: bytes) -> bytes:
 
 
 @dataclasses.dataclass
-class GroupCommit:
+class CollectionGroup:
     """One call of `CommitsGroups.commit_many`. `types`: the option of all its sinks."""
 
     collection: Collection

@@ -78,7 +78,7 @@ from plugins.capabilities import (
 from plugins.mongodb import runs, scopes, validation, verify
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, has_transactions
 from plugins.mongodb.copies import CollectionCopy
-from plugins.mongodb.group_commit import GroupCommit
+from plugins.mongodb.group_commit import CollectionGroup
 from plugins.mongodb.incremental import find_present_maximum
 from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
 from plugins.mongodb.newest_rows import CollectionMarks
@@ -331,7 +331,7 @@ class MongoSink(
     async def commit_many(self, commits: Sequence[RunCommit]) -> set[RunCommit]:
         try:
             with self._mongo.translate_errors():
-                group = GroupCommit(await self._mongo.get_collection(), self.options.types, self._encode_record)
+                group = CollectionGroup(await self._mongo.get_collection(), self.options.types, self._encode_record)
                 return await group.store_runs([commit for commit in commits if commit.plugin.options == self.options])
         finally:
             await self._mongo.close()  # each group borrows its client anew, so that an old login expires under load too
