@@ -266,7 +266,7 @@ def _check_options(connection: Connection, registry: PluginRegistry) -> None:
     except Permanent as error:
         raise InvalidOption("url", f"cannot be used, because the {error}") from None
 
-    table = add_credentials(bind_table(table, connection.info, plugin), connection, lambda _: "value")
+    table = add_options(bind_table(table, connection.info, plugin), build_options(connection, lambda _: "value"))
     try:
         decode_options(plugin.Options, extract_options(table))
     except OptionErrors as error:
@@ -597,7 +597,9 @@ def _check_request(request: PluginTable) -> None:
                 raise InvalidOption("headers", f"have the credential {name[:64]}", remedy=remedy)
 
     for option in ("url", "params", "headers", "body"):
-        text = msgspec.json.encode(request.get(option))
+        if option not in request:
+            continue
+        text = msgspec.json.encode(request[option])
         if b"{token" in text or b'{"secret":' in text:
             raise InvalidOption(option, "cannot hold a secret or {token} if there is a connection", remedy=remedy)
 
@@ -661,14 +663,18 @@ def rebind_spec(spec: TaskSpec, connections: Mapping[str, ConnectionInfo], regis
     )
 
 
-def add_credentials(table: PluginTable, connection: Connection, name_secret: Callable[[str], str]) -> PluginTable:
-    """Add the connection's options to a bound table. Raises InvalidOption if the task sets one of them too.
+def build_options(connection: Connection, name_secret: Callable[[str], str]) -> PluginTable:
+    """Return the options that a connection gives to a plugin.
 
     Each credential becomes `{secret = NAME}`. `name_secret` takes its value and returns the NAME.
     """
     spec = connection.spec
     options = spec.options | ({"password": spec.password} if spec.password else {})
-    options = {name: _replace_credentials(value, (name,), name_secret) for name, value in options.items()}
+    return {name: _replace_credentials(value, (name,), name_secret) for name, value in options.items()}
+
+
+def add_options(table: PluginTable, options: PluginTable) -> PluginTable:
+    """Add the result of `build_options` to a bound table. Raises InvalidOption if the task sets one of them too."""
 
     def add_to_request(request: PluginTable) -> PluginTable:
         merged = dict(request)
@@ -724,7 +730,7 @@ def list_api_credentials(connection: Connection) -> list[str]:
         credentials.extend(iter_credential_forms(value))
         return ""
 
-    add_credentials({}, connection, collect_credential)
+    build_options(connection, collect_credential)
     return credentials
 
 

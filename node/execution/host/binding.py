@@ -14,6 +14,7 @@ Invariant: while a task hides a field, a table or a column reaches its sinks onl
 task names it, or the user has accepted it.
 """
 
+import functools
 import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -51,6 +52,8 @@ SINK = -1
 ONLY_STREAM = "*"
 """In `BoundNames.columns` that come from a sink, it stands for a single stream, whose label only its batches tell."""
 MAX_LISTED_NAMES = 20
+MAX_KEPT_STREAMS = 64
+"""The `StreamNames` that outlast the jobs of a task."""
 _MARKERS = frozenset({*CHANGE_FIELDS, LOG_POSITION, SEQUENCE, TABLE})
 _EXPRESSION_OPTIONS = ("where", "compute")
 _OPEN_KINDS = ("json", "map", "null")
@@ -138,6 +141,29 @@ class StreamNames:
         self.hides_unnamed |= not hidden or any(option == "keep" for option, _ in names.uses)
 
 
+class TaskNames:
+    """What a task says about fields, whatever the options of its source. Jobs share it; see `templates`.
+
+    Attributes:
+        transforms: The names in each transform of the task, and then in those of its streams.
+        hides: A transform masks or drops a field.
+        needs_sample: A transform does that, or names a field of the source.
+        is_needed: The task has a transform, or names a field elsewhere.
+
+    """
+
+    def __init__(self, spec: TaskSpec, registry: PluginRegistry) -> None:
+        self.source = registry.get_source(spec.source["plugin"])
+        self.describe_stream = functools.lru_cache(MAX_KEPT_STREAMS)(functools.partial(StreamNames, spec, registry))
+
+        self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
+        self.hides = any(names.hides for names in self.transforms)
+        self.needs_sample = self.hides or any(names.uses for names in self.transforms)
+        has_keys = any(rule.key for rule in spec.streams.values())
+        has_sink_names = any(any(list_needed_fields(sink)) for sink in spec.sink)
+        self.is_needed = bool(self.transforms or has_keys or has_sink_names)
+
+
 def _describe_step(registry: PluginRegistry, table: PluginTable) -> _Step:
     plugin, options = streams.bind_transform(registry, table)
     return _Step(plugin, options, plugin.describe_names(options))
@@ -197,20 +223,18 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], st
 class NameBinder:
     """The names of one job. `spec`: that of the whole task. `found`: what this job adds to `Job.names`.
 
-    `hides`: a transform masks or drops a field. `needs_sample`: it does that, or names a field of the source.
+    `transforms`, `hides`, `needs_sample`, `is_needed`: see `TaskNames`.
     `warn` adds a warning to the run, and `accept` is the remedy that accepts what is held back.
     """
 
-    def __init__(
-        self, job: Job, spec: TaskSpec, registry: PluginRegistry, warn: Callable[[str], None], accept: Rerun
-    ) -> None:
+    def __init__(self, job: Job, spec: TaskSpec, names: TaskNames, warn: Callable[[str], None], accept: Rerun) -> None:
         self.spec = spec
         self.found = BoundNames()
         self._job = job
-        self._registry = registry
+        self._names = names
         self._warn = warn
         self._accept = accept
-        self._source = registry.get_source(spec.source["plugin"])
+        self._source = names.source
 
         self._earlier = job.names or BoundNames()
         self._streams: dict[str, StreamNames] = {}
@@ -219,18 +243,15 @@ class NameBinder:
         self._checked_orders: set[tuple[str, ...]] = set()
         self._alerts: list[str] = []
 
-        self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
-        self.hides = bool(self.transforms) and any(names.hides for names in self.transforms)
-        self.needs_sample = self.hides or any(names.uses for names in self.transforms)
-        has_keys = bool(spec.streams) and any(rule.key for rule in spec.streams.values())
-        has_sink_names = any(any(list_needed_fields(sink)) for sink in spec.sink)
-        self.is_needed = bool(self.transforms or has_keys or has_sink_names)
+        self.transforms = names.transforms
+        self.hides = names.hides
+        self.needs_sample = names.needs_sample
+        self.is_needed = names.is_needed
         self.has_several_streams = self.is_needed and streams.has_several_streams(spec, self._source)
 
     def describe_stream(self, stream: str) -> StreamNames:
         if stream not in self._streams:
-            several = self.has_several_streams
-            self._streams[stream] = StreamNames(self.spec, self._registry, stream, is_one_of_several=several)
+            self._streams[stream] = self._names.describe_stream(stream, is_one_of_several=self.has_several_streams)
         return self._streams[stream]
 
     def add_earlier_names(self, names: BoundNames | None) -> None:

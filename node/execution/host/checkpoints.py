@@ -11,6 +11,7 @@ a row, and a command without state has to read it.
 
 import base64
 import contextlib
+import functools
 import hashlib
 from typing import TYPE_CHECKING
 
@@ -45,7 +46,7 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         if position is None or not self.encrypts or (self.spares_log and _is_bare_log_position(position)):
             return position
         data = encode_position(position).encode()
-        encrypted = self._build_aead().encrypt(data + b" " * (-len(data) % _PADDING), None)
+        encrypted = _build_aead(self.key).encrypt(data + b" " * (-len(data) % _PADDING), None)
         return {_FIELD: base64.b64encode(encrypted).decode()}
 
     def decrypt(self, stored: Position) -> Position:
@@ -57,7 +58,7 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         from cryptography.exceptions import InvalidTag
 
         with contextlib.suppress(InvalidTag, TypeError, ValueError):
-            return msgspec.json.decode(self._build_aead().decrypt(base64.b64decode(stored[_FIELD]), None))
+            return msgspec.json.decode(_build_aead(self.key).decrypt(base64.b64decode(stored[_FIELD]), None))
         raise Permanent(
             "its checkpoint is damaged, or was encrypted by another task with the same name",
             remedy=("to collect everything again, ", self.refresh),
@@ -80,10 +81,12 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
             return stored
         return Checkpoint(self.decrypt(stored.position), stored.committed_records, self.decrypt(stored.max_cursor))
 
-    def _build_aead(self) -> "AESSIV":
-        from cryptography.hazmat.primitives.ciphers.aead import AESSIV
 
-        return AESSIV(hashlib.blake2b(self.key.encode(), person=b"checkpoints").digest())
+@functools.lru_cache(maxsize=64)  # the tasks of a bulk submit have one key
+def _build_aead(key: str) -> "AESSIV":
+    from cryptography.hazmat.primitives.ciphers.aead import AESSIV
+
+    return AESSIV(hashlib.blake2b(key.encode(), person=b"checkpoints").digest())
 
 
 def _is_bare_log_position(position: Position) -> bool:

@@ -2,7 +2,6 @@
 
 import errno
 import re
-import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any
 from urllib.parse import unquote
@@ -16,6 +15,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.grants import Grant
 from node.execution.host.plugin_calls import ReplaceSecret
 from node.execution.host.plugin_host import PluginHost
+from node.execution.host.templates import ConnectionTemplate
 from node.problems import Refused
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_use_connection, may_use_secret
@@ -88,7 +88,7 @@ class JobCredentials:
 
     async def prefetch_password(self, table: Mapping[str, Any]) -> None:
         """Run the command of the table's connection, if it has one, so that `fill_password` need not block."""
-        if "connection" not in table:
+        if "connection" not in table or not self._host.grants.has_sections:
             return
         if password := self.find_grant(self.read_connection(table)).password:
             await password.fetch()
@@ -109,10 +109,10 @@ class JobCredentials:
         credentials: dict[str, str] = {}
         secrets: dict[str, Sequence[str] | None] = {}
         if connection is not None:
-            table, credentials = self._apply_connection(plugin_class, table, connection)
-            own_hosts = [host for host, _ in connections.list_endpoints(connection.spec)]
-            for value in credentials.values():
-                secrets |= dict.fromkeys(connections.iter_credential_forms(value), own_hosts)
+            template = self._host.templates.ensure_connection(self._facts.job.tenant, connection)
+            table = self._apply_connection(plugin_class, table, template)
+            credentials = template.credentials
+            secrets.update(template.secrets)
             self.secret_values.update(secrets)
 
         given = {key: value for key, value in table.items() if key not in reserved_keys}
@@ -141,17 +141,10 @@ class JobCredentials:
         return options, secrets
 
     def _apply_connection(
-        self, plugin_class: type[Plugin], table: Mapping[str, Any], connection: connections.Connection
-    ) -> tuple[dict[str, Any], dict[str, str]]:
-        """Return the table with the connection's address and options, and the values of the secrets that it gained."""
-        info = connection.info
-        credentials = dict[str, str]()
-
-        def name_secret(value: str) -> str:
-            name = uuid.uuid4().hex  # no task can guess this name
-            credentials[name] = value
-            return name
-
+        self, plugin_class: type[Plugin], table: Mapping[str, Any], template: ConnectionTemplate
+    ) -> dict[str, Any]:
+        """Return the table with the connection's address and options."""
+        info = template.connection.info
         if connections.has_moved(dict(table), info) and self._facts.keeps_state:
             refresh = self._facts.suggest_rerun(all_targets=True)
             raise Permanent(
@@ -169,7 +162,7 @@ class JobCredentials:
 
         try:
             bound = connections.bind_table(dict(table), info, plugin_class)
-            return connections.add_credentials(bound, connection, name_secret), credentials
+            return connections.add_options(bound, template.options)
         except InvalidOption as error:
             raise Permanent(f"{error}; {error.remedy}", code="options") from None
 

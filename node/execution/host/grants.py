@@ -43,6 +43,11 @@ class Grants:
         self._policy = policy
         self._grants: dict[tuple[str, str, bool], Grant] = {}
 
+    @property
+    def has_sections(self) -> bool:
+        """Whether any connection may get a role or the output of a command."""
+        return bool(self._sections)
+
     def find_grant(self, connection: Connection | None) -> Grant:
         """Return what a plugin with this connection gets. Raises Permanent if it asks for more than is allowed."""
         if connection is not None and connection.spec.credentials:

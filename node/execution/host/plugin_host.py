@@ -14,8 +14,9 @@ from node.execution.host.code_store import CodeStore
 from node.execution.host.grants import Grants
 from node.execution.host.loop import TimeSlice
 from node.execution.host.roots import FolderRoots
-from node.execution.host.sandbox import Sandboxes
+from node.execution.host.sandbox import Sandbox, Sandboxes
 from node.execution.host.secrets import Secrets
+from node.execution.host.templates import Templates
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import PluginRegistry
@@ -60,6 +61,7 @@ class PluginHost:
     cadence: Cadence = field(default_factory=Cadence)
     sandboxes: Sandboxes | None = None
     grants: Grants = field(default_factory=lambda: Grants({}))
+    templates: Templates = field(default_factory=Templates)
     shared: dict[Hashable, Any] | None = None
     """See `PluginContext`. Only a worker process has it, because it serves a single tenant."""
 
@@ -84,9 +86,8 @@ class PluginHost:
             self, programs={}, functions={}, code=CodeStore(), roots=roots, network=network, http=web.get_session
         )
 
-    def restrict_to(self, connection: connections.Connection) -> "PluginHost":
-        """Return a host with the network rules and the HTTP sessions of a connection."""
+    def ensure_connection_sandbox(self, connection: connections.Connection) -> Sandbox:
+        """Return the network rules and the HTTP sessions of a connection."""
         assert self.sandboxes is not None
         assert isinstance(self.network, NetworkRules)
-        _, network, web = self.sandboxes.ensure_connection_sandbox(self.network, connection)
-        return replace(self, network=network, http=web.get_session)
+        return self.sandboxes.ensure_connection_sandbox(self.network, connection)

@@ -35,7 +35,7 @@ from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
 from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey
 from node.core.protocol.run_notes import select_source_fields
-from node.execution.host.binding import NameBinder
+from node.execution.host.binding import NameBinder, TaskNames
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
@@ -59,7 +59,7 @@ from node.spec.functions import get_function_name
 from node.spec.masks import hides_values
 from node.spec.own_tables import OWN_TABLES, explain_own_tables, list_namesakes, would_read_copies, writes_into_source
 from node.spec.stream_sources import has_endpoints
-from node.spec.streams import bind_transform, fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint
+from node.spec.streams import fill_stream_name, has_placeholder, merge_stream_rules, narrow_to_endpoint
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_run_program
 from plugins.capabilities import DisposableState, DisposesState
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
@@ -183,9 +183,12 @@ class JobPlugins:
         if self._binder is None:
             accept = self.facts.suggest_rerun("accept-new")
             self._binder = NameBinder(
-                self.facts.job, self.facts.task_spec, self.facts.registry, self.notices.warn, accept
+                self.facts.job, self.facts.task_spec, self._get_names(self.facts.task_spec), self.notices.warn, accept
             )
         return self._binder
+
+    def _get_names(self, spec: TaskSpec) -> TaskNames:
+        return self._host.templates.ensure_names(self.facts.job.tenant, spec, self.facts.registry)
 
     async def raise_held_alerts(self) -> None:
         """Alert about the tables and columns that were held back since the last call."""
@@ -375,7 +378,7 @@ class JobPlugins:
 
         job = self.facts.job
         began = datetime.fromtimestamp(self.facts.job.load_ms / 1000 or self._host.clock(), UTC)
-        later = [bind_transform(self.facts.registry, step) for step in self.facts.spec.transform[index:]]
+        later = self._get_names(self.facts.spec).transforms[index : len(self.facts.spec.transform)]
         task_key, needs_source_key = _find_upsert_key(self.facts, stream or self.facts.stream_name)
         named = [step.get("function") for step in self.facts.spec.transform]
         functions = {name: folder for name, folder in context.functions.items() if name in named}
@@ -387,7 +390,7 @@ class JobPlugins:
             known_fields=select_source_fields(job.known),
             run=self.notices.key.run if job.target else job.sink_run,
             load_time=began,
-            hides_values=any(plugin.describe_names(options).hides for plugin, options in later),
+            hides_values=any(names.hides for names in later),
             task_key=task_key,
             needs_source_key=needs_source_key,
         )
@@ -516,8 +519,11 @@ class JobPlugins:
     ) -> PluginContext:
         host = self._host
         plugin = str(table["plugin"])
+        network = host.network
+        http = host.http
         if (connection := self.credentials.read_connection(table)) is not None:
-            host = host.restrict_to(connection)
+            _, network, web = host.ensure_connection_sandbox(connection)
+            http = web.get_session
         grant = self.credentials.find_grant(connection)
         isolated = self.facts.spec.isolated
         if self.facts.job.tenant == UPSTREAM:
@@ -527,7 +533,7 @@ class JobPlugins:
         options, secrets = self.credentials.resolve_options(plugin_class, table, reserved_keys, connection)
 
         job = self.facts.job
-        max_download: int = getattr(host.network, "max_download", MAX_DOWNLOAD)
+        max_download: int = getattr(network, "max_download", MAX_DOWNLOAD)
         quota = self.facts.byte_quota
         if quota is not None:
             max_download = min(max_download, quota)
@@ -551,8 +557,8 @@ class JobPlugins:
             clock=host.clock,
             log=functools.partial(self.notices.log_masked_event, plugin),
             alert=self.notices.raise_alert,
-            http=host.http,
-            network=host.network,
+            http=http,
+            network=network,
             locks=locks,
             isolated=isolated,
             connection_url="" if connection is None else connection.info.url,

@@ -13,9 +13,11 @@ file in `connectors/.rotated`, encrypted with the value of the variable. It appl
 """
 
 import contextlib
+import functools
 import hashlib
 import os
 import re
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -38,8 +40,13 @@ HOSTS_FILE = ".hosts"
 """Suffixes for the name of a secret. No secret's own name may end with one."""
 UNSHARED_FOLDER = ".unshared"
 """Has an empty file for each secret that `replace_value` has changed, until the other nodes have the value."""
+SETTLE_SECONDS = 2.0
+"""A file that was changed more recently is read each time. File systems round their timestamps by up to this much, so a
+second change might leave the same one."""
+MAX_CACHED_FILES = 256
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(?<!__HOSTS)(?<!\.(?i:hosts))")
 _STORED_NAME = re.compile(rf"{_NAME.pattern}|{NAME_PATTERN}@[a-z0-9-]{{1,63}}")
+_decode_connection = msgspec.json.Decoder(Connection).decode
 
 
 class Secrets:
@@ -52,6 +59,7 @@ class Secrets:
         self.cipher = cipher
         self._environment = os.environ if environment is None else environment
         self._variables = {key[len(VARIABLE_PREFIX) :] for key in self._environment if key.startswith(VARIABLE_PREFIX)}
+        self._read_version = functools.lru_cache(MAX_CACHED_FILES)(lambda name, _version: self._read_file(name))
 
     def list_names(self) -> frozenset[str]:
         """Return the names of the secrets that this node has. Values are not read."""
@@ -97,12 +105,17 @@ class Secrets:
         """Return the value of a secret or a connection, or None. Raises Retryable if its file cannot be read."""
         value = self._environment.get(VARIABLE_PREFIX + name)
         if value is None and self.folder is not None and _STORED_NAME.fullmatch(name):
-            path = self.folder / name
-            return None if find_case_twin(path) else _read_secret_file(path, name, self.cipher)
+            version = _read_file_version(f"{self.folder}{os.sep}{name}")
+            return self._read_file(name) if version is None else self._read_version(name, version)
         if value and self.folder is not None and "@" not in name:
             path, cipher = self._locate_rotated_value(name, value)
             return _read_secret_file(path, name, cipher) or value
         return value
+
+    def _read_file(self, name: str) -> str | None:
+        assert self.folder is not None
+        path = self.folder / name
+        return None if find_case_twin(path) else _read_secret_file(path, name, self.cipher)
 
     def _locate_rotated_value(self, name: str, original: str) -> tuple[Path, Cipher]:
         assert self.folder is not None
@@ -122,7 +135,7 @@ class Secrets:
     def read_connection(self, tenant: str, name: str) -> Connection:
         """Return a connection. Raises Retryable (code "secret") if this node does not have it."""
         with contextlib.suppress(msgspec.DecodeError):
-            return msgspec.json.decode(self.read_value(make_connection_key(tenant, name)) or "", type=Connection)
+            return _decode_connection(self.read_value(make_connection_key(tenant, name)) or "")
         raise Retryable(
             f"this node does not have the connection {name!r}; `collect connections list` shows which nodes have it",
             code="secret",
@@ -196,6 +209,18 @@ def build_connection_variable(connection: Connection) -> dict[str, str]:
 
 def is_valid_secret_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
+
+
+def _read_file_version(path: str) -> tuple[int, ...] | None:
+    """Return numbers that differ after any change of the file or its permissions. None: it must be read to tell."""
+    settled_ns = (time.time() - SETTLE_SECONDS) * 1e9
+    try:
+        status = os.stat(path)  # noqa: PTH116 -- a Path costs more than the call, which each job makes
+    except OSError:
+        return None
+    if max(status.st_mtime_ns, status.st_ctime_ns) > settled_ns:
+        return None
+    return status.st_dev, status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 def _read_secret_file(path: Path, name: str, cipher: Cipher) -> str | None:

@@ -175,6 +175,8 @@ def _substitute_secrets(
     plain: Any = data
     problems: list[OptionProblem] = []
     for path, strict in _list_secret_paths(kind):
+        if path and isinstance(data, dict) and path[0] not in data:  # most options are left out
+            continue
         plain = _replace_at_path(plain, path, "", functools.partial(_substitute_secret, strict, secret, problems))
     return plain, problems
 

@@ -6,8 +6,9 @@ that fails, a second one with `TRY` finds the rows. The few errors that `TRY` do
 
 import contextlib
 import datetime as dt
+import functools
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import duckdb
@@ -67,6 +68,10 @@ class _Query(NamedTuple):
 
     signature: Signature
     expressions: list[BoundExpression]
+
+
+_bound_queries: dict[Hashable, _Query | str] = {}
+"""For all runs in the process. Binding takes several queries, and so costs a small task more than its rows do."""
 
 
 class Evaluator:
@@ -237,6 +242,23 @@ class Evaluator:
                 yield tuple(guessed if index in places else kind for index, kind in enumerate(signature))
 
     def _bind_expressions(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
+        key = self._binding_key, signature
+        query = _bound_queries.get(key)
+        if query is None:
+            query = self._build_query(cursor, signature)
+            if len(_bound_queries) >= MAX_SIGNATURES:
+                _bound_queries.clear()
+            _bound_queries[key] = query
+        return query
+
+    @functools.cached_property
+    def _binding_key(self) -> Hashable:
+        """All that a query depends on, besides its signature. Its SQL has the start of the run as a constant."""
+        reads_clock = any(expression.reads_clock for expression in self._expressions)
+        trees = repr([(expression.label, expression.tree) for expression in self._expressions])
+        return trees, tuple(self.inputs), self._are_conditions, self._time_zone, self._now if reads_clock else None
+
+    def _build_query(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
         cursor.register(TABLE, ArrowStream(_build_table([pa.nulls(0)] * len(signature), signature, 0)))
         binder = ExpressionBinder(cursor, self.inputs, self._now)
         bound = []

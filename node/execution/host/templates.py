@@ -1,0 +1,86 @@
+"""Keeps what the small tasks of a tenant have in common, so that a process works it out once.
+
+Each part of a template is derived from one input alone: a version of a connection, or the sections of a task that name
+fields. Each job presents that input as it is now, so no part is ever out of date. No template holds a decision: each
+job checks its own rights, the hosts of its secrets and its own URL, and gets options of its own, which its plugins may
+change.
+
+Invariant: tenants share no template, and a job changes none.
+"""
+
+import uuid
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from typing import Generic, TypeVar
+
+import msgspec
+
+from collect_node.schema.spec import TaskSpec
+from node.execution.host.binding import TaskNames
+from node.spec import connections
+from plugins.registry import PluginRegistry
+
+T = TypeVar("T")
+
+MAX_TEMPLATES = 128
+"""Of each kind, in one process."""
+
+
+class ConnectionTemplate:
+    """One version of a connection, as the options of a plugin need it.
+
+    Attributes:
+        options: Its options, with `{secret = NAME}` in the place of each credential.
+        credentials: The value for each such NAME.
+        secrets: All forms of these values, each with the hosts of the connection.
+
+    """
+
+    def __init__(self, connection: connections.Connection) -> None:
+        self.connection = connection
+        self.credentials: dict[str, str] = {}
+        self.options = connections.build_options(connection, self._name_credential)
+
+        hosts = tuple(host for host, _ in connections.list_endpoints(connection.spec))
+        self.secrets = {
+            form: hosts for value in self.credentials.values() for form in connections.iter_credential_forms(value)
+        }
+
+    def _name_credential(self, value: str) -> str:
+        name = uuid.uuid4().hex  # no task can guess this name
+        self.credentials[name] = value
+        return name
+
+
+class _LruCache(Generic[T]):
+    def __init__(self) -> None:
+        self._values = OrderedDict[Hashable, T]()
+
+    def ensure_value(self, key: Hashable, build: Callable[[], T]) -> T:
+        if key in self._values:
+            self._values.move_to_end(key)
+            return self._values[key]
+
+        value = self._values[key] = build()
+        if len(self._values) > MAX_TEMPLATES:
+            self._values.popitem(last=False)
+        return value
+
+
+class Templates:
+    """The most recently used templates of one process."""
+
+    def __init__(self) -> None:
+        self._connections = _LruCache[ConnectionTemplate]()
+        self._names = _LruCache[TaskNames]()
+
+    def ensure_connection(self, tenant: str, connection: connections.Connection) -> ConnectionTemplate:
+        key = tenant, msgspec.json.encode(connection)
+        return self._connections.ensure_value(key, lambda: ConnectionTemplate(connection))
+
+    def ensure_names(self, tenant: str, spec: TaskSpec, registry: PluginRegistry) -> TaskNames:
+        """Return what the task says about fields. Raises CollectError if a transform is unknown or invalid."""
+        source = registry.get_source(spec.source["plugin"])
+        # The sections are compared as text, because Python treats 1, 1.0 and true as equal.
+        key = tenant, source, msgspec.json.encode((spec.transform, spec.streams, spec.sink))
+        return self._names.ensure_value(key, lambda: TaskNames(spec, registry))
