@@ -7,6 +7,7 @@ has one ASCII form, an IPv4 address as four decimal numbers, and an IPv6 address
 """
 
 import contextlib
+import functools
 import ipaddress
 import re
 import unicodedata
@@ -45,6 +46,11 @@ def normalize_host(host: str, *, http: bool = False) -> str:
     """
     if len(host.removesuffix(".")) > MAX_NAME_LENGTH:  # encoding an international name takes quadratic time
         raise InvalidHost(host)
+    return _normalize_short_host(host, http=http)
+
+
+@functools.lru_cache(maxsize=1024)  # each request checks its host several times
+def _normalize_short_host(host: str, *, http: bool) -> str:
     with contextlib.suppress(ValueError):
         if "%" not in host:
             return str(ipaddress.ip_address(host))
@@ -75,7 +81,7 @@ def parse_hosts(address: str) -> list[str]:
     assert authority is not None
     http = (authority[1] or "").lower() in ("http", "https")
     user, _, servers = authority[2].rpartition("@")
-    if not _USER.fullmatch(user) or _hides_delimiter(user):
+    if user and (not _USER.fullmatch(user) or _hides_delimiter(user)):
         raise InvalidHost(f"…@{servers}")  # the user may come with a password
 
     hosts = []
@@ -98,6 +104,8 @@ def has_parent_segment(path: str) -> bool:
 
     They decode `%2e` once or several times, drop tabs and line breaks, take a backslash for a slash, or ignore `;x`.
     """
+    if "%" not in path and "." not in path:
+        return False
     for _ in range(MAX_DECODINGS):
         path = unquote(path)
     return _PARENT_SEGMENT.search(re.sub(r"[\t\r\n]", "", path)) is not None or unquote(path) != path

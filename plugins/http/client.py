@@ -1,6 +1,7 @@
 """Sends the requests of one plugin instance: authenticates them and respects the rate limit."""
 
 import contextlib
+import functools
 import re
 from collections.abc import Callable
 from email.utils import mktime_tz, parsedate_tz
@@ -92,7 +93,12 @@ class HttpClient:
 
 
 def _read_server_time(response: HttpResponse) -> float | None:
-    date = parsedate_tz(response.headers.get("Date", ""))
+    return _parse_date(response.headers.get("Date", ""))
+
+
+@functools.lru_cache(maxsize=16)  # all responses of one second have the same date
+def _parse_date(header: str) -> float | None:
+    date = parsedate_tz(header)
     with contextlib.suppress(ValueError, OverflowError):
         if date is not None and 1970 < date[0] < 9999:
             return mktime_tz(date) + 1  # the header has whole seconds

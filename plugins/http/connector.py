@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import ipaddress
 import socket
 import ssl
@@ -26,6 +27,7 @@ READ_TIMEOUT = 600.0
 MAX_HEADER_BYTES = 64 << 10
 """Bytes of one response header. The Content-Security-Policy of a large site exceeds aiohttp's default of 8 KB."""
 
+_NO_TIMEOUT = aiohttp.ClientTimeout()
 _request_timer: ContextVar[asyncio.Timeout | None] = ContextVar("request_timer", default=None)
 
 
@@ -110,6 +112,11 @@ def open_session(rules: NetworkRules, connections_per_host: int, *, connections:
         enable_keepalive(sock)
         return sock
 
+    @functools.lru_cache(maxsize=64)  # rules never change, and a refusal is not cached
+    def check_literal_address(own_rules: NetworkRules, host: str) -> None:
+        with contextlib.suppress(ValueError):
+            own_rules.check_address(host, str(ipaddress.ip_address(host)))
+
     async def apply_proxy(request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
         require_valid_host(request.url.raw_host or "")
         await rules.check_request(request.url)
@@ -119,8 +126,7 @@ def open_session(rules: NetworkRules, connections_per_host: int, *, connections:
         host = request.url.host or ""
         own_rules = rules.get_endpoint_rules(request.url.raw_host, request.url.port or 0)
         if own_rules is not rules:  # the socket of a literal address does not know the host for which it is opened
-            with contextlib.suppress(ValueError):
-                own_rules.check_address(host, str(ipaddress.ip_address(host)))
+            check_literal_address(own_rules, host)
         if (proxy := own_rules.find_proxy(host)) is not None:
             request.update_proxy(URL(proxy), None, None)
         return await handler(request)
@@ -159,7 +165,7 @@ async def open_response(
         with contextlib.suppress(RuntimeError):  # it has expired, or the caller has left
             timer.reschedule(None)
 
-    limits = aiohttp.ClientTimeout(sock_connect=seconds, sock_read=seconds) if is_large else aiohttp.ClientTimeout()
+    limits = aiohttp.ClientTimeout(sock_connect=seconds, sock_read=seconds) if is_large else _NO_TIMEOUT
     async with asyncio.timeout(None if is_large else seconds) as timer:
         token = _request_timer.set(timer)
         try:

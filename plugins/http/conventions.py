@@ -89,7 +89,7 @@ def looks_full(response: HttpResponse, content: PageContent, envelope: Envelope)
     """Check whether a response that says nothing of further pages has just as many rows as a page would."""
     # `Accept-Ranges` alone does not mark a file: caches and some frameworks add it to every response.
     is_file = response.headers.get("Accept-Ranges") == "bytes" and "Last-Modified" in response.headers
-    if is_file or response.format != "json" or envelope.is_complete or content.count < 2:
+    if is_file or content.count < 2 or response.format != "json" or envelope.is_complete:
         return False
 
     sizes = {

@@ -9,6 +9,7 @@ must not see: secrets that are bound to hosts, and tokens that were obtained wit
 """
 
 import dataclasses
+import functools
 from collections.abc import Iterable
 
 from multidict import CIMultiDict
@@ -18,6 +19,9 @@ from collect_node.plugin import PluginContext
 from plugins.http.fetch import HttpResponse
 from plugins.shared.options.decoding import MASK
 from plugins.shared.options.masking import MIN_LENGTH, MIN_LENGTH_IN_DATA, mask_text, may_contain_secret
+
+_mask_header = functools.lru_cache(maxsize=128)(mask_text)
+"""Most headers are the same in each response of a server."""
 
 
 class EchoFilter:
@@ -56,7 +60,7 @@ class EchoFilter:
             body=body,
             reason=mask_text(response.reason, values),
             url=_mask_url(response.url, values),
-            headers=CIMultiDict((name, mask_text(text, values)) for name, text in response.headers.items()),
+            headers=CIMultiDict((name, _mask_header(text, values)) for name, text in response.headers.items()),
             links={relation: _mask_url(url, values) for relation, url in response.links.items()},
         )
 

@@ -23,6 +23,8 @@ from plugins.http.selector import Selector, is_truthy
 
 MAX_CERTAIN_DISTANCE = 2
 """The most objects between a certain hint and the path to the records. Objects such as `meta` do not count."""
+MAX_HEADER_NAME_LENGTH = 100
+"""Characters of a header's name that are classified."""
 
 
 class Kind(Enum):
@@ -117,6 +119,9 @@ class _Place(NamedTuple):
     is_business: bool = False
 
 
+_HEADERS = _Place("header:", {}, is_paging=True)
+
+
 class Envelope:
     """The hints of one response. `cursor_holder`: the object in which the option `next` looks for its value."""
 
@@ -136,7 +141,7 @@ class Envelope:
                 self.numbers |= {key: value for key, value in place.fields.items() if type(value) is int}
 
         # A parameter that the response repeats, such as `count=50` for the page size, says nothing about the data.
-        sent = _list_parameters(response)
+        sent = _list_parameters(response) if hints else set()
         hints = [hint for hint in hints if hint.certain or not _is_echo(hint, sent)]
         self._hints = [hint for hint in hints if not _is_sum_of_amounts(hint, content.items)]
 
@@ -152,6 +157,8 @@ class Envelope:
 
     def find_promise(self) -> Hint | None:
         """Return a flag or a count which says that rows follow a first page."""
+        if not self._hints:
+            return None
         flag = self.find_flag(Kind.MORE) or self.find_flag(Kind.TRUNCATED)
         return flag or self.find_total(above=self._count) or self.find_page_count(above=1)
 
@@ -170,6 +177,8 @@ class Envelope:
 
     def find_flag(self, kind: Kind) -> Hint | None:
         """Return a flag of this kind that is true. It is uncertain if another flag says that no page follows."""
+        if not self._hints:
+            return None
         flags = self._select_hints(kind)
         flag = next((hint for hint in flags if hint.value), None)
         if flag is not None and kind is Kind.MORE and not all(hint.value for hint in flags):
@@ -178,17 +187,21 @@ class Envelope:
 
     def find_total(self, *, above: int) -> Hint | None:
         """Return a total that is above this number of records."""
+        if not self._hints:
+            return None
         totals = (hint for hint in self._select_hints(Kind.TOTAL) if hint.certain or not self.is_last_page)
         return next((hint for hint in totals if hint.value > above), None)
 
     def find_page_count(self, *, above: int) -> Hint | None:
         """Return a page count that is above this number of pages."""
-        if self.is_last_page:
+        if not self._hints or self.is_last_page:
             return None
         return next((hint for hint in self._select_hints(Kind.PAGES) if hint.value > above), None)
 
     def find_token(self) -> Hint | None:
         """Return a token for the next page, unless other hints show that the last page has one too."""
+        if not self._hints:
+            return None
         flags = {hint.value for hint in self._select_hints(Kind.MORE)}
         token = next((hint for hint in self._select_hints(Kind.TOKEN) if hint.value), None)
         if token is None or flags == {False}:
@@ -434,13 +447,19 @@ def _read_headers(response: HttpResponse, count: int) -> Iterator[Hint]:
     if match := _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", "")):
         yield Hint(Kind.TOTAL, "header:Content-Range", int(match[1]), certain=True)
 
-    place = _Place("header:", {}, is_paging=True)
     for header, text in response.headers.items():
-        name = normalize_name(_HEADER_PREFIX.sub("", header))
-        for kind, certain in classify_name(name, ""):
-            hint = _read_value(Hint(kind, place.prefix + header, text, certain))
-            if hint is not None and not _means_something_else(hint, name, place, count):
+        name, kinds = _classify_header(header[:MAX_HEADER_NAME_LENGTH])
+        for kind, certain in kinds:
+            hint = _read_value(Hint(kind, _HEADERS.prefix + header, text, certain))
+            if hint is not None and not _means_something_else(hint, name, _HEADERS, count):
                 yield hint
+
+
+@functools.lru_cache(maxsize=1024)
+def _classify_header(header: str) -> tuple[str, tuple[tuple[Kind, bool], ...]]:
+    """Return the normalized name of a header, and what `classify_name` says of it."""
+    name = normalize_name(_HEADER_PREFIX.sub("", header))
+    return name, classify_name(name, "")
 
 
 def _list_parameters(response: HttpResponse) -> set[tuple[str, str]]:

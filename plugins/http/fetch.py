@@ -322,6 +322,8 @@ def is_same_origin(url: URL, other: URL) -> bool:
 
     They may if host and port are the same, or if the same host switches from HTTP to HTTPS on the default ports.
     """
+    if (url.scheme, url.raw_authority) == (other.scheme, other.raw_authority):
+        return True
     if url.host != other.host:
         return False
     upgraded = (url.scheme, other.scheme) == ("http", "https") and url.is_default_port()

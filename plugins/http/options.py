@@ -100,7 +100,8 @@ class Endpoint(PluginOptions, kw_only=True):
                     "params", f"{name} is not a plain value", allowed="text, numbers, booleans, lists of them"
                 )
         for field in ("url", "params", "headers", "body"):
-            if (fault := find_misspelling(getattr(self, field))) is not None:
+            template = getattr(self, field)
+            if template and (fault := find_misspelling(template)):
                 raise InvalidOption(field, fault, remedy="see the placeholders in docs/plugins/http.md")
         for field in ("records", "next", "has_more"):
             check_selector(field, getattr(self, field))

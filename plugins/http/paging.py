@@ -104,10 +104,15 @@ class RepeatGuard:
         self._repeats = 0
 
     def check_rows(self, rows: list[Any]) -> None:
+        if len(rows) < 2:  # such a page is never counted as a repeat
+            self._checksum = None
+            self._repeats = 0
+            return
+
         identities = identify_rows(rows[:CHECKSUM_RECORDS])
         checksum = _compute_checksum(identities)
         # Where the rows of one page are equal, as with a single column, equal pages are no fault.
-        are_distinct = len(identities) > 1 and len(set(identities)) == len(identities)
+        are_distinct = len(set(identities)) == len(identities)
         self._repeats = self._repeats + 1 if are_distinct and checksum == self._checksum else 0
         self._checksum = checksum
         if self._repeats >= MAX_REPEATED_PAGES:

@@ -11,6 +11,7 @@ the next run, which is only safe if their times have a zone and can be compared 
 The same goes for records whose time lies ahead of the API's clock, even in a run of one page.
 """
 
+import functools
 import itertools
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
@@ -154,4 +155,9 @@ class TimeFilter:
 
 
 def format_timestamp(seconds: float) -> str:
+    return _format_second(int(seconds // 1))
+
+
+@functools.lru_cache(maxsize=16)  # each task asks for the present time, several times
+def _format_second(seconds: int) -> str:
     return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

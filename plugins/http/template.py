@@ -19,7 +19,6 @@ from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.times import EPOCH
 from plugins.http.urls import SAFE_IN_SEGMENT
 from plugins.shared.options.decoding import find_nearest_name
-from plugins.shared.options.texts import walk_texts
 from plugins.shared.records.formats import EPOCHS, compile_layout
 
 PLACEHOLDER_NAMES = ("cursor", "now", "offset", "page", "parent", "record", "records", "since", "token", "until")
@@ -38,7 +37,23 @@ _URL_PLACEHOLDER = re.compile(r"(=\w*\{[\w\s,]*\{[^&]*)|\{[^{}]*\}")
 
 def find_placeholders(template: Any) -> dict[str, str | None]:
     """Return the placeholders in a text, or in all texts of a JSON value, with their formats."""
-    return {match[1]: match[2] for _, text in walk_texts(template) for match in _PLACEHOLDER.finditer(text)}
+    return {match[1]: match[2] for text in _list_braced_texts(template) for match in _PLACEHOLDER.finditer(text)}
+
+
+def _list_braced_texts(template: Any) -> list[str]:
+    """List the texts of a JSON value that may hold a placeholder. Most requests have none."""
+    values = template if isinstance(template, list) else [template]
+    if isinstance(template, dict):
+        values = list(template.values())
+
+    texts = []
+    for value in values:
+        if isinstance(value, str):
+            if "{" in value:
+                texts.append(value)
+        elif value and isinstance(value, (dict, list)):
+            texts += _list_braced_texts(value)
+    return texts
 
 
 def escape_text(text: str) -> str:
@@ -53,14 +68,14 @@ def is_time_format(form: str) -> bool:
 
 def find_unknown_formats(template: Any) -> Iterator[str]:
     """Yield the placeholders whose format is neither a first value nor the format of a time."""
-    for match in (match for _, text in walk_texts(template) for match in _PLACEHOLDER.finditer(text)):
+    for match in (match for text in _list_braced_texts(template) for match in _PLACEHOLDER.finditer(text)):
         if match[2] and match[1] not in PAGING_PLACEHOLDERS and not is_time_format(match[2]):
             yield match[0]
 
 
 def find_misspelling(template: Any) -> str | None:
     """Describe a text that looks like a placeholder but is not one, or return None if there is no such text."""
-    for _, text in walk_texts(template):
+    for text in _list_braced_texts(template):
         match = _LOOKS_LIKE_PLACEHOLDER.fullmatch(text)
         if match and not _PLACEHOLDER.fullmatch(text):
             near = find_nearest_name(match[1], PLACEHOLDER_NAMES)
@@ -70,6 +85,8 @@ def find_misspelling(template: Any) -> str | None:
 
 def find_unknown_placeholder(url: str) -> str | None:
     """Describe a text in a URL that looks like a placeholder but is not one. Returns None if there is none."""
+    if "{" not in url:
+        return None
     parts = [match[0] for match in _URL_PLACEHOLDER.finditer(url) if not match[1]]
     return find_misspelling(parts)
 
@@ -81,6 +98,8 @@ def render_template(template: Any, values: TemplateValues) -> Any:
     out of lists and tables.
     """
     if isinstance(template, str):
+        if "{" not in template:
+            return template
         whole = _PLACEHOLDER.fullmatch(template)
         return _format_value(whole, values) if whole else _render_text(template, values, str)
 
@@ -96,6 +115,8 @@ def render_template(template: Any, values: TemplateValues) -> Any:
 
 def render_url(template: str, values: TemplateValues) -> str:
     """Render a URL. Values are escaped, except one at the very start, which is the URL of another resource."""
+    if "{" not in template:
+        return template
     template = _omit_unset_params(template, values)
     start = _PLACEHOLDER.match(template)
     first = "" if start is None else to_text(_format_value(start, values))

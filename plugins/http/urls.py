@@ -18,10 +18,16 @@ SAFE_IN_SEGMENT = ":@!$'()*,"
 _SAFE_IN_PARAM = SAFE_IN_SEGMENT + "/?"
 _SAFE_IN_URL = _SAFE_IN_PARAM + "%&+;="
 _STRAY_PERCENT = re.compile(r"%(?![0-9A-Fa-f]{2})")
+_PLAIN_URL = re.compile(
+    r"(?P<origin>https?://[\w.:-]+)(?P<path>(?:/[\w~-][\w.~-]*)+/?)(?:\?(?P<query>[\w.~=&,:-]*))?", re.ASCII
+)
+"""A URL without a sign to escape, and without the segments `.` and `..`."""
 
 
 def parse_url(text: str) -> URL:
     """Parse a URL that the user wrote, and escape only what RFC 3986 does not allow there. Raises ValueError."""
+    if plain := _PLAIN_URL.fullmatch(text):  # only its origin needs a check, which yarl remembers
+        return _build_url(URL(plain["origin"]), path=plain["path"], query=plain["query"] or "")
     return _parse_reference(text, safe=_SAFE_IN_URL)
 
 
@@ -42,6 +48,8 @@ def add_params(url: URL, params: Params) -> URL:
 def set_params(url: URL, params: Params) -> URL:
     """Append parameters to the query, and remove the earlier ones of the same names."""
     params = list(params)
+    if not (params or url.raw_query_string or url.raw_fragment):
+        return url
     names = {name for name, _ in params}
     return add_params(remove_params(url, lambda name, _: name in names), params)
 
