@@ -22,6 +22,8 @@ T = TypeVar("T")
 
 TURN_SECONDS = 0.004
 """Seconds that jobs may run before the event loop handles other callbacks; several jobs in a row stay under 10 ms."""
+MIN_CROWD = 10
+"""Pipelines in one event loop, from which on it pays to run each of their first steps together."""
 
 
 class StopReason(enum.Enum):
@@ -125,12 +127,27 @@ class TimeSlice:
     more time per round than one.
     """
 
-    __slots__ = ("_clock", "_started", "_waiters")
+    __slots__ = ("_clock", "_started", "_waiters", "pipelines")
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._started = clock()
         self._waiters: deque[asyncio.Future[None]] = deque()
+        self.pipelines = 0
+        """The pipelines that are running or waiting."""
+
+    @property
+    def is_crowded(self) -> bool:
+        return self.pipelines >= MIN_CROWD
+
+    async def keep_in_step(self) -> None:
+        """Let the other jobs finish the step that this one has finished, if there are many.
+
+        A small job runs much code once. If many jobs run each part in a row, it stays in the caches of the processor,
+        and their commits form one group.
+        """
+        if self.is_crowded:
+            await asyncio.sleep(0)
 
     def is_over(self) -> bool:
         return self._clock() - self._started > TURN_SECONDS

@@ -89,6 +89,13 @@ class Pipeline:
 
     async def run(self) -> None:
         """Run until the source ends or the job must stop. Raises the errors of plugins."""
+        self._host.turn.pipelines += 1
+        try:
+            await self._run_attempts()
+        finally:
+            self._host.turn.pipelines -= 1
+
+    async def _run_attempts(self) -> None:
         for stage in self._stages:
             await stage.start()
         stuck: list[Position] | None = None
@@ -146,6 +153,7 @@ class Pipeline:
         self.progress.on_sinks_opened(self._sinks.opened_at)
         for stage in self._stages:
             await stage.open()
+        await self._host.turn.keep_in_step()
         while True:
             await self._read_source(self._find_start_position())
             if not self._exhausted:
@@ -181,15 +189,21 @@ class Pipeline:
         for stage in self._stages:
             context = stage.prepare_source(context)
         self._may_flush = context.changes.whole_transactions
+        await self._host.turn.keep_in_step()
         stream = source.collect(context)
         read_next = functools.partial(read_batch, stream)
         for stage in self._stages:
             read_next = functools.partial(stage.read, read_next)
 
+        is_first = True
         try:
             while (batch := await self._fetch_batch(read_next)) is not None:
+                if is_first:
+                    await self._host.turn.keep_in_step()
                 await self._process_batch(batch)
                 del batch  # free it before the next one is read
+                await self._share_loop(is_first_batch=is_first)
+                is_first = False
         finally:
             await close_stream(stream)
 
@@ -262,8 +276,13 @@ class Pipeline:
             self.progress.report_if_due(now)
 
         self.progress.record_stage_time("sinks")
-        if self._host.turn.is_over():
-            await self._host.turn.yield_turn()
+
+    async def _share_loop(self, *, is_first_batch: bool) -> None:
+        turn = self._host.turn
+        if is_first_batch and turn.is_crowded:  # the job may be small, and others have used up the turn
+            await turn.keep_in_step()
+        elif turn.is_over():
+            await turn.yield_turn()
 
     def _is_commit_due(self, now: float) -> bool:
         cadence = self.progress.cadence
