@@ -173,6 +173,7 @@ class RunCommit:
         to: Its end, as `Sink.commit` would get it.
         run: The run, as `Sink.publish` would get it.
         after: Earlier commits of its group. It must be declined if one of them is.
+        is_full: The task reads all rows in each run.
         needs_fingerprint: Whether `build_identity` needs what `compute_fingerprint` would return afterwards.
         accepts_history: Takes the sink's history, and whether it has lost published rows. False: decline the run.
         build_identity: Takes the fingerprint or "", and returns the text for `Verifiable.write_identity`.
@@ -186,6 +187,7 @@ class RunCommit:
     to: Checkpoint
     run: RunSummary
     after: Sequence["RunCommit"] = ()
+    is_full: bool = False
     needs_fingerprint: bool
     accepts_history: Callable[[SinkHistory, bool], bool]
     build_identity: Callable[[str], str]

@@ -392,6 +392,7 @@ class DeferredSinks(ShardSinks):
                 batches=[sink.cipher.encrypt_batch(batch) for batch, _ in self._held or ()],
                 to=sink.cipher.encrypt_checkpoint(to),
                 run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, end)),
+                is_full=plugins.facts.job.mode == "full",
                 needs_fingerprint=needs_fingerprint(plugins.facts, 0),
                 accepts_history=functools.partial(accepts_history, plugins),
                 build_identity=functools.partial(encode_published_identity, plugins, 0),

@@ -83,7 +83,7 @@ class WriteKind(enum.Enum):
 
     ADD = "append or upsert them"
     REPLACE = "delete the earlier rows first"
-    JOIN = "upsert them into a table of other tasks, and leave a `CompactState`"
+    JOIN = "append or upsert them into a table of other tasks, and leave a `CompactState`"
 
 
 def choose_write_kind(commit: RunCommit, state: StoredState, columns: Collection[str], rows: int) -> WriteKind | None:
@@ -157,7 +157,8 @@ def _get_on_delete(commit: RunCommit) -> OnDelete:
 def _is_joining(commit: RunCommit, state: StoredState) -> bool:
     """Check whether this is a task's first run, a full one without a cursor, into a table that other tasks fill."""
     is_new = not (state.history.identity or state.published or state.claims or commit.run.bookmark)
-    return is_new and state.has_other_writer and commit.run.replaces and commit.to.max_cursor is None
+    reads_all = commit.run.replaces or (commit.is_full and commit.shard.mode == "append")
+    return is_new and state.has_other_writer and reads_all and commit.to.max_cursor is None
 
 
 def _get_state_key(commit: RunCommit) -> StateKey:
@@ -705,7 +706,8 @@ def _describe_shape(commit: RunCommit) -> Hashable:
     """Return what is equal for the runs whose records one writer can take together."""
     fields = frozenset(field for batch in commit.batches for field in list_batch_fields(batch))
     schemas = frozenset((batch.schema, bool(batch.records)) for batch in commit.batches)
-    return commit.plugin.options.table, fields, schemas, commit.shard.reports_deletes, *commit.run.key
+    shard = commit.shard
+    return commit.plugin.options.table, fields, schemas, shard.reports_deletes, shard.mode, *shard.key
 
 
 def _add_state(stored: StoredStates, load: _Load, commit: RunCommit, identity: str, rows: int) -> None:

@@ -3,7 +3,7 @@
 A sink table is *settled* if no run has unpublished state there, which includes a sink table that is new. All others are
 left out, because a run that has begun must continue in the steps of `plugins.sql.writing.sink`.
 
-Most tasks that upsert into a shared table run only once. Such a task stores a `CompactState` in the place of its
+Most tasks that write into a shared table run only once. Such a task stores a `CompactState` in the place of its
 identity, which stands for a dozen rows. These are written when the task returns: to repeat a run whose report was
 lost, to run again, or to erase records. It is never deleted, because the database cannot know that the mesh has
 recorded the run.
@@ -53,7 +53,7 @@ COMPACT_TASKS = "(several tasks)"
 
 
 class CompactState(msgspec.Struct, frozen=True, array_like=True):
-    """The state after a first upsert. `shards`: the position and the records of each. `fields`: the written columns."""
+    """The state after a first run. `shards`: the position and the records of each. `fields`: the written columns."""
 
     identity: str
     generation: int

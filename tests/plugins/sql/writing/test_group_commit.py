@@ -254,6 +254,37 @@ async def append_run(worker: Worker, number: int, page: list[Record]) -> JobRepo
     return await worker.run("a", page, sink=sink, key=JobKey("a", runs[-1], "solo", "0"), past=past, replaces=False)
 
 
+async def test_tasks_that_append_share_a_transaction_and_store_each_row_once(worker: Worker) -> None:
+    worker.session.run("CREATE TABLE log (id bigint CHECK (id > 0))")
+    sink = {"table": "log", "mode": "append", "key": []}
+    pages: dict[str, list[Record]] = {f"t{number:02}": [{"id": number}] * 2 for number in range(1, 41)}
+    pages["bad"] = [{"id": 99}, {"id": -1}]
+    await worker.run("t00", [{"id": 100}], sink=sink)
+
+    for _ in range(2):  # the reports of the first round are lost
+        reports = await asyncio.gather(*(worker.run(task, page, sink=sink) for task, page in pages.items()))
+        assert list(map(count_stored, reports)) == [2] * 40 + [1]
+        expected = sorted([*range(1, 41), *range(1, 41), 99, 100])
+        assert worker.select("SELECT id FROM log") == [(number,) for number in expected]
+
+    await asyncio.gather(*(worker.run(f"u{number:02}", [{"id": 200}], sink=sink) for number in range(20)))
+    assert worker.list_receipts() == [f"u{number:02}" for number in range(20)]
+
+    # A later run of such a task adds its rows, and keeps all others.
+    key = JobKey("u00", "2030-01-01T00:00:00Z", "solo", "0")
+    later = await worker.run("u00", [{"id": 200}], sink=sink, key=key, past=TaskPast((1,), "a", FIRST_RUN, FIRST_RUN))
+    assert count_stored(later) == 1
+    assert worker.select("SELECT count(*) FROM log") == [(len(expected) + 21,)]
+
+
+async def test_a_dropped_table_is_created_again(worker: Worker) -> None:
+    for start in (10, 20):
+        reports = await asyncio.gather(*(worker.run(f"t{n}", [{"id": n}]) for n in range(start, start + 5)))
+        assert list(map(count_stored, reports)) == [1] * 5
+        assert worker.select("SELECT id FROM items WHERE id > 0") == [(n,) for n in range(start, start + 5)]
+        worker.session.run("DROP TABLE items")
+
+
 async def test_a_run_with_one_commit_needs_no_staging(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the runs that add a column or have a refused row are published separately."""
     published, publish = list[str](), SqlSink.publish
