@@ -135,9 +135,18 @@ class Budget(Protocol):
 
 
 class Permit(msgspec.Struct):
-    """Allows one request. Set `outcome` to the seconds that it took, and whether the target was overloaded."""
+    """Allows one request. Set its attributes before the permit is released.
+
+    Attributes:
+        outcome: The seconds that the request took, and whether the target was overloaded.
+        is_rate_limited: The response reported a rate limit. This closes the key for all tasks that share it.
+        retry_after: The seconds until that limit ends, or None if the response did not say.
+
+    """
 
     outcome: tuple[float, bool] | None = None
+    is_rate_limited: bool = False
+    retry_after: float | None = None
 
 
 class Network(Protocol):

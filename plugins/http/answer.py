@@ -8,6 +8,8 @@ The rules of the task come first, then the defaults:
     other 4xx                           an error. Some APIs report a limit with 403; the body then says so
     200 with `success: false`           an error, if it comes without records
     200 with `errors` of GraphQL        an error, also beside records
+
+A wait for a rate limit is raised as `RateLimited`. A 202, a 503 and a rule for any status but 429 are not rate limits.
 """
 
 import re
@@ -25,6 +27,7 @@ from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.remedies import Phrase
 from plugins.http.fetch import HttpResponse
 from plugins.http.selector import Selector, is_truthy
+from plugins.http.session import RateLimited
 
 MAX_WAIT_SECONDS = 86_400.0
 """A longer wait is shortened to one day, and after a day without progress a rate limit fails the run."""
@@ -102,7 +105,16 @@ def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now
         after = parse_retry_after(Selector(after).extract_value(response), now)
     elif after is None and action == "wait":
         after = parse_retry_after(_get_first_header(response.headers, _RESET_HEADERS), now)
+
+    # A rule may only say how long a 429 lasts. For other statuses, it replaces the default meaning.
+    is_rate_limit = _reports_rate_limit(response) if rule is None else response.status == 429
+    if action == "wait" and is_rate_limit:
+        raise build_rate_limit_error(response, after)
     raise build_response_error(response, action, after)
+
+
+def build_rate_limit_error(response: HttpResponse, after: float | None = None) -> RateLimited:
+    return RateLimited(response.summary, after=after, give_up_after=MAX_WAIT_SECONDS, code=f"http-{response.status}")
 
 
 def build_response_error(response: HttpResponse, action: Action, after: float | None = None) -> CollectError:
@@ -123,12 +135,19 @@ def _classify_without_rules(response: HttpResponse) -> Action:
         return "wait"
     if status < 300:
         return "accept"
-    if status == 429 or "Retry-After" in headers:
+    if _reports_rate_limit(response) or "Retry-After" in headers:
         return "wait"
     if status >= 500 or status in (408, 425):
         return "retry"
-    limited = _get_first_header(headers, _REMAINING_HEADERS) == "0" or RATE_LIMIT_PATTERN.search(response.excerpt)
-    return "wait" if status == 403 and limited else "fail"
+    return "fail"
+
+
+def _reports_rate_limit(response: HttpResponse) -> bool:
+    """Check for a 429, or for a 403 whose headers or body name a limit."""
+    if response.status != 403:
+        return response.status == 429
+    is_quota_empty = _get_first_header(response.headers, _REMAINING_HEADERS) == "0"
+    return is_quota_empty or "Retry-After" in response.headers or bool(RATE_LIMIT_PATTERN.search(response.excerpt))
 
 
 def parse_retry_after(value: Any, now: float) -> float | None:

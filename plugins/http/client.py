@@ -8,15 +8,19 @@ from email.utils import mktime_tz, parsedate_tz
 
 from yarl import URL
 
-from collect_node.plugin import PluginContext
+from collect_node.plugin import CollectError, PluginContext
 from plugins.http import cached
+from plugins.http.answer import classify_response
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import HttpRequest, HttpResponse, fetch_response, limit_response_size
-from plugins.http.session import require_session, throttle_request
+from plugins.http.session import RateLimited, require_session, throttle_request
 from plugins.http.sign_in import Auth, Credentials, get_auth_session
 from plugins.shared.options.masking import mask_text
 
 _PLAIN_PATH = re.compile(r"[\w.:-]*")
+
+ResponseCheck = Callable[[HttpResponse], object]
+"""Raises RateLimited if a response reports a rate limit. Its result and its other `CollectError`s are ignored."""
 
 
 class HttpClient:
@@ -28,17 +32,23 @@ class HttpClient:
         self.server_time: float | None = None
         """The server's clock at its last response, in seconds since 1970, rounded up. None if it did not tell."""
 
-    async def send_request(self, build_request: Callable[[Credentials | None], HttpRequest]) -> HttpResponse:
-        """Build the request with the current credentials and send it. After a 401, sign in again and retry."""
+    async def send_request(
+        self, build_request: Callable[[Credentials | None], HttpRequest], check: ResponseCheck | None = None
+    ) -> HttpResponse:
+        """Build the request with the current credentials and send it. After a 401, sign in again and retry.
+
+        A response that reports a rate limit closes the task's `rate_key`, and is returned like any other. `check`
+        recognises such a response; by default its status decides.
+        """
         session = self._session
         if session is None:
-            return await self._fetch_masked_response(build_request(None), None)
+            return await self._fetch_masked_response(build_request(None), None, check)
 
         credentials = None
         renewals = 0
         while True:
             credentials = await session.get_credentials(self._send_sign_in, self.context, refused=credentials)
-            response = await self._fetch_masked_response(build_request(credentials), credentials)
+            response = await self._fetch_masked_response(build_request(credentials), credentials, check)
             if response.status != 401 or renewals >= session.max_renewals:
                 return response
             renewals += 1
@@ -53,8 +63,10 @@ class HttpClient:
         if url and context.http and not getattr(context.network, "proxy", ""):
             await prewarm_connection(context.http(), url)
 
-    async def _fetch_masked_response(self, request: HttpRequest, credentials: Credentials | None) -> HttpResponse:
-        send = self._send_throttled_request
+    async def _fetch_masked_response(
+        self, request: HttpRequest, credentials: Credentials | None, check: ResponseCheck | None
+    ) -> HttpResponse:
+        send = functools.partial(self._send_throttled_request, check=check)
         if request.cache is None:
             response = await send(request)
         else:
@@ -81,15 +93,28 @@ class HttpClient:
             return response
         return await self._echoes.mask_response(response)
 
-    async def _send_throttled_request(self, request: HttpRequest) -> HttpResponse:
+    async def _send_throttled_request(self, request: HttpRequest, check: ResponseCheck | None = None) -> HttpResponse:
         session = require_session(self.context)
         request = limit_response_size(request, self.context)
-        async with throttle_request(self.context) as report_status:
-            response = await fetch_response(session, request, self.context.secrets)
-            report_status(response.status)
+        with contextlib.suppress(RateLimited):  # the caller raises it again, from the masked response
+            async with throttle_request(self.context) as report_status:
+                response = await fetch_response(session, request, self.context.secrets)
+                report_status(response.status)
+                if self.context.permit is not None:
+                    self._raise_rate_limit(response, check)
         self.context.metrics.count("requests")
         self.server_time = _read_server_time(response)
         return response
+
+    def _raise_rate_limit(self, response: HttpResponse, check: ResponseCheck | None) -> None:
+        try:
+            if check is None:
+                classify_response(response, (), self.context.clock())
+            else:
+                check(response)
+        except CollectError as error:
+            if isinstance(error, RateLimited):
+                raise
 
 
 def _read_server_time(response: HttpResponse) -> float | None:

@@ -14,16 +14,19 @@ from yarl import URL
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.exact_json import to_text
-from plugins.http.answer import classify_response, find_matching_rule
+from plugins.http.answer import RATE_LIMIT_PATTERN, classify_response, find_matching_rule
 from plugins.http.cached import store_response
 from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
 from plugins.http.conventions import Convention
 from plugins.http.fetch import HttpRequest, HttpResponse, is_same_origin
+from plugins.http.graphql import find_graphql_errors
+from plugins.http.lists import choose_records
 from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.paging import PageState, Paginator
 from plugins.http.probing import Sample
 from plugins.http.records import PageContent, extract_content, split_items
+from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
 from plugins.http.template import TemplateValues, render_params, render_template, render_url
 from plugins.http.urls import parse_url, remove_params, resolve_link, set_params
@@ -137,7 +140,22 @@ class EndpointReader:
         self, endpoint: Endpoint, paging: Paginator, state: PageState, values: TemplateValues
     ) -> HttpResponse:
         values = {**values, **paging.build_placeholder_values(state)}
-        return await self._client.send_request(functools.partial(self._build_request, endpoint, state, values))
+        build_request = functools.partial(self._build_request, endpoint, state, values)
+        return await self._client.send_request(
+            build_request, functools.partial(self._check_rate_limit, first=not state)
+        )
+
+    def _check_rate_limit(self, response: HttpResponse, *, first: bool) -> None:
+        """Raise RateLimited if reading this page will. See `ResponseCheck`."""
+        rules = self._endpoint.response_actions
+        if classify_response(response, rules, self._client.context.clock()) == "ignore":
+            return
+
+        # Some APIs report a limit with status 200, in place of the records. Other pages need not be extracted twice.
+        if RATE_LIMIT_PATTERN.search(response.excerpt) or find_graphql_errors(response):
+            path = Selector(self.choices.endpoint.records or choose_records(response).get("records", ""))
+            accepted = find_matching_rule(response, rules) is not None
+            extract_content(response, path, [], first=first, accepted=accepted)
 
     def _extract_content(self, response: HttpResponse, *, first: bool) -> PageContent:
         accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
@@ -149,11 +167,11 @@ class EndpointReader:
         endpoint = add_options(self._endpoint, convention.options)
         waited = 0.0
         while True:
-            response = await self._request_page(endpoint, Paginator(endpoint), state, values)
-            if response.status == HTTPStatus.INTERNAL_SERVER_ERROR and not self._has_repeated_probe:
-                self._has_repeated_probe = True  # a transient error must not pass for an unknown parameter
-                continue
             try:
+                response = await self._request_page(endpoint, Paginator(endpoint), state, values)
+                if response.status == HTTPStatus.INTERNAL_SERVER_ERROR and not self._has_repeated_probe:
+                    self._has_repeated_probe = True  # a transient error must not pass for an unknown parameter
+                    continue
                 return self._read_sample(response)
             except Retryable as error:
                 # A retry of the shard would begin the search again, and under a tight rate limit never finish it.

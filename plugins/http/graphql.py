@@ -6,11 +6,12 @@ list `errors` beside `data` (section 7 of the specification). Such nulls must no
 
 from typing import Any
 
-from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin import CollectError, Permanent
 from collect_node.plugin.exact_json import to_text
 from collect_node.plurals import format_count
 from plugins.http.answer import MAX_WAIT_SECONDS, RATE_LIMIT_PATTERN
 from plugins.http.fetch import EXCERPT_CHARS, HttpRequest, HttpResponse
+from plugins.http.session import RateLimited
 
 _RESPONSE_KEYS = frozenset({"data", "errors", "extensions"})
 """All that the specification allows at the top of a response."""
@@ -45,7 +46,7 @@ def build_graphql_error(response: HttpResponse, errors: list[Any], *, has_rows: 
         remedy = f"run again, or leave the field out of the query. To store null for fields that fail, set {rule}"
         return Permanent(f"{message}; {remedy}", code=code)
     if RATE_LIMIT_PATTERN.search(to_text(errors)):
-        return Retryable(message, give_up_after=MAX_WAIT_SECONDS, code=code)
+        return RateLimited(message, give_up_after=MAX_WAIT_SECONDS, code=code)
     return Permanent(message, code=code)
 
 

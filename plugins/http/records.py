@@ -7,7 +7,7 @@ from typing import Any
 
 from collect_node.plugin import Permanent, Record, Rejected
 from collect_node.plurals import format_count
-from plugins.http.answer import RATE_LIMIT_PATTERN, build_response_error
+from plugins.http.answer import RATE_LIMIT_PATTERN, build_rate_limit_error, build_response_error
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import build_graphql_error, find_graphql_errors
 from plugins.http.selector import Selector
@@ -113,7 +113,9 @@ def _check_errors(response: HttpResponse, selected: Any, *, first: bool, whole: 
         if not accepted or selected is None:
             raise build_graphql_error(response, errors, has_rows=bool(selected) and not whole)
     elif _is_error_body(response.document, selected, first=first, whole=whole):
-        raise build_response_error(response, "wait" if RATE_LIMIT_PATTERN.search(response.excerpt) else "fail")
+        if RATE_LIMIT_PATTERN.search(response.excerpt):
+            raise build_rate_limit_error(response)
+        raise build_response_error(response, "fail")
 
 
 def _list_items(response: HttpResponse, path: Selector, selected: Any, *, first: bool) -> list[Any]:

@@ -23,6 +23,10 @@ CONNECTIONS_PER_HOST = 16
 OVERLOAD_STATUSES = frozenset({408, 429, 502, 503, 504})
 
 
+class RateLimited(Retryable):
+    """A response reports a rate limit. Unlike other reasons to wait, it concerns all tasks with the same `rate_key`."""
+
+
 class SessionPool:
     """Creates the sessions of this process on first use, on the event loop that uses them."""
 
@@ -58,7 +62,7 @@ async def throttle_request(
 ) -> AsyncIterator[Callable[[int], None]]:
     """Wait until the limits of the task allow one request. Call the yielded function with the status of the response.
 
-    `pause`: a last wait before the request.
+    If the block raises RateLimited, the task's `rate_key` is closed. `pause`: a last wait before the request.
     """
 
     def report_status(status: int) -> None:
@@ -73,6 +77,10 @@ async def throttle_request(
         sent = time.monotonic()
         try:
             yield report_status
+        except RateLimited as error:
+            permit.is_rate_limited = True
+            permit.retry_after = error.after
+            raise
         except Retryable as error:
             if error.code in ("timeout", "connection"):
                 permit.outcome = time.monotonic() - sent, True

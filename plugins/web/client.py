@@ -32,7 +32,7 @@ from plugins.http.fetch import (
     resolve_redirect,
     translate_http_errors,
 )
-from plugins.http.session import require_session, throttle_request
+from plugins.http.session import RateLimited, require_session, throttle_request
 from plugins.shared.options.masking import mask_text
 from plugins.web.options import CrawlOptions
 from plugins.web.urls import get_origin
@@ -301,7 +301,8 @@ class SiteClient:
         if status >= 500 or status in (408, 429):
             after = parse_retry_after(headers.get("Retry-After"), self.context.clock())
             max_wait = MAX_WAIT_SECONDS if status == 429 or after is not None else None
-            raise Retryable(f"{request}: status {status}", after=after, give_up_after=max_wait, code=f"http-{status}")
+            error_type = RateLimited if status == 429 else Retryable
+            raise error_type(f"{request}: status {status}", after=after, give_up_after=max_wait, code=f"http-{status}")
 
     async def _load_robots_rules(self, server: _Server, origin: str) -> None:
         from protego import Protego

@@ -98,11 +98,42 @@ class RequestTurn(Call[tuple[bool, float, float]], name="rate.ask"):
     """Ask for a turn to send `amount` requests. `rate`: the task's rate, used if the settings have none for the key.
 
     Answer: whether a turn was given, the seconds until it or until the next try, and the seconds between two turns.
+
+    `request`: the id of the request. While the key is closed, a call with an id is refused with 429, and the caller
+    continues with `RequestAdmission`. Nodes of 3.2.0 send no id; they are told to try again.
     """
 
     key: str
     amount: float
     rate: float | None = None
+    request: str = ""
+
+
+class KeyAdmission(msgspec.Struct, frozen=True):
+    """Whether a request may be sent although a rate limit may have closed its key.
+
+    `wait`: seconds after which to ask again; 0 if the request may be sent. `is_probe`: the key stays closed for other
+    requests until this one is reported with `ReportResponse`.
+    """
+
+    wait: float = 0.0
+    is_probe: bool = False
+
+
+class RequestAdmission(Call[KeyAdmission], name="rate.ask-admission"):
+    """Ask whether the key is open for the request with the id `request`."""
+
+    key: str
+    request: str
+
+
+class ReportResponse(Call[None], name="rate.report"):
+    """Report a response with a rate limit, or the end of a probe. See `Permit` for the last two fields."""
+
+    key: str
+    request: str
+    is_rate_limited: bool
+    retry_after: float | None
 
 
 class ListResources(Call[list[ResourceUse]], name="resources.status"):

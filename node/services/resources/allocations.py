@@ -10,6 +10,7 @@ from typing import Annotated
 
 import msgspec
 
+from collect_node.plugin import Retryable
 from collect_node.schema.cluster import Allocation
 from node.api.request import NameParam, OwningTenant
 from node.api.route import delete, put
@@ -89,6 +90,8 @@ class Allocations:
         except TimeoutError:
             detail = f"{key} is at its limit; ask again, or see its use with `collect resources`"
             raise shared.refusal or build_refusal(409, "busy", detail, retry_after=1.0) from None
+        except Retryable as closed:
+            raise build_refusal(409, "busy", str(closed), retry_after=closed.after) from None
         if not limited:
             return permit
         await self._host.ask_live_nodes(RecordPermit(key, permit.holder, body.ttl))

@@ -21,6 +21,7 @@ from tests.node.api.reach import CallGraph
 from tests.node.running import RunningNode
 
 IMPOSSIBLE_STATUSES = {
+    ("allocate_permit", 429): "the refusal of a closed key becomes a wait, or a 409",
     ("create_task", 404): "a key that names no member of a group makes a new task",
     ("create_tasks", 422): "it is what a line of the answer says",
     ("reset_state", 413): "only a retry carries dead letters",

@@ -16,6 +16,7 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient
 from collect_node.schema.cluster import ResourceUse
+from node.execution.host.plugin_calls import KeyAdmission, RequestAdmission
 from node.execution.host.plugin_context import Unlimited
 from node.execution.host.shared_rate import SharedRate
 from node.services.resources.adaptive_limit import AdaptiveLimit
@@ -196,8 +197,8 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
 
 
 async def test_a_permit_leaves_no_task_to_the_garbage_collector() -> None:
-    async def ask(*_: Any) -> Any:
-        return True, False
+    async def ask(call: Any) -> Any:
+        return KeyAdmission() if isinstance(call, RequestAdmission) else (True, False)
 
     before = asyncio.all_tasks()
     async with SharedRate(ask, "key", Unlimited()).acquire_permit():

@@ -1,0 +1,221 @@
+"""A response that reports a rate limit closes the `rate_key` for all of its tasks."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from msgspec.json import encode
+
+from collect_node import AsyncClient, ProblemError
+from node.execution.host.plugin_calls import KeyAdmission, ReportResponse, RequestAdmission, RequestTurn
+from node.problems import build_refusal
+from node.runtime.calls import Rpc
+from node.services.resources.rates import PROBE_TIMEOUT, GiveAdmission, KeyClosure, RecordResponse
+from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.scenarios import mesh
+from tests.support.waiting import NEVER, wait_until
+
+OPEN = KeyAdmission()
+PROBE = KeyAdmission(is_probe=True)
+LONG_WAIT = {"Retry-After": "600"}
+
+
+def test_one_request_probes_after_at_most_15_minutes() -> None:
+    closure = KeyClosure()
+    closure.close("first", 3600, now=0)
+    closure.close("under way", 5, now=1)
+    assert closure.admit_request("a", 100) == KeyAdmission(wait=800)
+
+    assert closure.admit_request("a", 900) == PROBE
+    closure.end_probe("b", 901)
+    assert closure.admit_request("b", 901).wait
+    closure.end_probe("a", 902)
+    assert closure.admit_request("b", 902) == OPEN
+
+
+def test_a_lost_probe_opens_the_key() -> None:
+    closure = KeyClosure()
+    closure.close("first", 5, now=0)
+    assert closure.admit_request("a", 1000) == PROBE
+    assert closure.admit_request("b", 999 + PROBE_TIMEOUT).wait
+    assert closure.admit_request("b", 1000 + PROBE_TIMEOUT) == OPEN
+
+
+def test_a_probe_does_not_undo_a_later_limit() -> None:
+    closure = KeyClosure()
+    closure.close("first", 5, now=0)
+    assert closure.admit_request("a", 5) == PROBE
+    closure.close("slow", 60, now=6)
+    closure.end_probe("a", 7)
+    assert closure.admit_request("a", 7) == KeyAdmission(wait=59)
+
+
+def test_a_limit_without_a_time_doubles_the_pause_until_a_probe_succeeds() -> None:
+    closure, now = KeyClosure(), 0
+    for pause in (1, 2, 4, 8, 16, 32, 60, 60):
+        closure.close("probe", None, now)
+        closure.close("under way", None, now)
+        assert closure.admit_request("probe", now).wait == pause
+        now += pause
+        assert closure.admit_request("probe", now) == PROBE
+    closure.end_probe("probe", now)
+    closure.close("probe", None, now)
+    assert closure.admit_request("a", now).wait == 1
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
+    with closing(RunningNode(tmp_path_factory.mktemp("n"), settings={"network.allow": "127.0.0.0/8"})) as new_node:
+        yield new_node
+
+
+@pytest.fixture
+async def client(node: RunningNode) -> AsyncIterator[AsyncClient]:
+    await wait_until_ready(node.app)
+    async with AsyncClient([node.url]) as connected:
+        yield connected
+
+
+async def set_limit(client: AsyncClient, setting: str, value: object) -> None:
+    await client.request("PUT", f"/v1/config/{setting}", dict, body=encode({"value": value}))
+
+
+async def submit(client: AsyncClient, source: dict[str, Any], key: str, tenant: str = "default") -> str:
+    """Submit a task that fails as soon as it uses up an attempt."""
+    task = {"source": {"plugin": "http", **source}, "sink": {"plugin": "discard"}, "retry": {"attempts": 1}}
+    return (await client.submit_task({**task, "tenant": tenant, "limits": {"rate_key": key}})).id
+
+
+async def wait_for_error(client: AsyncClient, task: str) -> None:
+    async def has_error() -> bool:
+        return bool(await client.list_errors(task))
+
+    await mesh.wait_until(has_error, "an attempt has ended")
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("setting", "limit"), [("rates", "50/s"), ("concurrency", {"max": 4})])
+async def test_tasks_wait_for_a_closed_key_of_their_tenant(client: AsyncClient, setting: str, limit: object) -> None:
+    paths = []
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        paths.append(request.path)
+        return web.Response(status=429, headers=LONG_WAIT) if request.path == "/limited" else web.json_response([])
+
+    key = f"shop-{setting}"
+    await set_limit(client, f"{setting}.{key}", limit)
+    await set_limit(client, f"{setting}.sales:{key}", limit)
+    async with RawTestServer(answer) as api:
+        await wait_for_error(client, await submit(client, {"url": str(api.make_url("/limited"))}, key))
+        waiting = await submit(client, {"url": str(api.make_url("/waiting"))}, key)
+        await wait_for_error(client, waiting)
+        other = await submit(client, {"url": str(api.make_url("/other"))}, key, tenant="sales")
+        assert (await wait_for_task(client, other)).state == "succeeded"
+
+    assert paths == ["/limited", "/other"]
+    explanation = await client.explain_task(waiting)
+    assert explanation.state != "failed"
+    assert f"waiting for the rate_key {key}" in str(explanation.reasons)
+
+
+@pytest.mark.costly
+async def test_the_key_opens_when_its_only_probe_succeeds(
+    client: AsyncClient, node: RunningNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.services.resources.rates.PROBE_TIMEOUT", NEVER)
+    requests, may_answer = [], asyncio.Event()
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        requests.append(request)
+        if len(requests) == 1:
+            return web.Response(status=429, headers={"Retry-After": "1"})
+        await may_answer.wait()
+        return web.json_response([])
+
+    await set_limit(client, "rates.probed", "50/s")
+    async with RawTestServer(answer) as api:
+        source = {"url": str(api.make_url("/")), "timeout": NEVER}
+        tasks = [await submit(client, source, "probed")]
+        await wait_until(lambda: len(requests) == 2, "the probe is sent")
+        tasks.append(await submit(client, source, "probed"))
+        await wait_for_error(client, tasks[1])
+        assert len(requests) == 2
+
+        may_answer.set()
+        await wait_for_task(client, tasks[0])
+        assert node.run(node.app.driver.rpc.call_local(RequestAdmission("probed", "next"))) == OPEN
+        assert {(await wait_for_task(client, task)).state for task in tasks} == {"succeeded"}
+
+
+RESPONSES: dict[str, tuple[bool, int, dict[str, str], object, dict[str, Any]]] = {
+    "empty-quota": (True, 403, {"X-RateLimit-Remaining": "0"}, {}, {}),
+    "graphql": (True, 200, {}, {"data": None, "errors": [{"message": "Throttled"}]}, {"records": "data.rows"}),
+    "error-body": (True, 200, {}, {"success": False, "error": "rate limit"}, {"records": "rows"}),
+    "timed-429": (True, 429, {}, {}, {"response_actions": [{"status": 429, "action": "wait", "retry_after": 600}]}),
+    "crawl": (True, 429, LONG_WAIT, {}, {"plugin": "crawl", "robots": False}),
+    "accepted": (False, 202, LONG_WAIT, {}, {}),
+    "unavailable": (False, 503, LONG_WAIT, {}, {}),
+    "rule": (False, 200, LONG_WAIT, {"busy": True}, {"response_actions": [{"when": "busy", "action": "wait"}]}),
+}
+"""Name -> whether it closes the key, its status, headers and body, and the options of the source."""
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("key", RESPONSES)
+async def test_only_a_rate_limit_closes_the_key(client: AsyncClient, node: RunningNode, key: str) -> None:
+    closes, status, headers, body, options = RESPONSES[key]
+
+    async def answer(_: web.BaseRequest) -> web.Response:
+        return web.json_response(body, status=status, headers=headers)
+
+    await set_limit(client, f"rates.{key}", "50/s")
+    async with RawTestServer(answer) as api:
+        url = str(api.make_url("/"))
+        address = {"urls": [url]} if key == "crawl" else {"url": url}
+        task = await submit(client, address | options, key)
+        await wait_for_error(client, task)
+        assert (node.run(node.app.driver.rpc.call_local(RequestAdmission(key, "next"))) != OPEN) == closes
+        await client.control_task(task, "cancel")
+
+
+@pytest.mark.costly
+async def test_older_nodes_and_api_clients_get_no_turn_of_a_closed_key(client: AsyncClient, node: RunningNode) -> None:
+    await set_limit(client, "rates.mixed", "50/s")
+    node.run(node.app.driver.rpc.call_local(ReportResponse("mixed", "first", is_rate_limited=True, retry_after=600)))
+
+    granted, _, _ = node.run(node.app.driver.rpc.call_local(RequestTurn("mixed", 1)))
+    assert not granted
+    with pytest.raises(ProblemError, match="is closed") as refused:
+        await client.request("PUT", "/v1/resources/mixed/permits/script", dict, json={})
+    assert refused.value.problem.status == 409
+
+
+def test_an_older_node_opens_the_key_after_its_period() -> None:
+    closure = KeyClosure()
+    closure.close("first", 5, now=0)
+    assert closure.admit_request("", 4).wait
+    assert closure.admit_request("", 5) == closure.admit_request("a", 5) == OPEN
+
+
+@pytest.mark.costly
+async def test_tasks_run_under_an_older_coordinator(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    find_handler = Rpc._find_handler
+    statuses = [200, 429]
+
+    def find_older_handler(rpc: Rpc, name: str) -> Any:
+        if name in (GiveAdmission.wire_name, RecordResponse.wire_name):
+            raise build_refusal(501, "not-known-here", name)
+        return find_handler(rpc, name)
+
+    async def answer(_: web.BaseRequest) -> web.Response:
+        return web.json_response([], status=statuses.pop(), headers={"Retry-After": "0"})
+
+    monkeypatch.setattr(Rpc, "_find_handler", find_older_handler)
+    await set_limit(client, "concurrency.older", {"max": 1})
+    async with RawTestServer(answer) as api:
+        task = await submit(client, {"url": str(api.make_url("/"))}, "older")
+        assert (await wait_for_task(client, task)).state == "succeeded"
