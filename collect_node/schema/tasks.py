@@ -508,7 +508,7 @@ class BulkSubmitResult(msgspec.Struct, kw_only=True):
     """The result of a bulk submit.
 
     `ids` has the id of each line's task, or null if it was refused. `durability` is the number of disks that hold them.
-    `warnings` say on which hosts their local paths are.
+    `warnings` say on which hosts their local paths are, and whether each has a `limits.rate` for itself.
     """
 
     accepted: int

@@ -50,6 +50,10 @@ MAX_CONCURRENT_SUBMITS = 64
 """Concurrent submits within a group. Each named task is a separate submit, and all wait for the same disk."""
 TRANSIENT_STATUSES = frozenset({429, 503, 507})
 """Statuses that concern the whole mesh, not one task. They fail the request, which can be sent again."""
+UNSHARED_RATE_WARNING = (
+    "limits.rate applies to each task separately, so together they may exceed it. To share one rate among tasks "
+    'whose source counts its requests, as http does, give them the same limits.rate_key, such as "shop"'
+)
 
 
 class BulkSubmit:
@@ -87,6 +91,7 @@ class BulkSubmit:
             elif line.strip():
                 try:
                     spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, line))
+                    self._warn_of_unshared_rate(spec)  # the other lines of its template have the same limits
                     checked.append((index, spec))
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
@@ -145,6 +150,11 @@ class BulkSubmit:
         self._achieved.append(submitted.durability)
         for (index, _), task in zip(specs, submitted.ids, strict=True):
             self._ids[index] = task
+
+    def _warn_of_unshared_rate(self, checked: CheckedSpec) -> None:
+        limits = checked.spec.limits
+        if limits.rate and not limits.rate_key:
+            self._warnings.add(UNSHARED_RATE_WARNING)
 
     def _reject_line(self, index: int, details: Problem) -> None:
         self._rejected.append(RejectedLine(line=index + 1, problem=details))

@@ -275,6 +275,22 @@ def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatc
 
 @pytest.mark.costly
 @pytest.mark.parametrize(
+    ("limits", "warnings"), [({"rate": "5/s"}, 1), ({"rate": "5/s", "rate_key": "shop"}, 0), ({}, 0)]
+)
+def test_bulk_warns_once_of_a_rate_that_is_not_shared(
+    mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch, limits: dict[str, str], warnings: int
+) -> None:
+    monkeypatch.setattr("node.cli.tasks.submit.MAX_BULK_LINES", 3)
+    source = {"plugin": "http", "url": "http://127.0.0.1:1/"}
+    task = {"source": source, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
+    lines = [json.dumps(task), *[json.dumps({**task, "limits": limits})] * 4]
+    out, err = run_cli(capsys, "submit", "--bulk", write_file("rates.ndjson", "\n".join(lines)))
+    assert "5 accepted" in out
+    assert err.count("applies to each task separately") == warnings
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(
     "argv",
     [
         ("submit",),
