@@ -183,6 +183,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     batch_bytes: Annotated[Bytes | None, about("The size of a batch. By default 1 MiB.", "4MiB")] = None
 
 
+DEFAULT_PRIORITY = 5
 DEFAULT_ATTEMPTS = 9
 
 
@@ -393,7 +394,9 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
             "range",
         ),
     ] = "full"
-    priority: Annotated[int, about("Within a tenant, tasks with a higher number go first.", 7, ge=0, le=9)] = 5
+    priority: Annotated[int, about("Within a tenant, tasks with a higher number go first.", 7, ge=0, le=9)] = (
+        DEFAULT_PRIORITY
+    )
     schedule: Annotated[
         str | None,
         about("When to run: five-field cron, `every` and a duration, or `manual`. By default once, now.", "every 5m"),

@@ -152,6 +152,9 @@ class TaskReader:
         if request is not None and self.live_task.is_awaiting_command(request):
             return "running", _AWAITS_REQUEST, "waiting"
 
+        if request is not None and (key_wait := self._explain_key_wait()):
+            return "pending", key_wait, "waiting"
+
         waits = explain_waiting_task(self.core, self.live_task) if started or request is not None else None
         code = "waiting" if waits else ""
         if started and waits:
@@ -164,6 +167,26 @@ class TaskReader:
         if self.live_task.recurring:
             return self._get_recurring_state(request, waits, code)
         return *self._get_final_state(), ""
+
+    def _explain_key_wait(self) -> str | None:
+        """Say for which `rate_key` the task waits in the backlog; None if it does not. Only its steward knows."""
+        scheduler = self.core.scheduler
+        rate_queues = scheduler.backlog.rate_queues
+        if not rate_queues.queues:
+            return None
+        if self.live_run is not None:
+            queue = rate_queues.find_queue(self.live_task) if self.live_task.pending_count else None
+            return queue.explain_wait() if queue else None
+
+        if self.id in scheduler.tasks or scheduler.find_bulk_group(self.id) is not None:
+            return None
+        # Searching the pending indices of each group would make a list of tasks take quadratic time.
+        spec = self.effective.spec
+        for group in scheduler.bulk.get((self.id.slot, self.id.submission), ()):
+            queue = rate_queues.find_queue(group)
+            if queue is not None and (group.priority, queue.key.name) == (spec.priority, spec.limits.rate_key):
+                return queue.explain_wait()
+        return None
 
     def _explain_pause(self) -> tuple[str, str]:
         """Return the reason for the pause, and its code."""
@@ -206,6 +229,8 @@ class TaskReader:
 
     def _has_run_started(self, request: RunRequest | None) -> bool:
         if self.live_run is not None:
+            if self.live_task.admission_limits and not self.live_run.has_begun:
+                return False  # its key has admitted it, and it waits for a place
             return self.live_run.phase != "plan" or bool(self.live_run.list_leased_shards())
         if request is None:
             return self.live_task.has_unrecorded_end

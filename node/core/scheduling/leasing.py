@@ -514,6 +514,7 @@ class Leasing:
 
         if assigned:
             self.scheduler.backlog.charge_tenant(item, assigned)
+            self.scheduler.backlog.spend_admissions(item, assigned)
             self._waiting_since.pop(item.tenant, None)
         if empty:
             self.scheduler.backlog.remove(item)
@@ -554,6 +555,7 @@ class Leasing:
         if is_split or has_mixed_specs:
             max_jobs = 1
         count = min(self._get_credit(node).short, max_jobs, self.scheduler.backlog.get_capacity(group.tenant))
+        count = self.scheduler.backlog.rate_queues.limit_jobs(group, count)
 
         indices = group.lease_tasks(count, BulkLease(node, self.scheduler.now, self.scheduler.wall_ms))
         jobs = self._build_bulk_jobs(group, indices)

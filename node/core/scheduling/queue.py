@@ -23,10 +23,11 @@ from typing import NamedTuple, Protocol
 import msgspec
 from pyroaring import BitMap
 
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import Limits, TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.eligibility import TaskRequirements
+from node.core.scheduling.rate_queues import KeyedItem, RateQueues
 from state.facts import BoundNames, Fields, FindingGroup, OutcomeGroup, Outcomes
 
 URGENT_LEVEL = 10
@@ -34,7 +35,7 @@ URGENT_LEVEL = 10
 UNLIMITED = 1 << 60
 
 
-class BacklogItem(Protocol):
+class BacklogItem(KeyedItem, Protocol):
     """Work that waits to be leased. An item is queued once; pushing it again changes nothing.
 
     Attributes:
@@ -47,10 +48,6 @@ class BacklogItem(Protocol):
 
     queued: bool
 
-    @property
-    def tenant(self) -> str: ...
-    @property
-    def priority(self) -> int: ...
     @property
     def is_short(self) -> bool: ...
     @property
@@ -111,11 +108,13 @@ class Backlog:
     """Items with work that can be leased. Items that no node can take now are parked until `unpark_items`.
 
     `weights`: tenant -> its share, by default 1. `limits`: tenant -> how many of its jobs may be leased at once.
+    `rate_queues`: items with a `rate_key` wait there first, and do not count as `queued` meanwhile.
     """
 
     def __init__(self) -> None:
         self.weights: Mapping[str, float] = {}
         self.limits: Mapping[str, int] = {}
+        self.rate_queues: RateQueues[BacklogItem] = RateQueues(self._add_to_lane)
         self._lanes = _Lane(), _Lane()
         self._parked: list[BacklogItem] = []
         self._unplaceable: list[BacklogItem] = []
@@ -182,12 +181,15 @@ class Backlog:
         return id(item) in self._positions and (item.is_urgent or self.get_capacity(item.tenant) > 0)
 
     def push(self, item: BacklogItem) -> None:
-        if not item.queued:
-            item.queued = True
-            self.newly_queued[item] = None
-            level = _get_priority_level(item)
-            self._lanes[item.is_short].add(item, level)
-            self._positions[id(item)] = level, item.is_short
+        if not (item.queued or self.rate_queues.hold_item(item)):
+            self._add_to_lane(item)
+
+    def _add_to_lane(self, item: BacklogItem) -> None:
+        item.queued = True
+        self.newly_queued[item] = None
+        level = _get_priority_level(item)
+        self._lanes[item.is_short].add(item, level)
+        self._positions[id(item)] = level, item.is_short
 
     def peek_next_item(self, *, short: bool = True, long: bool = True) -> BacklogItem | None:
         """Return the item to serve next, among the kinds that may be served. It stays at the head of its queue. Items
@@ -217,6 +219,13 @@ class Backlog:
             waiting = self._parked if item in self._parked else self._unplaceable
             waiting.remove(item)
         item.queued = False
+        self.rate_queues.remove_item(item)
+
+    def spend_admissions(self, item: BacklogItem, jobs: int) -> None:
+        """Send the item back to the queue of its `rate_key` if these jobs have used its last admission."""
+        if self.rate_queues.spend_admissions(item, jobs):
+            self._remove_from_lane(item)
+            item.queued = False
 
     def charge_tenant(self, item: BacklogItem, units: int) -> None:
         """Advance the tenant's clock by the number of jobs that the item was given."""
@@ -227,6 +236,7 @@ class Backlog:
     def park_item(self, item: BacklogItem, *, is_unplaceable: bool = False) -> None:
         """Move the item from the head of its queue aside until `unpark_items`: no node can take it now."""
         self._remove_from_lane(item)
+        self.rate_queues.remove_item(item)
         if is_unplaceable:
             self._unplaceable.append(item)
         else:
@@ -245,6 +255,7 @@ class Backlog:
         for item in parked:
             item.queued = False
             self.push(item)
+        self.rate_queues.drop_empty_queues()
 
 
 class BulkLease(NamedTuple):
@@ -275,6 +286,7 @@ class BulkGroup:
 
     is_short = True
     is_urgent = False
+    recurring = False
     start_by = math.inf
 
     __slots__ = (
@@ -300,6 +312,14 @@ class BulkGroup:
     @property
     def leased_count(self) -> int:
         return len(self.leased)
+
+    @property
+    def pending_count(self) -> int:
+        return len(self.pending)
+
+    @property
+    def admission_limits(self) -> Limits | None:
+        return self.spec.limits if self.spec.limits.rate_key else None
 
     def __len__(self) -> int:
         return len(self.pending) + len(self.leased)

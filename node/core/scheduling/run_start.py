@@ -530,7 +530,7 @@ def _build_task_job(
     job = Job(
         key=run.make_job_key(str(task.id), shard),
         tenant=task.tenant,
-        spec=_encode_spec_with_rate(run.effective, limits.rate_key, limits.rate),
+        spec=_encode_spec_with_rate(run.effective, limits.rate_key, limits.rate, task.priority),
         token=run.token,
         attempt=shard.attempt,
         generation=run.generation,
@@ -713,12 +713,13 @@ def _count_committed_letters(run: LiveRun) -> int:
     return run.letter_count and min(run.letter_count, run.shards.sum_totals().dead)
 
 
-def _encode_spec_with_rate(effective: EffectiveSpec, key: str | None, rate: float | None) -> bytes:
-    """Encode the spec of a run with the current rate key and rate. The user may have changed them since it began."""
+def _encode_spec_with_rate(effective: EffectiveSpec, key: str | None, rate: float | None, priority: int) -> bytes:
+    """Encode the spec of a run with the rate key and what goes with it, as the user may have changed them since."""
     spec = effective.spec
-    if key == spec.limits.rate_key and (key is None or rate == spec.limits.rate):
+    if key == spec.limits.rate_key and (key is None or (rate, priority) == (spec.limits.rate, spec.priority)):
         return effective.raw
-    return json.encode(structs.replace(spec, limits=structs.replace(spec.limits, rate_key=key, rate=rate)))
+    limits = structs.replace(spec.limits, rate_key=key, rate=rate)
+    return json.encode(structs.replace(spec, limits=limits, priority=priority))
 
 
 def _to_range(section: RangeSpec) -> Range:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import MANUAL, NO_SOURCE, TaskSpec
+from collect_node.schema.spec import MANUAL, NO_SOURCE, Limits, TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
@@ -110,6 +110,19 @@ class LiveTask:
     @property
     def leased_count(self) -> int:
         return 0 if self.run is None else len(self.run.list_leased_shards())
+
+    @property
+    def pending_count(self) -> int:
+        """1 if a solo job waits to be leased. The shards of other runs are not counted."""
+        return int(self.run is not None and self.run.solo and not (self.leased_count or self.desired.paused))
+
+    @property
+    def admission_limits(self) -> Limits | None:
+        """See `KeyedItem`. Only solo jobs are held back. A task that never ends takes no place from others."""
+        limits = self.effective.limits
+        if not limits.rate_key or self.effective.is_continuous:
+            return None
+        return limits if self.is_short and not self.is_urgent else None
 
     @property
     def needs(self) -> TaskRequirements:

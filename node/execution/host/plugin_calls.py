@@ -13,6 +13,7 @@ from collect_node.plugin import Retryable
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plugin.faults import NO_FAULT, Fault
 from collect_node.schema.cluster import Lock, ResourceUse
+from collect_node.schema.spec import DEFAULT_PRIORITY
 from node.calls import Ask, Call, R, decode_call
 from node.core.protocol.jobs import DeadLetter, JobKey
 from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
@@ -86,52 +87,57 @@ class RequestPermit(Call[bool], name="permit.ask"):
     """Acquire, renew or release the permit with the id `request`. Answer: False if the caller must acquire it again.
 
     `outcome`: for a release, the request's duration in seconds and whether the server was overloaded.
+    `priority`: that of the task.
     """
 
     key: str
     request: str
     action: str
     outcome: tuple[float, bool] | None = None
+    priority: int = DEFAULT_PRIORITY
 
 
-class RequestTurn(Call[tuple[bool, float, float]], name="rate.ask"):
-    """Ask for a turn to send `amount` requests. `rate`: the task's rate, used if the settings have none for the key.
+class Turns(msgspec.Struct, frozen=True, kw_only=True):
+    """The turns that the first requests of a call get. All times are in seconds.
 
-    Answer: whether a turn was given, the seconds until it or until the next try, and the seconds between two turns.
+    Attributes:
+        now: The time of the answer on the clock of the node that gave it.
+        delays: From `now` until each turn.
+        interval: The time between two turns of the key.
+        retry_after: When the other requests should ask again.
+        is_closed: A rate limit has closed the key.
+        probe: If set, the only turn is a probe. The key stays closed until `ReportResponse` names this id.
 
-    `request`: the id of the request. While the key is closed, a call with an id is refused with 429, and the caller
-    continues with `RequestAdmission`. Nodes of 3.2.0 send no id; they are told to try again.
+    """
+
+    now: float
+    delays: list[float] = []
+    interval: float = 0.0
+    retry_after: float = 0.0
+    is_closed: bool = False
+    probe: str = ""
+
+
+class RequestTurns(Call[Turns], name="rate.ask"):
+    """Ask for `count` turns, each for `amount` requests. `priority`: that of their tasks.
+
+    `rate`: the rate of the tasks, used if the settings have none for the key. `needs_rate`: False if the key may
+    limit only concurrency. Without a rate, all requests get a turn at once, unless the key is closed.
     """
 
     key: str
-    amount: float
+    count: int
+    amount: float = 1
     rate: float | None = None
-    request: str = ""
-
-
-class KeyAdmission(msgspec.Struct, frozen=True):
-    """Whether a request may be sent although a rate limit may have closed its key.
-
-    `wait`: seconds after which to ask again; 0 if the request may be sent. `is_probe`: the key stays closed for other
-    requests until this one is reported with `ReportResponse`.
-    """
-
-    wait: float = 0.0
-    is_probe: bool = False
-
-
-class RequestAdmission(Call[KeyAdmission], name="rate.ask-admission"):
-    """Ask whether the key is open for the request with the id `request`."""
-
-    key: str
-    request: str
+    priority: int = DEFAULT_PRIORITY
+    needs_rate: bool = True
 
 
 class ReportResponse(Call[None], name="rate.report"):
-    """Report a response with a rate limit, or the end of a probe. See `Permit` for the last two fields."""
+    """Report a response with a rate limit, or the end of a probe. See `Turns.probe`, and `Permit` for the rest."""
 
     key: str
-    request: str
+    probe: str
     is_rate_limited: bool
     retry_after: float | None
 

@@ -16,6 +16,7 @@ from node.execution.host.loop import TimeSlice
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandbox, Sandboxes
 from node.execution.host.secrets import Secrets
+from node.execution.host.shared_rate import KeyClient
 from node.execution.host.templates import Templates
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
@@ -54,6 +55,7 @@ class PluginHost:
     http: Callable[..., Any] | None = None
     network: Network | None = None
     ask: Ask | None = None
+    key_clients: dict[str, KeyClient] = field(default_factory=dict)
     programs: Mapping[str, Program] = field(default_factory=dict)
     functions: Mapping[str, str] = field(default_factory=dict)
     code: CodeStore = field(default_factory=CodeStore)

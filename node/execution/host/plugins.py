@@ -48,7 +48,13 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.records import protect_verbatim_fields
 from node.execution.host.rotation import JobRotation
 from node.execution.host.row_origins import Provenance, SourceFindings
-from node.execution.host.shared_rate import SharedRate, TenantResources, qualify_rate_key
+from node.execution.host.shared_rate import (
+    BACKGROUND_PRIORITY,
+    SharedRate,
+    TenantResources,
+    ensure_key_client,
+    qualify_rate_key,
+)
 from node.execution.host.time_zones import JobTimeZones, SourceZone
 from node.extensions import load_extension
 from node.problems import Refused
@@ -248,7 +254,11 @@ class JobPlugins:
 
         ask = self._host.ask
         if limits.rate_key and ask is not None:
-            shared = SharedRate(ask, qualify_rate_key(self.facts.job.tenant, limits.rate_key), self.budget, limits.rate)
+            key = qualify_rate_key(self.facts.job.tenant, limits.rate_key)
+            client = ensure_key_client(self._host.key_clients, ask, key)
+            never_ends = self.facts.spec.source.get("idle_timeout") == "never"
+            priority = BACKGROUND_PRIORITY if never_ends else self.facts.spec.priority
+            shared = SharedRate(client, self.budget, rate=limits.rate, priority=priority)
             # The key protects the server. A wait for a connection would count as the latency of the server.
             get_session: Callable[..., Any] | None = context.http
             http = functools.partial(get_session, per_host=0) if get_session else None

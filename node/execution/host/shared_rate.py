@@ -3,30 +3,36 @@
 import asyncio
 import contextlib
 import dataclasses
-import random
+import math
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
 from collect_node.plugin import Permanent, Retryable
 from collect_node.plugin.context import Budget, Permit
+from collect_node.schema.spec import DEFAULT_PRIORITY
 from node.calls import Ask
 from node.clock import read_boottime
 from node.execution.host.plugin_calls import (
     ListResources,
     ReadKeyLimits,
     ReportResponse,
-    RequestAdmission,
     RequestPermit,
-    RequestTurn,
+    RequestTurns,
+    Turns,
 )
 from node.execution.host.plugin_context import Unlimited
 from node.problems import Refused
 
-MAX_LATENESS = 0.03
-"""Seconds by which a shard may be late for its token. After that it asks again, so that requests do not bunch up."""
+MAX_LATENESS = 0.1
+"""Seconds by which a request may be late for its token. After that it asks again, so that requests do not bunch up."""
+MAX_HARMLESS_LATENESS = 1.0
+"""The same, if all requests that wait in this process are too few to matter at the key's rate."""
+LIMITS_TTL = 1.0
+"""Seconds for which a process remembers which limits a key has."""
+MAX_KEY_CLIENTS = 1000
 RETRY_DELAY = 0.2
 RENEWAL_INTERVAL = 1.0
 """Seconds between the renewals of a permit."""
@@ -36,6 +42,9 @@ MAX_WAIT_IN_PLACE = 2.0
 """Seconds for which a request waits for a closed key. For a longer wait the attempt ends, which frees its place."""
 CLOSED_KEY_TIMEOUT = 86_400.0
 """Seconds without progress after which a shard stops waiting for a closed key, as for a rate limit of its own."""
+CLOSED_KEY = ", which is closed because the server has reported a rate limit"
+BACKGROUND_PRIORITY = -1
+"""For the requests of a task that never ends. They hold no new task back, because it would wait for ever."""
 
 
 def qualify_rate_key(tenant: str, key: str) -> str:
@@ -47,67 +56,155 @@ def explain_missing_limit(key: str) -> str:
     return f"the key {key!r} has no limit; an admin sets one with `collect config set concurrency.{key} '{{max = 4}}'`"
 
 
+class _TurnKind(NamedTuple):
+    """The fields of `RequestTurns` that the requests of one call have in common."""
+
+    amount: float
+    rate: float | None
+    priority: int
+    needs_rate: bool
+
+
+class _Turn(NamedTuple):
+    """The answer for one request. `at`: the time of its turn on this host's clock; None if it has got none."""
+
+    at: float | None
+    answer: Turns
+
+
+class KeyClient:
+    """Asks the node about one key for all jobs of a process. Requests of the same turn of the loop share a call."""
+
+    def __init__(self, ask: Ask, key: str) -> None:
+        self.ask = ask
+        self.key = key
+        self.waiting_count = 0
+        """Requests that have asked for a turn and were not sent yet."""
+        self._limits = (False, False)
+        self._limits_until = -math.inf
+        self._reading_limits = asyncio.Lock()
+        self._batches: dict[_TurnKind, list[asyncio.Future[_Turn]]] = {}
+        self._calls: set[asyncio.Task[None]] = set()
+        self._clock_offset = math.inf
+        """This host's clock minus the coordinator's, plus the shortest time that an answer has taken."""
+
+    async def read_limits(self) -> tuple[bool, bool]:
+        """See `ReadKeyLimits`. That a key has no limit is not remembered, since it ends an attempt."""
+        async with self._reading_limits:
+            if read_boottime() >= self._limits_until or not any(self._limits):
+                self._limits = await self.ask(ReadKeyLimits(self.key))
+                self._limits_until = read_boottime() + LIMITS_TTL
+        return self._limits
+
+    def request_turn(self, kind: _TurnKind) -> Awaitable[_Turn]:
+        """Ask for one turn. The result raises Refused."""
+        if kind not in self._batches:
+            self._batches[kind] = []
+            call = asyncio.create_task(self._send_batch(kind))
+            self._calls.add(call)
+            call.add_done_callback(self._calls.discard)
+        turn: asyncio.Future[_Turn] = asyncio.get_running_loop().create_future()
+        self._batches[kind].append(turn)
+        return turn
+
+    async def _send_batch(self, kind: _TurnKind) -> None:
+        turns = self._batches.pop(kind)
+        sent_at = read_boottime()
+        try:
+            answer = await self.ask(RequestTurns(self.key, len(turns), *kind))
+        except Exception as error:  # noqa: BLE001 -- each request raises it
+            for turn in turns:
+                if not turn.done():
+                    turn.set_exception(error)
+            return
+
+        answered_at = self._convert_time(answer.now, sent_at)
+        delays = iter(answer.delays)
+        for turn in turns:
+            if not turn.done():  # otherwise its job was stopped
+                delay = next(delays, None)
+                turn.set_result(_Turn(None if delay is None else answered_at + delay, answer))
+
+    def _convert_time(self, answered_at: float, sent_at: float) -> float:
+        """Convert the time of an answer to this host's clock. An answer that was held up then delays no turn."""
+        is_other_clock = answered_at + self._clock_offset < sent_at
+        offset = read_boottime() - answered_at
+        if is_other_clock or offset < self._clock_offset:
+            self._clock_offset = offset
+        return answered_at + self._clock_offset
+
+
+def ensure_key_client(clients: dict[str, KeyClient], ask: Ask, key: str) -> KeyClient:
+    """Return the client of a key from `PluginHost.key_clients`."""
+    if key not in clients:
+        if len(clients) >= MAX_KEY_CLIENTS:
+            del clients[next(iter(clients))]
+        clients[key] = KeyClient(ask, key)
+    return clients[key]
+
+
 @dataclasses.dataclass
 class _Request:
-    """One request to the server. `waited`: the seconds for which it has waited for a closed key."""
+    """One request to the server. `probe`: see `Turns`. `waited`: seconds for which it has waited for a closed key."""
 
-    id: str = dataclasses.field(default_factory=lambda: uuid.uuid4().hex)
-    is_probe: bool = False
+    kind: _TurnKind
+    probe: str = ""
     waited: float = 0.0
 
 
 class SharedRate:
     """A `Budget`. `own`: the shard's own limit, which also applies.
 
-    `rate`: the task's rate. It is shared if the settings have no rate for the key.
+    `rate`: the task's rate. It is shared if the settings have no rate for the key. `priority`: the task's.
 
     While a rate limit has closed the key, `take` and `acquire_permit` raise a Retryable that uses up no attempt.
     """
 
-    def __init__(self, ask: Ask, key: str, own: Budget, rate: float | None = None) -> None:
-        self._ask = ask
-        self._key = key
+    def __init__(
+        self, client: KeyClient, own: Budget, *, rate: float | None = None, priority: int = DEFAULT_PRIORITY
+    ) -> None:
+        self._client = client
+        self._ask = client.ask
+        self._key = client.key
         self._shard_budget = own
         self._rate = rate
-        self._round_trip = 0.0
-        """The shortest round trip so far. A distant node is always late by this much, so its turns stay spaced."""
+        self._priority = priority
         self.refusal: Refused | None = None
         """Why the last request for turns was refused."""
 
     async def take(self, amount: float = 1) -> None:
         await self._shard_budget.take(amount)
-        request = _Request()
-        await self._retry_until_granted(lambda: self._request_token(amount, request))
-        if request.is_probe:  # the caller cannot report its response, so the other requests must not wait for it
+        request = _Request(_TurnKind(amount, self._rate, self._priority, needs_rate=True))
+        await self._wait_for_turn(request)
+        if request.probe:  # the caller cannot report its response, so the other requests must not wait for it
             await self._report_response(request, Permit())
 
     @contextlib.asynccontextmanager
     async def acquire_permit(self) -> AsyncIterator[Permit]:
         """Acquire a permit and a token. The token comes last, because waiting after it would bunch up requests."""
         await self._shard_budget.take(1)
-        limited, rated = await self._ask(ReadKeyLimits(self._key))
+        limited, rated = await self._client.read_limits()
         if not (limited or rated or self._rate):
             raise Retryable(explain_missing_limit(self._key), code="rate")
 
-        request = _Request()
-        async with self._hold_permit(request.id) if limited else contextlib.nullcontext(Permit()) as permit:
+        request = _Request(_TurnKind(1, self._rate, self._priority, needs_rate=not limited))
+        async with self._hold_permit() if limited else contextlib.nullcontext(Permit()) as permit:
             try:
-                if rated or self._rate:
-                    await self._retry_until_granted(lambda: self._request_token(1, request))
-                else:
-                    await self._retry_until_granted(lambda: self._request_admission(request))
+                await self._wait_for_turn(request)
                 yield permit
             finally:
                 # Report before the permit is released, so that its next holder finds the key closed.
-                if permit.is_rate_limited or request.is_probe:
+                if permit.is_rate_limited or request.probe:
                     await self._report_response(request, permit)
 
     async def wait_for_permit(self, request: str) -> None:
         """Wait for a permit. The caller must renew and release it."""
-        await self._retry_until_granted(lambda: self._ask(RequestPermit(self._key, request, "claim")))
+        claim = RequestPermit(self._key, request, "claim", priority=self._priority)
+        await self._retry_until_granted(lambda: self._ask(claim))
 
     @contextlib.asynccontextmanager
-    async def _hold_permit(self, request: str) -> AsyncIterator[Permit]:
+    async def _hold_permit(self) -> AsyncIterator[Permit]:
+        request = uuid.uuid4().hex
         permit = Permit()
         renewal = None
         try:
@@ -125,7 +222,7 @@ class SharedRate:
             await self._send_update(RequestPermit(self._key, request, "renew"))
 
     async def _report_response(self, request: _Request, permit: Permit) -> None:
-        await self._send_update(ReportResponse(self._key, request.id, permit.is_rate_limited, permit.retry_after))
+        await self._send_update(ReportResponse(self._key, request.probe, permit.is_rate_limited, permit.retry_after))
 
     async def _send_update(self, call: RequestPermit | ReportResponse) -> None:
         """Send a message that may be lost. Permits and probes expire, and the next response repeats a rate limit."""
@@ -147,39 +244,43 @@ class SharedRate:
                     raise Retryable(f"no turn for the rate_key {self._key}: {refused}", code="rate") from None
                 await asyncio.sleep(RETRY_DELAY)
 
-    async def _request_admission(self, request: _Request) -> bool:
-        """Return True if the key admits the request. Otherwise wait briefly and return False, or raise Retryable."""
-        admission = await self._ask(RequestAdmission(self._key, request.id))
-        request.is_probe = admission.is_probe
-        if not admission.wait:
-            return True
+    async def _wait_for_turn(self, request: _Request) -> None:
+        self._client.waiting_count += 1
+        try:
+            await self._retry_until_granted(lambda: self._request_turn(request))
+        finally:
+            self._client.waiting_count -= 1
 
-        request.waited += admission.wait
+    async def _request_turn(self, request: _Request) -> bool:
+        """Wait for one answer. Returns whether the request may be sent now. Raises Refused, or Retryable."""
+        at, answer = await self._client.request_turn(request.kind)
+        if at is None:
+            if answer.is_closed:
+                self._count_closed_wait(request, answer.retry_after)
+            await asyncio.sleep(answer.retry_after)
+            return False
+
+        request.probe = answer.probe
+        wait = at - read_boottime()
+        if wait > 0:
+            await asyncio.sleep(wait)
+        return bool(request.probe) or read_boottime() <= at + self._compute_max_lateness(answer.interval)
+
+    def _compute_max_lateness(self, interval: float) -> float:
+        if self._client.waiting_count * interval <= MAX_LATENESS / 10:
+            return MAX_HARMLESS_LATENESS
+        return max(MAX_LATENESS, interval / 2)
+
+    def _count_closed_wait(self, request: _Request, wait: float) -> None:
+        """Raise Retryable if the wait is too long to keep the place for it."""
+        request.waited += wait
         if request.waited > MAX_WAIT_IN_PLACE:
             raise Retryable(
-                f"waiting for the rate_key {self._key}, which is closed because the server has reported a rate limit",
-                after=max(admission.wait, MAX_WAIT_IN_PLACE),
+                f"waiting for the rate_key {self._key}{CLOSED_KEY}",
+                after=max(wait, MAX_WAIT_IN_PLACE),
                 give_up_after=CLOSED_KEY_TIMEOUT,
                 code="busy",
             )
-        await asyncio.sleep(admission.wait)
-        return False
-
-    async def _request_token(self, amount: float, request: _Request) -> bool:
-        sent_at = read_boottime()
-        round_trip = self._round_trip
-        try:
-            granted, wait, interval = await self._ask(RequestTurn(self._key, amount, self._rate, request.id))
-        except Refused as refused:
-            if refused.problem.status != 429:
-                raise
-            await self._request_admission(request)  # the key is closed; a probe needs a token too
-            return False
-
-        elapsed = read_boottime() - sent_at
-        self._round_trip = min(round_trip or elapsed, elapsed)
-        await asyncio.sleep(wait if granted else wait * (0.5 + random.random()))  # so no shard is always first
-        return bool(granted and read_boottime() <= sent_at + round_trip + wait + max(MAX_LATENESS, interval / 2))
 
 
 def _is_current_task_cancelled() -> bool:
@@ -197,7 +298,7 @@ class TenantResources(msgspec.Struct, frozen=True):
     def allocate(self, key: str) -> contextlib.AbstractAsyncContextManager[Permit]:
         if ":" in key:  # it would name the key of another tenant
             raise Permanent(f"the key {key!r} has a colon; leave out the tenant", code="rate")
-        return SharedRate(self.ask, qualify_rate_key(self.tenant, key), Unlimited()).acquire_permit()
+        return SharedRate(KeyClient(self.ask, qualify_rate_key(self.tenant, key)), Unlimited()).acquire_permit()
 
     async def status(self) -> list[dict[str, Any]]:
         return list(msgspec.to_builtins(await self.ask(ListResources(self.tenant))))

@@ -130,7 +130,7 @@ class StallDetector:
             yield _build_blocked_symptom(
                 group.tenant, _build_task_example(group, first, reason), "no-node", len(group.pending)
             )
-        elif reason := self._explain_queue_wait(group.tenant, self._track_progress(group, (len(group),), 0)):
+        elif reason := self._explain_queue_wait(group, self._track_progress(group, (len(group),), 0)):
             yield self._build_stall_symptom(group.tenant, _build_task_example(group, first, reason), len(group.pending))
 
     def _explain_stall(self, task: LiveTask) -> str | None:
@@ -161,7 +161,7 @@ class StallDetector:
         step = (run.name, run.phase, run.shards.open_count, positions, not is_queued)
         seconds = self._track_progress(task.id, step, run.shards.sum_totals().read)
         if is_queued:
-            return self._explain_queue_wait(task.tenant, seconds)
+            return self._explain_queue_wait(task, seconds)
 
         # A shard with a rate limit may rightly wait this long for its next record.
         between_records = max((1 / shard.rate for shard in leased if shard.rate), default=0)
@@ -171,10 +171,12 @@ class StallDetector:
             self._busy_at = read_boottime()
         return None
 
-    def _explain_queue_wait(self, tenant: str, waited: float) -> str | None:
+    def _explain_queue_wait(self, item: BulkGroup | LiveTask, waited: float) -> str | None:
         if min(waited, read_boottime() - self._mesh_busy_at) <= self._limit:
             return None
-        return next(iter(self._host.quotas.explain_delays(tenant)), QUEUE_STUCK)
+        if queue := self._core.scheduler.backlog.rate_queues.find_queue(item):
+            return queue.explain_wait()
+        return next(iter(self._host.quotas.explain_delays(item.tenant)), QUEUE_STUCK)
 
     def _track_progress(self, key: TaskKey | BulkGroup, step: tuple[object, ...], read: int) -> float:
         """Record how far the work has come. Returns the seconds since it last advanced."""

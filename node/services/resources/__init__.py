@@ -3,6 +3,7 @@
     limits           the settings that limit shards and memory
     rates            the turns of a server, over the whole mesh
     permits          the requests that are open at a server, over the whole mesh
+    admissions       when the tasks that wait for a server in the backlog may start
     adaptive_limit   how many permits a server gets, by its latency and errors
     allocations      permits and turns for clients of the API
     service          joins the parts

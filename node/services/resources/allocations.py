@@ -19,7 +19,7 @@ from node.calls import Call, handles
 from node.clock import read_boottime
 from node.execution.host.plugin_calls import ReadKeyLimits, RequestPermit
 from node.execution.host.plugin_context import Unlimited
-from node.execution.host.shared_rate import SharedRate, explain_missing_limit, qualify_rate_key
+from node.execution.host.shared_rate import KeyClient, SharedRate, explain_missing_limit, qualify_rate_key
 from node.problems import Refused, build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.resources.permits import CLIENT_PREFIX, SharedPermits
@@ -80,7 +80,7 @@ class Allocations:
         key = permit.key
         limited, rated = await self._require_limits(key)
         renews = limited and self._until.get((key, permit.holder), 0) > read_boottime()
-        shared = SharedRate(self._host.rpc.call_local, key, Unlimited())
+        shared = SharedRate(KeyClient(self._host.rpc.call_local, key), Unlimited())
         try:
             async with asyncio.timeout(MAX_WAIT):
                 if limited:

@@ -8,10 +8,11 @@ learns of the open requests before it grants the first permit.
 import asyncio
 import contextlib
 import dataclasses
+from collections.abc import Callable
 
 import msgspec
 
-from collect_node.schema.spec import Count
+from collect_node.schema.spec import DEFAULT_PRIORITY, Count
 from node.calls import handles
 from node.clock import read_boottime
 from node.config.setting import Setting, drop_qualified_value
@@ -20,7 +21,7 @@ from node.execution.host.shared_rate import RENEWAL_INTERVAL
 from node.problems import build_refusal
 from node.service import ServiceHost
 from node.services.resources.adaptive_limit import AdaptiveLimit
-from node.services.resources.rates import GRANT_AHEAD, LOCK_TTL, RATES, SharedRates
+from node.services.resources.rates import GRANT_AHEAD, LOCK_TTL, RATES, PriorityTally, SharedRates
 
 
 class Concurrency(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -53,16 +54,21 @@ class _PermitLease:
 
     until: float = 0.0
     round: int = -1
+    priority: int = DEFAULT_PRIORITY
     granted: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
 
 
 class PermitQueue:
-    """The permits of one key, by request id. `opens`: no permit is given before this time."""
+    """The permits of one key, by request id. `opens`: no permit is given before this time.
+
+    `starting`: the tasks that were just admitted, less one for each request that has come since.
+    """
 
     def __init__(self, opens: float = 0.0) -> None:
         self._opens = opens
         self.open: dict[str, _PermitLease] = {}
         self.waiting: dict[str, _PermitLease] = {}
+        self.starting = PriorityTally()
         self._adaptive = AdaptiveLimit()
 
     @property
@@ -77,9 +83,17 @@ class PermitQueue:
         """
         return min(self._adaptive.allowed + len(self.holders), setting.max) if setting.adaptive else setting.max
 
-    def acquire_permit(self, request: str, now: float) -> asyncio.Event:
+    def count_requests(self, priority: int, now: float) -> int:
+        """Count the requests of at least this priority that are open, wait, or are about to come."""
+        leases = (*self.open.values(), *self.waiting.values())
+        return sum(lease.priority >= priority for lease in leases) + self.starting.count_from(priority, now)
+
+    def acquire_permit(self, request: str, now: float, priority: int = DEFAULT_PRIORITY) -> asyncio.Event:
         """Queue the request, or keep its place. The event is set when it has a permit."""
-        lease = self.open.get(request) or self.waiting.setdefault(request, _PermitLease())
+        lease = self.open.get(request) or self.waiting.get(request)
+        if lease is None:
+            lease = self.waiting[request] = _PermitLease(priority=priority)
+            self.starting.remove_first(now)
         lease.until = now + LOCK_TTL
         return lease.granted
 
@@ -120,6 +134,13 @@ class SharedPermits:
         self._host = host
         self._rates = rates
         self.permits: dict[str, PermitQueue] = {}
+        self.on_release: Callable[[str], None] = lambda _key: None
+
+    def ensure_queue(self, key: str, now: float) -> PermitQueue:
+        if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
+            alone = len(self._host.core.ownership.members) == 1
+            self.permits[key] = PermitQueue(now if alone else now + 2 * RENEWAL_INTERVAL)
+        return self.permits[key]
 
     def drop_unused_queues(self, now: float) -> None:
         for key, permits in list(self.permits.items()):
@@ -148,20 +169,18 @@ class SharedPermits:
         if (setting := self.get_setting(key)) is None:
             return True
 
-        if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
-            alone = len(self._host.core.ownership.members) == 1
-            self.permits[key] = PermitQueue(now if alone else now + 2 * RENEWAL_INTERVAL)
-        permits = self.permits[key]
+        permits = self.ensure_queue(key, now)
         lock = self._rates.ensure_lock(key, now)
 
         given = None
         match call.action:
             case "claim":
-                given = permits.acquire_permit(call.request, now)
+                given = permits.acquire_permit(call.request, now, call.priority)
             case "renew":
                 permits.renew_permit(call.request, now)
             case _:
                 permits.release(call.request, setting, call.outcome, now)
+                self.on_release(key)
 
         if lock.until <= now:
             raise build_refusal(503, "no-turn", lock.trouble)

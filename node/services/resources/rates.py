@@ -2,8 +2,8 @@
 
 One node, the coordinator of a key, grants its tokens, evenly spaced. It holds a majority lock meanwhile, and grants no
 token for a time after the lock expires. So the tokens of two nodes never mix, and a node that is cut off gets none.
-Each request costs a call to that node. In return no part of the rate lies unused on an idle node, as it would if nodes
-leased shares of it.
+The requests that a worker has ready at one moment cost a call to that node. In return no part of the rate lies unused
+on an idle node, as it would if nodes leased shares of it.
 
 The coordinator also closes the key when a response reports a rate limit; see `KeyClosure`. It keeps that in memory
 only. After a failover the key is open, and the next such response closes it again.
@@ -11,15 +11,20 @@ only. After a failover the key is open, and the next such response closes it aga
 
 import asyncio
 import dataclasses
+import heapq
 import math
+import random
 import uuid
+from collections import Counter
+
+import msgspec
 
 from collect_node.schema.spec import PerSecond
 from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.clock import read_boottime
 from node.config.setting import Setting, drop_qualified_value
-from node.execution.host.plugin_calls import KeyAdmission, ReportResponse, RequestAdmission, RequestTurn
+from node.execution.host.plugin_calls import ReportResponse, RequestTurns, Turns
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
@@ -37,6 +42,8 @@ LOCK_TTL = 4.0
 """The lock's lifetime in seconds. After its holder dies, no request is sent for about this long."""
 GRANT_AHEAD = 1.0
 """Seconds for which tokens are granted in advance. A new rate takes effect after this long."""
+RETRY_LATENCY = 0.1
+"""Seconds by which a request that got no token may be late to ask again, and still counts as waiting."""
 USABLE_SHARE = 0.975
 """The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench ONLY=rate-limits`."""
 LOCK_TENANT = "_rates"
@@ -52,12 +59,19 @@ PROBE_POLL_INTERVAL = 0.25
 """Seconds after which other requests ask again while a probe is under way."""
 
 
-class GiveTurn(RequestTurn, name="rate.give"):
-    """The node of a shard -> the node that gives the turns of the key."""
-
-
-class GiveAdmission(RequestAdmission, name="rate.give-admission"):
+class GiveTurns(RequestTurns, name="rate.give-many"):
     """The node of a shard -> the coordinator of the key."""
+
+
+class GiveTurn(Call[tuple[bool, float, float]], name="rate.give"):
+    """The same for one turn, from or to a node of 3.2.0.
+
+    Answer: whether a turn was given, the seconds until it or until the next try, and the seconds between two turns.
+    """
+
+    key: str
+    amount: float
+    rate: float | None = None
 
 
 class RecordResponse(ReportResponse, name="rate.record"):
@@ -67,44 +81,39 @@ class RecordResponse(ReportResponse, name="rate.record"):
 class KeyClosure:
     """Tracks whether a rate limit has closed one key.
 
-    A closed key admits no request until its period ends. Then it admits one, the probe. The key opens unless the probe
+    A closed key allows no request until its period ends. Then it allows one, the probe. The key opens unless the probe
     is limited too. It also opens if the probe is lost.
     """
 
     def __init__(self) -> None:
         self._period_end = -math.inf
         self._opens_at = -math.inf
-        """Infinite until a probe is admitted. Then it is the time at which the probe counts as lost."""
+        """Infinite until a probe starts. Then it is the time at which the probe counts as lost."""
         self._probe: str | None = None
         self._backoff = MIN_BACKOFF
 
     def is_closed(self, now: float) -> bool:
         return now < self._opens_at
 
-    def is_probe(self, request: str) -> bool:
-        return request == self._probe
-
-    def admit_request(self, request: str, now: float) -> KeyAdmission:
-        """Decide on a request. The first one after the period becomes the probe."""
+    def compute_wait(self, now: float) -> float:
+        """Return the seconds after which a request should ask again. 0 if the key is open, or ready for a probe."""
         if not self.is_closed(now):
-            return KeyAdmission()
+            return 0.0
         if now < self._period_end:
-            return KeyAdmission(wait=self._period_end - now)
-        if self._probe not in (None, request):
-            return KeyAdmission(wait=PROBE_POLL_INTERVAL)
+            return self._period_end - now
+        return 0.0 if self._probe is None else PROBE_POLL_INTERVAL
 
-        if not request:  # a node of 3.2.0 reports no response, so its probe is lost from the start
-            self._opens_at = now
-            return KeyAdmission()
-        self._probe = request
+    def start_probe(self, now: float) -> str:
+        """Return the id of a new probe."""
+        self._probe = uuid.uuid4().hex
         self._opens_at = now + PROBE_TIMEOUT
-        return KeyAdmission(is_probe=True)
+        return self._probe
 
-    def close(self, request: str, retry_after: float | None, now: float) -> None:
+    def close(self, probe: str, retry_after: float | None, now: float) -> None:
         """Close the key after a limited request. A period that is already running is never shortened."""
         if not self.is_closed(now):
             self._backoff = MIN_BACKOFF
-        elif self.is_probe(request):
+        elif probe == self._probe:
             self._backoff = min(2 * self._backoff, MAX_BACKOFF)
 
         period = self._backoff if retry_after is None else min(retry_after, MAX_CLOSED_TIME)
@@ -112,15 +121,50 @@ class KeyClosure:
         self._opens_at = math.inf
         self._probe = None
 
-    def end_probe(self, request: str, now: float) -> None:
-        """Open the key, unless another response has closed it again since this request became the probe."""
-        if self.is_probe(request):
+    def end_probe(self, probe: str, now: float) -> None:
+        """Open the key, unless another response has closed it again since this probe started."""
+        if probe == self._probe:
             self._opens_at = now
+
+
+class PriorityTally:
+    """Counts requests or tasks by priority, each until a given time."""
+
+    def __init__(self) -> None:
+        self._counts: Counter[int] = Counter()
+        self._ends: list[tuple[float, int, int]] = []
+        """A heap of (until, priority, count)."""
+
+    def add(self, priority: int, count: int, until: float) -> None:
+        self._counts[priority] += count
+        heapq.heappush(self._ends, (until, priority, count))
+
+    def remove_first(self, now: float) -> None:
+        """Remove the one that would end next, if there is any."""
+        self.drop_ended(now)
+        if self._ends:
+            until, priority, count = heapq.heappop(self._ends)
+            self._counts[priority] -= count
+            if count > 1:
+                self.add(priority, count - 1, until)
+
+    def drop_ended(self, now: float) -> None:
+        while self._ends and self._ends[0][0] <= now:
+            _, priority, count = heapq.heappop(self._ends)
+            self._counts[priority] -= count
+
+    def count_from(self, priority: int, now: float) -> int:
+        """Count those with at least this priority."""
+        self.drop_ended(now)
+        return sum(count for level, count in self._counts.items() if level >= priority)
 
 
 @dataclasses.dataclass
 class TokenSchedule:
-    """One key's tokens. `last`: time of the last token. `until`: when the lock ends. `trouble`: why it is not held."""
+    """One key's tokens. `last`: time of the last token. `until`: when the lock ends. `trouble`: why it is not held.
+
+    `waiting`: the requests that wait for the time of their token, or to ask again.
+    """
 
     last: float = -math.inf
     until: float = 0.0
@@ -128,6 +172,7 @@ class TokenSchedule:
     trouble: str = "its lock is not held yet"
     renewal: asyncio.Task[None] | None = None
     per_second: float = 0.0
+    waiting: PriorityTally = dataclasses.field(default_factory=PriorityTally)
     _measured: tuple[float, float] = (-math.inf, 0)
 
     def measure_rate(self, now: float) -> None:
@@ -136,16 +181,34 @@ class TokenSchedule:
         self._measured = (now, self.granted)
         self.per_second = round((self.granted - granted) / (now - then), 1)
 
-    def take_token(self, amount: float, rate: float, now: float) -> tuple[bool, float]:
-        """Return whether a token was granted, and the seconds until its time or the next try. Raises Refused."""
-        start = max(now, self.last + amount / rate)
-        if start > now + GRANT_AHEAD:
-            return False, GRANT_AHEAD / 2
-        if start >= self.until:
-            raise build_refusal(503, "no-turn", self.trouble)
-        self.last = start
-        self.granted = self.granted + amount
-        return True, start - now
+    def take_tokens(self, call: RequestTurns, rate: float, now: float) -> tuple[list[float], float]:
+        """Return the seconds until each token that is granted, and until the other requests ask again.
+
+        Raises Refused 503 if the lock ends before the first token.
+        """
+        self.waiting.drop_ended(now)
+        delays: list[float] = []
+        while len(delays) < call.count:
+            start = max(now, self.last + call.amount / rate)
+            if start > now + GRANT_AHEAD or (delays and start >= self.until):
+                break
+            if start >= self.until:
+                raise build_refusal(503, "no-turn", self.trouble)
+            self.last = start
+            self.granted += call.amount
+            self.waiting.add(call.priority, 1, start)
+            delays.append(start - now)
+
+        if len(delays) == call.count:
+            return delays, 0.0
+        retry_after = _choose_retry_delay()
+        self.waiting.add(call.priority, call.count - len(delays), now + retry_after + RETRY_LATENCY)
+        return delays, retry_after
+
+
+def _choose_retry_delay() -> float:
+    """Return a random delay, so that no process is always the first to ask again."""
+    return GRANT_AHEAD * random.uniform(0.25, 0.75)
 
 
 class SharedRates:
@@ -166,25 +229,37 @@ class SharedRates:
             )
         return rate
 
-    @handles
-    async def request_turn(self, call: RequestTurn) -> tuple[bool, float, float]:
-        """Get a turn for a shard on this node."""
-        return await self.call_coordinator(call.key, GiveTurn(call.key, call.amount, call.rate, call.request))
+    def get_closure(self, key: str) -> KeyClosure:
+        return self._closures.get(key) or KeyClosure()
 
     @handles
-    async def request_admission(self, call: RequestAdmission) -> KeyAdmission:
-        """Ask the coordinator for a shard on this node."""
+    async def request_turns(self, call: RequestTurns) -> Turns:
+        """Get turns for the shards of a process on this node."""
         try:
-            return await self.call_coordinator(call.key, GiveAdmission(call.key, call.request))
+            return await self.call_coordinator(call.key, GiveTurns(*msgspec.structs.astuple(call)))
         except Refused as refused:
-            if refused.problem.status == 501:  # a coordinator of 3.2.0 never closes a key
-                return KeyAdmission()
-            raise
+            if refused.problem.status != 501:
+                raise
+        return await self._request_single_turns(call)
+
+    async def _request_single_turns(self, call: RequestTurns) -> Turns:
+        """Get the turns from a coordinator of 3.2.0. It never closes a key."""
+        if self._find_rate(call) is None:
+            return Turns(now=read_boottime(), delays=[0.0] * call.count)
+        single = GiveTurn(call.key, call.amount, call.rate)
+        answers = await asyncio.gather(*(self.call_coordinator(call.key, single) for _ in range(call.count)))
+        delays = [wait for granted, wait, _ in answers if granted]
+        return Turns(now=read_boottime(), delays=delays, interval=answers[0][2], retry_after=_choose_retry_delay())
+
+    def _find_rate(self, call: RequestTurns) -> float | None:
+        if call.needs_rate:
+            return self.get_rate(call.key, call.rate)
+        return self._host.settings.get(RATES, call.key) or call.rate
 
     @handles
     async def report_response(self, call: ReportResponse) -> None:
         """Tell the coordinator for a shard on this node."""
-        report = RecordResponse(call.key, call.request, call.is_rate_limited, call.retry_after)
+        report = RecordResponse(call.key, call.probe, call.is_rate_limited, call.retry_after)
         await self.call_coordinator(call.key, report)
 
     def _find_coordinator(self, key: str) -> NodeId:
@@ -196,44 +271,67 @@ class SharedRates:
         """Check whether this node grants the tokens of the key."""
         return self._find_coordinator(key) == self._host.core.ownership.me
 
-    async def call_coordinator(self, key: str, call: Call[R]) -> R:
+    async def call_coordinator(self, key: str, call: Call[R], *, timeout: float = GRANT_AHEAD) -> R:
         """Call the node that gives the turns of the key. Raises Refused."""
         try:
-            return await self._host.rpc.call_node(self._find_coordinator(key), call, timeout=GRANT_AHEAD)
+            return await self._host.rpc.call_node(self._find_coordinator(key), call, timeout=timeout)
         except NoAnswer as error:
             raise build_refusal(503, "no-turn", str(error)) from None
 
     @handles
-    async def give_turn(self, call: GiveTurn) -> tuple[bool, float, float]:
-        """Return the result of `TokenSchedule.take_token`, and the seconds between two turns."""
+    async def give_turns(self, call: GiveTurns) -> Turns:
+        """Raises Refused 409 if the key has no rate, and 503 without its lock."""
+        rate = self._find_rate(call)
+        schedule = await self.require_lock(call.key)
         now = read_boottime()
-        rate = self.get_rate(call.key, call.rate)
-        schedule = self.ensure_lock(call.key, now)
 
         closure = self._closures.get(call.key)
-        if closure is not None and closure.is_closed(now):
-            if call.request and not closure.is_probe(call.request):
-                raise build_refusal(429, "busy", f"a rate limit has closed the key {call.key}")
-            if closure.admit_request(call.request, now).wait:  # a refusal would cost a task of 3.2.0 its attempts
-                return False, GRANT_AHEAD, 1 / rate
-        return (*schedule.take_token(call.amount, rate * USABLE_SHARE, now), 1 / rate)
+        if closure is None or not closure.is_closed(now):
+            return self._grant_turns(call, schedule, rate, now)
+        if wait := closure.compute_wait(now):
+            return Turns(now=now, retry_after=wait, is_closed=True)
+
+        turns = self._grant_turns(msgspec.structs.replace(call, count=min(call.count, 1)), schedule, rate, now)
+        probe = closure.start_probe(now) if turns.delays else ""
+        return msgspec.structs.replace(turns, retry_after=PROBE_POLL_INTERVAL, is_closed=True, probe=probe)
+
+    def _grant_turns(self, call: GiveTurns, schedule: TokenSchedule, rate: float | None, now: float) -> Turns:
+        if rate is None:
+            return Turns(now=now, delays=[0.0] * call.count)
+        delays, retry_after = schedule.take_tokens(call, rate * USABLE_SHARE, now)
+        return Turns(now=now, delays=delays, interval=1 / rate, retry_after=retry_after)
 
     @handles
-    async def give_admission(self, call: GiveAdmission) -> KeyAdmission:
-        closure = self._closures.get(call.key)
-        return KeyAdmission() if closure is None else closure.admit_request(call.request, read_boottime())
+    async def give_turn(self, call: GiveTurn) -> tuple[bool, float, float]:
+        turns = await self.give_turns(GiveTurns(call.key, 1, call.amount, call.rate))
+        if turns.probe:  # a node of 3.2.0 reports no response
+            self._closures[call.key].end_probe(turns.probe, turns.now)
+        if turns.delays:
+            return True, turns.delays[0], turns.interval
+        return False, min(turns.retry_after, GRANT_AHEAD), turns.interval
 
     @handles
     async def record_response(self, call: RecordResponse) -> None:
         closure = self._closures.setdefault(call.key, KeyClosure())
         if call.is_rate_limited:
-            closure.close(call.request, call.retry_after, read_boottime())
+            closure.close(call.probe, call.retry_after, read_boottime())
         else:
-            closure.end_probe(call.request, read_boottime())
+            closure.end_probe(call.probe, read_boottime())
+
+    async def require_lock(self, key: str) -> TokenSchedule:
+        """Wait briefly for the lock of the key, unless this node holds it. Raises Refused 503."""
+        schedule = self.ensure_lock(key, read_boottime())
+        if schedule.until <= read_boottime() and schedule.renewal is not None:
+            await asyncio.wait([schedule.renewal], timeout=GRANT_AHEAD / 2)
+        if schedule.until <= read_boottime():
+            raise build_refusal(503, "no-turn", schedule.trouble)
+        return schedule
 
     def ensure_lock(self, key: str, now: float) -> TokenSchedule:
         """Begin to take or renew the lock of the key, if that is due."""
-        schedule = self.schedules.setdefault(key, TokenSchedule())
+        if key not in self.schedules:
+            self.schedules[key] = TokenSchedule()
+        schedule = self.schedules[key]
         if schedule.until < now + LOCK_TTL - GRANT_AHEAD and (schedule.renewal is None or schedule.renewal.done()):
             schedule.renewal = asyncio.create_task(self._acquire_lock(key, schedule))
         return schedule

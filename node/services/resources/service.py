@@ -8,6 +8,7 @@ from node.clock import read_boottime
 from node.execution.host.shared_rate import RENEWAL_INTERVAL, qualify_rate_key
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
+from node.services.resources.admissions import AdmissionControl, AdmissionRequests
 from node.services.resources.allocations import Allocations
 from node.services.resources.limits import LIMITS, apply_resource_limits
 from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
@@ -26,7 +27,10 @@ class ResourceService(Service):
         self._rates = SharedRates(host)
         self._permits = SharedPermits(host, self._rates)
         self._allocations = Allocations(host, self._permits)
-        self.parts = (self._rates, self._permits, self._allocations, ResourceStatus(host, self._rates, self._permits))
+        self._admissions = AdmissionControl(host, self._rates, self._permits)
+        self._requests = AdmissionRequests(host, self._rates)
+        status = ResourceStatus(host, self._rates, self._permits)
+        self.parts = (self._rates, self._permits, self._allocations, self._admissions, status)
         self.checks = (self._check_rate_keys,)
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
@@ -57,8 +61,14 @@ class ResourceService(Service):
         ]
 
     async def run(self) -> None:
+        async with asyncio.TaskGroup() as parts:
+            parts.create_task(self._requests.run())
+            parts.create_task(self._maintain_keys())
+
+    async def _maintain_keys(self) -> None:
         while True:
             for schedule in self._rates.schedules.values():
                 schedule.measure_rate(read_boottime())
             self._permits.drop_unused_queues(read_boottime())
+            self._admissions.drop_unused_gates(read_boottime())
             await asyncio.gather(self._allocations.renew_all_permits(), asyncio.sleep(RENEWAL_INTERVAL))

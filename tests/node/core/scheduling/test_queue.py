@@ -13,6 +13,9 @@ from tests.node.core.harness import CoreHarness, make_spec
 
 class FakeWorkItem:
     start_by = float("inf")
+    admission_limits = None
+    pending_count = 1
+    recurring = False
 
     def __init__(self, tenant: str, priority: int = 5, units: int = 1, *, short: bool = False) -> None:
         self.tenant, self.priority, self.units, self.is_short = tenant, priority, units, short

@@ -11,60 +11,60 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
-from node.execution.host.plugin_calls import KeyAdmission, ReportResponse, RequestAdmission, RequestTurn
+from node.execution.host.plugin_calls import ReportResponse, RequestTurns
 from node.problems import build_refusal
 from node.runtime.calls import Rpc
-from node.services.resources.rates import PROBE_TIMEOUT, GiveAdmission, KeyClosure, RecordResponse
+from node.services.resources.admissions import AdmitJobs
+from node.services.resources.rates import PROBE_TIMEOUT, GiveTurn, GiveTurns, KeyClosure, RecordResponse
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios import mesh
 from tests.support.waiting import NEVER, wait_until
 
-OPEN = KeyAdmission()
-PROBE = KeyAdmission(is_probe=True)
 LONG_WAIT = {"Retry-After": "600"}
 
 
 def test_one_request_probes_after_at_most_15_minutes() -> None:
     closure = KeyClosure()
-    closure.close("first", 3600, now=0)
-    closure.close("under way", 5, now=1)
-    assert closure.admit_request("a", 100) == KeyAdmission(wait=800)
+    closure.close("", 3600, now=0)
+    closure.close("", 5, now=1)
+    assert closure.compute_wait(100) == 800
 
-    assert closure.admit_request("a", 900) == PROBE
-    closure.end_probe("b", 901)
-    assert closure.admit_request("b", 901).wait
-    closure.end_probe("a", 902)
-    assert closure.admit_request("b", 902) == OPEN
+    assert closure.compute_wait(900) == 0
+    probe = closure.start_probe(900)
+    closure.end_probe("another", 901)
+    assert closure.compute_wait(901)
+    closure.end_probe(probe, 902)
+    assert not closure.is_closed(902)
 
 
 def test_a_lost_probe_opens_the_key() -> None:
     closure = KeyClosure()
-    closure.close("first", 5, now=0)
-    assert closure.admit_request("a", 1000) == PROBE
-    assert closure.admit_request("b", 999 + PROBE_TIMEOUT).wait
-    assert closure.admit_request("b", 1000 + PROBE_TIMEOUT) == OPEN
+    closure.close("", 5, now=0)
+    closure.start_probe(1000)
+    assert closure.compute_wait(999 + PROBE_TIMEOUT)
+    assert not closure.is_closed(1000 + PROBE_TIMEOUT)
 
 
 def test_a_probe_does_not_undo_a_later_limit() -> None:
     closure = KeyClosure()
-    closure.close("first", 5, now=0)
-    assert closure.admit_request("a", 5) == PROBE
-    closure.close("slow", 60, now=6)
-    closure.end_probe("a", 7)
-    assert closure.admit_request("a", 7) == KeyAdmission(wait=59)
+    closure.close("", 5, now=0)
+    probe = closure.start_probe(5)
+    closure.close("", 60, now=6)
+    closure.end_probe(probe, 7)
+    assert closure.compute_wait(7) == 59
 
 
 def test_a_limit_without_a_time_doubles_the_pause_until_a_probe_succeeds() -> None:
-    closure, now = KeyClosure(), 0
+    closure, now, probe = KeyClosure(), 0, ""
     for pause in (1, 2, 4, 8, 16, 32, 60, 60):
-        closure.close("probe", None, now)
-        closure.close("under way", None, now)
-        assert closure.admit_request("probe", now).wait == pause
+        closure.close(probe, None, now)
+        closure.close("", None, now)
+        assert closure.compute_wait(now) == pause
         now += pause
-        assert closure.admit_request("probe", now) == PROBE
-    closure.end_probe("probe", now)
-    closure.close("probe", None, now)
-    assert closure.admit_request("a", now).wait == 1
+        probe = closure.start_probe(now)
+    closure.end_probe(probe, now)
+    closure.close("", None, now)
+    assert closure.compute_wait(now) == 1
 
 
 @pytest.fixture(scope="module")
@@ -90,6 +90,19 @@ async def submit(client: AsyncClient, source: dict[str, Any], key: str, tenant: 
     return (await client.submit_task({**task, "tenant": tenant, "limits": {"rate_key": key}})).id
 
 
+def is_closed(node: RunningNode, key: str) -> bool:
+    """Ask for no turn, so that the question does not become the probe."""
+    return node.run(node.app.driver.rpc.call_local(RequestTurns(key, 0))).is_closed
+
+
+async def wait_for_closed_key(client: AsyncClient, task: str, key: str) -> None:
+    async def names_key() -> bool:
+        explanation = await client.explain_task(task)
+        return f"waiting for the rate_key {key}, which is closed" in str(explanation.reasons)
+
+    await mesh.wait_until(names_key, "the task says what it waits for")
+
+
 async def wait_for_error(client: AsyncClient, task: str) -> None:
     async def has_error() -> bool:
         return bool(await client.list_errors(task))
@@ -112,14 +125,13 @@ async def test_tasks_wait_for_a_closed_key_of_their_tenant(client: AsyncClient, 
     async with RawTestServer(answer) as api:
         await wait_for_error(client, await submit(client, {"url": str(api.make_url("/limited"))}, key))
         waiting = await submit(client, {"url": str(api.make_url("/waiting"))}, key)
-        await wait_for_error(client, waiting)
+        await wait_for_closed_key(client, waiting, key)
         other = await submit(client, {"url": str(api.make_url("/other"))}, key, tenant="sales")
         assert (await wait_for_task(client, other)).state == "succeeded"
 
     assert paths == ["/limited", "/other"]
-    explanation = await client.explain_task(waiting)
-    assert explanation.state != "failed"
-    assert f"waiting for the rate_key {key}" in str(explanation.reasons)
+    assert (await client.get_task(waiting)).state == "pending"
+    assert not await client.list_errors(waiting)
 
 
 @pytest.mark.costly
@@ -142,12 +154,12 @@ async def test_the_key_opens_when_its_only_probe_succeeds(
         tasks = [await submit(client, source, "probed")]
         await wait_until(lambda: len(requests) == 2, "the probe is sent")
         tasks.append(await submit(client, source, "probed"))
-        await wait_for_error(client, tasks[1])
+        await wait_for_closed_key(client, tasks[1], "probed")
         assert len(requests) == 2
 
         may_answer.set()
         await wait_for_task(client, tasks[0])
-        assert node.run(node.app.driver.rpc.call_local(RequestAdmission("probed", "next"))) == OPEN
+        assert not is_closed(node, "probed")
         assert {(await wait_for_task(client, task)).state for task in tasks} == {"succeeded"}
 
 
@@ -178,36 +190,42 @@ async def test_only_a_rate_limit_closes_the_key(client: AsyncClient, node: Runni
         address = {"urls": [url]} if key == "crawl" else {"url": url}
         task = await submit(client, address | options, key)
         await wait_for_error(client, task)
-        assert (node.run(node.app.driver.rpc.call_local(RequestAdmission(key, "next"))) != OPEN) == closes
+        assert is_closed(node, key) == closes
         await client.control_task(task, "cancel")
 
 
 @pytest.mark.costly
 async def test_older_nodes_and_api_clients_get_no_turn_of_a_closed_key(client: AsyncClient, node: RunningNode) -> None:
     await set_limit(client, "rates.mixed", "50/s")
-    node.run(node.app.driver.rpc.call_local(ReportResponse("mixed", "first", is_rate_limited=True, retry_after=600)))
+    node.run(node.app.driver.rpc.call_local(ReportResponse("mixed", "", is_rate_limited=True, retry_after=600)))
 
-    granted, _, _ = node.run(node.app.driver.rpc.call_local(RequestTurn("mixed", 1)))
+    granted, _, _ = node.run(node.app.driver.rpc.call_local(GiveTurn("mixed", 1)))
     assert not granted
     with pytest.raises(ProblemError, match="is closed") as refused:
         await client.request("PUT", "/v1/resources/mixed/permits/script", dict, json={})
     assert refused.value.problem.status == 409
 
 
-def test_an_older_node_opens_the_key_after_its_period() -> None:
-    closure = KeyClosure()
-    closure.close("first", 5, now=0)
-    assert closure.admit_request("", 4).wait
-    assert closure.admit_request("", 5) == closure.admit_request("a", 5) == OPEN
+@pytest.mark.costly
+async def test_an_older_node_opens_the_key_after_its_period(client: AsyncClient, node: RunningNode) -> None:
+    await set_limit(client, "rates.reopened", "50/s")
+    node.run(node.app.driver.rpc.call_local(ReportResponse("reopened", "", is_rate_limited=True, retry_after=0)))
+    assert is_closed(node, "reopened")
+    granted, _, _ = node.run(node.app.driver.rpc.call_local(GiveTurn("reopened", 1)))
+    assert granted
+    assert not is_closed(node, "reopened")
 
 
 @pytest.mark.costly
-async def test_tasks_run_under_an_older_coordinator(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("setting", "limit"), [("rates", "50/s"), ("concurrency", {"max": 1})])
+async def test_tasks_run_under_an_older_coordinator(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, setting: str, limit: object
+) -> None:
     find_handler = Rpc._find_handler
     statuses = [200, 429]
 
     def find_older_handler(rpc: Rpc, name: str) -> Any:
-        if name in (GiveAdmission.wire_name, RecordResponse.wire_name):
+        if name in (AdmitJobs.wire_name, GiveTurns.wire_name, RecordResponse.wire_name):
             raise build_refusal(501, "not-known-here", name)
         return find_handler(rpc, name)
 
@@ -215,7 +233,7 @@ async def test_tasks_run_under_an_older_coordinator(client: AsyncClient, monkeyp
         return web.json_response([], status=statuses.pop(), headers={"Retry-After": "0"})
 
     monkeypatch.setattr(Rpc, "_find_handler", find_older_handler)
-    await set_limit(client, "concurrency.older", {"max": 1})
+    await set_limit(client, f"{setting}.older-{setting}", limit)
     async with RawTestServer(answer) as api:
-        task = await submit(client, {"url": str(api.make_url("/"))}, "older")
+        task = await submit(client, {"url": str(api.make_url("/"))}, f"older-{setting}")
         assert (await wait_for_task(client, task)).state == "succeeded"

@@ -16,9 +16,9 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient
 from collect_node.schema.cluster import ResourceUse
-from node.execution.host.plugin_calls import KeyAdmission, RequestAdmission
+from node.execution.host.plugin_calls import RequestTurns, Turns
 from node.execution.host.plugin_context import Unlimited
-from node.execution.host.shared_rate import SharedRate
+from node.execution.host.shared_rate import KeyClient, SharedRate
 from node.services.resources.adaptive_limit import AdaptiveLimit
 from node.services.resources.permits import Concurrency, PermitQueue
 from node.services.resources.rates import LOCK_TTL
@@ -198,10 +198,10 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
 
 async def test_a_permit_leaves_no_task_to_the_garbage_collector() -> None:
     async def ask(call: Any) -> Any:
-        return KeyAdmission() if isinstance(call, RequestAdmission) else (True, False)
+        return Turns(now=0, delays=[0]) if isinstance(call, RequestTurns) else (True, False)
 
     before = asyncio.all_tasks()
-    async with SharedRate(ask, "key", Unlimited()).acquire_permit():
+    async with SharedRate(KeyClient(ask, "key"), Unlimited()).acquire_permit():
         await asyncio.sleep(0)
         (renewal,) = map(weakref.ref, asyncio.all_tasks() - before)
     await asyncio.sleep(0)

@@ -1,0 +1,231 @@
+"""Holds the small tasks of each `rate_key` back until the key admits them, so that they wait without a place.
+
+A held item is in no lane of the backlog, and costs nothing while it waits. The steward learns of admissions from
+`node.services.resources.admissions`. One admission lets one job be leased. It is no right to send a request: the job
+still asks for a token, so a wrong admission only costs a place.
+"""
+
+import itertools
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+from collect_node.schema.spec import Limits
+
+MAX_DEMAND = 500
+"""The most admissions that a steward asks for at once."""
+
+
+class RateKey(NamedTuple):
+    tenant: str
+    name: str
+
+
+class Demand(NamedTuple):
+    """The next jobs of a key: their priority, their number, and the `limits.rate` of the first."""
+
+    priority: int
+    jobs: int
+    rate: float | None
+
+
+class KeyedItem(Protocol):
+    """What a rate queue knows of a `BacklogItem`.
+
+    Attributes:
+        admission_limits: Its limits if its next job needs an admission of their `rate_key`, and otherwise None.
+        pending_count: How many of its jobs wait to be leased.
+        recurring: Whether a schedule or another task starts its runs.
+
+    """
+
+    @property
+    def tenant(self) -> str: ...
+    @property
+    def priority(self) -> int: ...
+    @property
+    def admission_limits(self) -> Limits | None: ...
+    @property
+    def pending_count(self) -> int: ...
+    @property
+    def recurring(self) -> bool: ...
+
+
+Item = TypeVar("Item", bound=KeyedItem)
+
+
+class _Line(NamedTuple):
+    """The lines of one priority take turns, so that a backfill does not keep scheduled tasks waiting for days."""
+
+    priority: int
+    recurring: bool
+
+
+class RateQueue(Generic[Item]):
+    """The items of one key.
+
+    Attributes:
+        admitted: Item -> its unspent admissions. These items are in the lanes of the backlog.
+        spare: Admissions that no item has needed yet.
+        obstacle: Why the key admits nothing, as the end of a sentence. Empty if it is only busy.
+
+    """
+
+    def __init__(self, key: RateKey) -> None:
+        self.key = key
+        self.admitted: dict[Item, int] = {}
+        self.spare = 0
+        self.obstacle = ""
+        self._lines: dict[_Line, OrderedDict[Item, None]] = {}
+        self._line_of: dict[Item, _Line] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self._line_of or self.admitted)
+
+    def count_waiting_jobs(self) -> int:
+        return sum(item.pending_count for item in itertools.chain(self._line_of, self.admitted))
+
+    def explain_wait(self) -> str:
+        return f"waiting for the rate_key {self.key.name}{self.obstacle}"
+
+    def find_demand(self) -> Demand | None:
+        """Return what to ask the coordinator for. None while admitted jobs that go first still wait for a place."""
+        if not self._lines:
+            return None
+        line = self._pick_line()
+        if any(item.priority >= line.priority for item in self.admitted):
+            return None
+
+        jobs = 0
+        for item in self._lines[line]:
+            jobs += max(1, item.pending_count)
+            if jobs >= MAX_DEMAND:
+                break
+        limits = next(iter(self._lines[line])).admission_limits
+        return Demand(line.priority, min(jobs, MAX_DEMAND), limits.rate if limits else None)
+
+    def hold_item(self, item: Item, *, first: bool = False) -> None:
+        line = self._line_of[item] = _Line(item.priority, item.recurring)
+        items = self._lines.setdefault(line, OrderedDict())
+        items[item] = None
+        items.move_to_end(item, last=not first)
+
+    def remove_item(self, item: Item) -> None:
+        """Remove a held or admitted item. Its unspent admissions become spare."""
+        self.spare += self.admitted.pop(item, 0)
+        line = self._line_of.pop(item, None)
+        if line is None:
+            return
+        del self._lines[line][item]
+        if not self._lines[line]:
+            del self._lines[line]
+
+    def admit_items(self) -> list[Item]:
+        """Give the spare admissions to the first held items, and return these."""
+        items = []
+        while self.spare and self._lines:
+            line = self._pick_line()
+            self._lines[line] = self._lines.pop(line)  # the other line of this priority is next
+            item = next(iter(self._lines[line]))
+            self.remove_item(item)
+
+            # An item whose tasks were all paused gets one too. Leasing then removes it, and the admission moves on.
+            self.admitted[item] = min(self.spare, max(1, item.pending_count))
+            self.spare -= self.admitted[item]
+            items.append(item)
+        return items
+
+    def _pick_line(self) -> _Line:
+        return max(self._lines, key=lambda line: line.priority)
+
+
+class RateQueues(Generic[Item]):
+    """The queues of all keys. `enqueue`: puts an admitted item into its lane.
+
+    `on_demand`: called when `RateQueue.find_demand` of a key may have changed. While it is None, nothing is held back.
+    """
+
+    def __init__(self, enqueue: Callable[[Item], None]) -> None:
+        self.on_demand: Callable[[RateKey], None] | None = None
+        self.queues: dict[RateKey, RateQueue[Item]] = {}
+        self._queue_of: dict[Item, RateQueue[Item]] = {}
+        self._enqueue = enqueue
+
+    def count_waiting_jobs(self) -> Counter[RateKey]:
+        """Count the jobs that wait for each key. A bulk group is counted in one step."""
+        return +Counter({key: queue.count_waiting_jobs() for key, queue in self.queues.items()})
+
+    def find_queue(self, item: Item) -> RateQueue[Item] | None:
+        """Return the queue that holds the item back, if any."""
+        queue = self._queue_of.get(item)
+        return None if queue is None or item in queue.admitted else queue
+
+    def hold_item(self, item: Item) -> bool:
+        """Take an item that is in no lane, if it needs an admission. Returns whether it does."""
+        limits = item.admission_limits if self.on_demand else None
+        key = RateKey(item.tenant, limits.rate_key) if limits and limits.rate_key else None
+        held_by = self._queue_of.get(item)
+        if held_by is not None:
+            if held_by.key == key:
+                return True
+            self.remove_item(item)  # a user has changed its key
+        if key is None:
+            return False
+
+        if key not in self.queues:
+            self.queues[key] = RateQueue(key)
+        queue = self._queue_of[item] = self.queues[key]
+        queue.hold_item(item)
+        self._advance_queue(queue)
+        return True
+
+    def remove_item(self, item: Item) -> None:
+        """Forget the item, if it is here. The next items get its admissions."""
+        queue = self._queue_of.pop(item, None)
+        if queue is not None:
+            queue.remove_item(item)
+            self._advance_queue(queue)
+
+    def add_admissions(self, key: RateKey, count: int, obstacle: str = "") -> None:
+        """Apply an answer of the key's coordinator."""
+        queue = self.queues.get(key)
+        if queue is not None:
+            queue.spare += count
+            queue.obstacle = obstacle
+            self._advance_queue(queue)
+
+    def limit_jobs(self, item: Item, count: int) -> int:
+        """Return how many of `count` jobs of a queued item may be leased."""
+        queue = self._queue_of.get(item)
+        return count if queue is None else min(count, queue.admitted[item])
+
+    def spend_admissions(self, item: Item, count: int) -> bool:
+        """Record that jobs were leased. Returns whether the item is held back again, and so must leave its lane."""
+        queue = self._queue_of.get(item)
+        if queue is None:
+            return False
+        queue.admitted[item] -= count
+        if queue.admitted[item] > 0:
+            return False
+
+        del queue.admitted[item]
+        if item.pending_count:
+            queue.hold_item(item, first=True)
+        else:
+            del self._queue_of[item]
+        self._report_demand(queue)
+        return True
+
+    def drop_empty_queues(self) -> None:
+        """Call it after the parked items have come back. They reuse their admissions, so no further ones are wasted."""
+        self.queues = {key: queue for key, queue in self.queues.items() if not queue.is_empty}
+
+    def _advance_queue(self, queue: RateQueue[Item]) -> None:
+        for item in queue.admit_items():
+            self._enqueue(item)
+        self._report_demand(queue)
+
+    def _report_demand(self, queue: RateQueue[Item]) -> None:
+        if self.on_demand is not None:
+            self.on_demand(queue.key)
