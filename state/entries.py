@@ -71,6 +71,11 @@ class BulkOutcome(NamedTuple):
     group: OutcomeGroup
     bits: BitMap
 
+    @property
+    def load_ms(self) -> int:
+        """When the tasks were leased, which is their `PluginContext.load_time`. 0 if that is unknown."""
+        return 0 if self.group.elapsed_ms is None else max(0, self.at_ms - self.group.elapsed_ms)
+
 
 class PartLocation(NamedTuple):
     """Where a part is stored. If two parts hold the same tasks, the earlier one wins; on a tie, the smaller key."""

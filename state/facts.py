@@ -182,7 +182,7 @@ def subtract_fields(fields: Fields, known: Fields) -> Fields:
 class OutcomeGroup(Fact, frozen=True, array_like=True):
     """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap. node: it ran them.
 
-    load_ms: when they were leased, which is their `PluginContext.load_time`. 0 if version 3.2.0 has run them.
+    elapsed_ms: from their lease until `Outcomes.at_ms`. None if version 3.2.0 has run them.
     """
 
     state: str
@@ -192,7 +192,7 @@ class OutcomeGroup(Fact, frozen=True, array_like=True):
     skipped: BoundedInt = 0
     bytes: BoundedInt = 0
     node: str = ""
-    load_ms: Millis = 0
+    elapsed_ms: Annotated[int, msgspec.Meta(ge=-(1 << 40), le=1 << 40)] | None = None
 
 
 class FindingGroup(Fact, frozen=True, array_like=True):

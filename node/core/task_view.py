@@ -335,7 +335,7 @@ class TaskReader:
             id=FIRST_RUN,
             state=group.state,
             scheduled_at=format_timestamp(self.submission.created_ms),
-            started_at=format_timestamp(group.load_ms or self.submission.created_ms),
+            started_at=format_timestamp(outcome.load_ms or self.submission.created_ms),
             finished_at=format_timestamp(outcome.at_ms),
             shards={group.state: 1},
             records=RecordCounts(group.read, group.written, group.skipped),

@@ -267,7 +267,7 @@ class BulkLease(NamedTuple):
 
 
 class OutcomeKey(NamedTuple):
-    """The fields of an `OutcomeGroup` after its bitmap."""
+    """What the tasks of an `OutcomeGroup` have in common."""
 
     read: int
     written: int
@@ -344,8 +344,8 @@ class BulkGroup:
             self.outcomes.setdefault(key, BitMap()).update(of_lease)
 
         if counts.fields or counts.names:
-            found = counts.fields, counts.names
-            bits, _, _ = self._findings.setdefault(msgspec.msgpack.encode(found), (BitMap(), *found))
+            findings = counts.fields, counts.names
+            bits, _, _ = self._findings.setdefault(msgspec.msgpack.encode(findings), (BitMap(), *findings))
             bits.update(indices)
 
     def requeue_node_tasks(self, node: NodeId) -> int:
@@ -381,7 +381,10 @@ class BulkGroup:
     def take_outcomes(self, at_ms: int) -> Outcomes | None:
         if not self.outcomes:
             return None
-        groups = [OutcomeGroup("succeeded", bits.serialize(), *key) for key, bits in self.outcomes.items()]
+        groups = [
+            OutcomeGroup("succeeded", bits.serialize(), read, written, skipped, size, node, at_ms - load_ms)
+            for (read, written, skipped, size, node, load_ms), bits in self.outcomes.items()
+        ]
         findings = [FindingGroup(bits.serialize(), fields, names) for bits, fields, names in self._findings.values()]
         self.outcomes = {}
         self._findings = {}

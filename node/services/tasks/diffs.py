@@ -342,7 +342,7 @@ def _find_load_time(task: TaskReader) -> int:
     """Return when the last run began that has read the source with success; 0 if there is none."""
     replays = {request.run for request in task.desired.requests if request.kind == "letters"}
     outcome = task.submission.find_outcome(task.id.task_index)
-    starts = [outcome.group.load_ms] if outcome else []
+    starts = [outcome.load_ms] if outcome else []
     for name, run in task.facts.runs.items():
         if name in replays:
             continue
