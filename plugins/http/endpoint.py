@@ -152,7 +152,7 @@ class EndpointReader:
             return
 
         # Some APIs report a limit with status 200, in place of the records. Other pages need not be extracted twice.
-        if RATE_LIMIT_PATTERN.search(response.excerpt) or find_graphql_errors(response):
+        if RATE_LIMIT_PATTERN.search(response.unmasked_start) or find_graphql_errors(response):
             path = Selector(self.choices.endpoint.records or choose_records(response).get("records", ""))
             accepted = find_matching_rule(response, rules) is not None
             extract_content(response, path, [], first=first, accepted=accepted)

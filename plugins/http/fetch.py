@@ -158,9 +158,14 @@ class HttpResponse:
             return None, str(error)
 
     @property
+    def unmasked_start(self) -> str:
+        """The beginning of the body, to be searched. It may quote a credential, so show `excerpt` instead."""
+        return self.body[: 4 * EXCERPT_CHARS].decode("utf-8", "replace")
+
+    @property
     def excerpt(self) -> str:
         """The beginning of the body on one line."""
-        text = self.request.mask_credentials(self.body[: 4 * EXCERPT_CHARS].decode("utf-8", "replace"))
+        text = self.request.mask_credentials(self.unmasked_start)
         return " ".join(text.split())[:EXCERPT_CHARS]
 
     @property

@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+import time
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Sequence
 from typing import Any
 
@@ -73,6 +74,10 @@ MAX_PLANNED_BYTES = 64 << 10
 MAX_GROUP_TASKS = 400
 MAX_GROUP_RECORDS = 20_000
 """The limits of one group in a `CommitQueue`."""
+MAX_LINGER = 0.1
+"""Seconds for which a group waits for more commits, while other jobs keep the event loop busy."""
+IDLE_ROUND = 0.0003
+"""Seconds. In a shorter round of the event loop, no job has come nearer to its commit."""
 FALLBACK_EVENT = "a small run is copied step by step"
 
 OfferCommit = Callable[[RunCommit], Awaitable[bool]]
@@ -253,8 +258,8 @@ async def queue_commit(facts: JobFacts, commit: RunCommit) -> bool:
 class CommitQueue:
     """The commits that wait for one destination. It is in `shared` under its `key` for as long as there are any.
 
-    Those that arrive during a transaction form the next group. So a single task waits for nothing, the groups grow
-    with the load, and a locked table delays only its own tasks.
+    Those that arrive during a transaction, or while the process is busy, form the next group. So a single task waits
+    for nothing, the groups grow with the load, and a locked table delays only its own tasks.
     """
 
     def __init__(self, sink: Sink, shared: dict[Hashable, Any], key: Hashable) -> None:
@@ -268,7 +273,7 @@ class CommitQueue:
     async def _drain_queue(self, sink: Sink, unregister: Callable[[], object]) -> None:
         try:
             await sink.initialize(next(iter(self.waiting)).plugin)
-            while group := self._form_group():
+            while group := await self._form_group():
                 stored = await commit_group(sink, group)
                 if len(group) == len(self.waiting):  # a job that has ended must not leave a file open
                     await sink.shutdown()
@@ -278,7 +283,16 @@ class CommitQueue:
             self._answer_commits(list(self.waiting), ())
             await sink.shutdown()
 
-    def _form_group(self) -> list[RunCommit]:
+    async def _linger_while_busy(self) -> None:
+        """A transaction costs as much CPU time as several small jobs, so let the jobs that can run go first."""
+        deadline = time.monotonic() + MAX_LINGER
+        while 0 < len(self.waiting) < MAX_GROUP_TASKS and (began := time.monotonic()) < deadline:
+            await asyncio.sleep(0)
+            if time.monotonic() - began < IDLE_ROUND:
+                return
+
+    async def _form_group(self) -> list[RunCommit]:
+        await self._linger_while_busy()
         group = list[RunCommit]()
         records = 0
         for commit, stored in self.waiting.items():

@@ -350,11 +350,16 @@ class Runner:
     def _start_members_in_workers(
         self, bundle: JobBundle, unstarted: dict[JobKey, bytes], facts: JobFacts, scopes: Scopes
     ) -> None:
-        """Divide the members among the workers, because each may need much CPU time. Some may find no worker."""
+        """Even out the load of the workers, because each member may need much CPU time. Some may find no worker.
+
+        Members that run together share their commits, so the bundle is divided no further than that.
+        """
         timeout = _compute_hard_timeout(facts)
-        part_size = math.ceil(len(unstarted) / self._pool.size)
+        load = sum(worker.load for worker in self._pool.list_live_workers())
+        share = math.ceil((load + len(unstarted)) / self._pool.size)
         while unstarted and (worker := self._pool.choose_worker(facts.job.tenant, scopes)) is not None:
-            part = {key: unstarted.pop(key) for key in list(unstarted)[:part_size]}
+            room = share - worker.load if worker.load < share else len(unstarted)  # the others serve other tenants
+            part = {key: unstarted.pop(key) for key in list(unstarted)[:room]}
             number = next(self._numbers)
             self._bundles[number] = _BundleEntry(bundle, set(part), facts.names, worker, skips_pipeline=False)
             worker.start_bundle(number, JobBundle(facts.job, part), timeout, skips_pipeline=False)
