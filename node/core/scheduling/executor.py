@@ -43,6 +43,9 @@ QUICK_JOB_SECONDS = 0.0005
 """Seconds. If solo jobs take less, a steward gains nothing by sending them to another node."""
 QUICK_PERIOD = 1.0
 """Seconds for which the next jobs are assumed to be quick too, unless a bundle is dissolved."""
+MIN_REFILL = 2 * SMALL_LEASE
+REFILL_INTERVAL = 0.04
+"""Seconds for which a nearly full node waits for more free places. Longer: cheaper jobs, but more idle places."""
 SHORT_KINDS = ("solo", "publish")
 """The kinds of jobs that need credit for short jobs."""
 CONTINUOUS_OPTION = b'"idle_timeout":"never"'
@@ -141,6 +144,8 @@ class Executor:
         """Like `_unacked_reports`, for members of bundles."""
 
         self._quick_until = -math.inf
+        self._refilled_at = -math.inf
+        """When a bundle last arrived."""
         self._short_jobs = 0
         self._continuous_jobs = 0
         """Short jobs that never end. No job should queue behind them."""
@@ -171,6 +176,14 @@ class Executor:
     def has_quick_bundles(self, now: float) -> bool:
         """Check whether bundles of quick jobs run here, so that their credit is back within moments."""
         return now < self._quick_until and not self.paused
+
+    def awaits_more_room(self, now: float) -> bool:
+        """Check whether a backlog keeps this node full, and only a few places have become free since its last bundle.
+
+        Jobs that start together share messages, commits and the caches of the processor.
+        """
+        is_nearly_full = 0 < self.count_free_places() < min(MIN_REFILL, self.concurrency // 2)
+        return is_nearly_full and now < self._refilled_at + REFILL_INTERVAL
 
     @property
     def active_count(self) -> int:
@@ -260,6 +273,7 @@ class Executor:
         if not all(keys.isdisjoint(members) for keys in known):
             return False
         self._bundles[bundle] = _BundleLease(members, owner, now)
+        self._refilled_at = now
         self._short_jobs += len(members)
         self._start_queued_jobs()  # what was leased before goes first
         self._effects.append(RunJobs(bundle))

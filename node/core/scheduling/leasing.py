@@ -82,6 +82,9 @@ class Leasing:
         self._awaits_credit = False
         """The next short job is kept for such a node. It stays at the head of its queue."""
 
+        self._awaits_room = False
+        """See `Executor.awaits_more_room`. It is decided once for each pass, so that a refill takes all free places."""
+
         self._executor = executor
         self.avoidance = HostAvoidance(scheduler, executor.failing_endpoints)
         self.flows = Flows(scheduler, executor)
@@ -414,6 +417,7 @@ class Leasing:
         self._loads = None
         self._still_parking = False
         self._awaits_credit = False
+        self._awaits_room = self._executor.awaits_more_room(self.scheduler.now)
 
         assigned = 0
         parked = self.scheduler.backlog.parked_count
@@ -478,7 +482,7 @@ class Leasing:
         Quick jobs wait until this node has room for many. Otherwise each report would start a smaller bundle, as in the
         silly window syndrome of TCP (RFC 813).
         """
-        if self._awaits_credit:
+        if self._awaits_credit or self._awaits_room:
             return False
         if self._executor.has_quick_bundles(self.scheduler.now):
             return node_credits[0].short >= max(1, min(MAX_BULK_LEASE, self._executor.bundled_count))
