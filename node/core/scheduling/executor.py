@@ -44,6 +44,7 @@ QUICK_JOB_SECONDS = 0.0005
 QUICK_PERIOD = 1.0
 """Seconds for which the next jobs are assumed to be quick too, unless a bundle is dissolved."""
 MIN_REFILL = 2 * SMALL_LEASE
+"""Free places at which a node that a backlog keeps full takes more jobs at once."""
 REFILL_INTERVAL = 0.04
 """Seconds for which a nearly full node waits for more free places. Longer: cheaper jobs, but more idle places."""
 SHORT_KINDS = ("solo", "publish")

@@ -82,7 +82,7 @@ class KeyClient:
         """Requests that have asked for a turn and were not sent yet."""
         self._limits = (False, False)
         self._limits_until = -math.inf
-        self._reading_limits = asyncio.Lock()
+        self._reading_limits: asyncio.Task[None] | None = None
         self._batches: dict[_TurnKind, list[asyncio.Future[_Turn]]] = {}
         self._calls: set[asyncio.Task[None]] = set()
         self._clock_offset = math.inf
@@ -90,11 +90,17 @@ class KeyClient:
 
     async def read_limits(self) -> tuple[bool, bool]:
         """See `ReadKeyLimits`. That a key has no limit is not remembered, since it ends an attempt."""
-        async with self._reading_limits:
-            if read_boottime() >= self._limits_until or not any(self._limits):
-                self._limits = await self.ask(ReadKeyLimits(self.key))
-                self._limits_until = read_boottime() + LIMITS_TTL
+        if read_boottime() >= self._limits_until or not any(self._limits):
+            self._reading_limits = self._reading_limits or asyncio.create_task(self._fetch_limits())
+            await asyncio.shield(self._reading_limits)  # other requests wait for the same call
         return self._limits
+
+    async def _fetch_limits(self) -> None:
+        try:
+            self._limits = await self.ask(ReadKeyLimits(self.key))
+            self._limits_until = read_boottime() + LIMITS_TTL
+        finally:
+            self._reading_limits = None
 
     def request_turn(self, kind: _TurnKind) -> Awaitable[_Turn]:
         """Ask for one turn. The result raises Refused."""
