@@ -1,13 +1,14 @@
 """Keeps what the small tasks of a tenant have in common, so that a process works it out once.
 
-Each part of a template is derived from one input alone: a version of a connection, or the sections of a task that name
-fields. Each job presents that input as it is now, so no part is ever out of date. No template holds a decision: each
-job checks its own rights, the hosts of its secrets and its own URL, and gets options of its own, which its plugins may
-change.
+Each part of a template is derived from one input alone: a version of a connection, the name of a mask key, or the
+sections of a task that name fields. Each job presents that input as it is now, so no part is ever out of date. No
+template holds a decision: each job checks its own rights, the hosts of its secrets and its own URL, and gets options of
+its own, which its plugins may change.
 
 Invariant: tenants share no template, and a job changes none.
 """
 
+import secrets
 import uuid
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
@@ -73,10 +74,15 @@ class Templates:
     def __init__(self) -> None:
         self._connections = _LruCache[ConnectionTemplate]()
         self._names = _LruCache[TaskNames]()
+        self._salts = _LruCache[str]()
 
     def ensure_connection(self, tenant: str, connection: connections.Connection) -> ConnectionTemplate:
         key = tenant, msgspec.json.encode(connection)
         return self._connections.ensure_value(key, lambda: ConnectionTemplate(connection))
+
+    def ensure_salt(self, tenant: str, secret: str) -> str:
+        """Return a random salt for the check values of a mask key; see `mask_keys`. It does not depend on the value."""
+        return self._salts.ensure_value((tenant, secret), lambda: secrets.token_hex(8))
 
     def ensure_names(self, tenant: str, spec: TaskSpec, registry: PluginRegistry) -> TaskNames:
         """Return what the task says about fields. Raises CollectError if a transform is unknown or invalid."""

@@ -32,7 +32,7 @@ from plugins.changes.stops import MASK_KEY_CODE
 from plugins.shared.tables.scopes import name_main_task
 
 _ITERATIONS = 100_000
-"""Of PBKDF2 (RFC 8018): some tens of milliseconds, once in a process for each task and key."""
+"""Of PBKDF2 (RFC 8018): some tens of milliseconds, once in a process for each salt and key."""
 _PREFIX = "(mask key) "
 """Begins the name under which a binding is kept. Its JSON follows."""
 
@@ -40,7 +40,7 @@ _PREFIX = "(mask key) "
 class KeyBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Records which mask key the rows of a copy were hashed with.
 
-    `salt` is stored, because a task that is moved may get another id.
+    `salt` is stored, because a task that is moved may get another id, and a worker may have chosen it.
 
     `run`: the run that has made it. `generation`: None for the binding of a run. `reset`: see `TableRules.refreshed`.
     """
@@ -267,17 +267,29 @@ def _bind_run_key(plugins: JobPlugins, secret: str, key: str) -> None:
     run = plugins.facts.job.sink_run
     current = _select_of_run(_list_known(plugins, plugins.facts.stream_name, secret), run)
     if not current or (current[0].run != run and not all(binding.has_key(key) for binding in current)):
-        _record_binding(plugins, plugins.facts.stream_name, _create_binding(plugins.facts, secret, key, run))
+        _record_binding(plugins, plugins.facts.stream_name, _create_binding(plugins, secret, key, run))
 
 
 def _bind_table_key(plugins: JobPlugins, table: str, secret: str, key: str, reset: int) -> None:
-    binding = _create_binding(plugins.facts, secret, key, plugins.facts.job.key.run)
+    binding = _create_binding(plugins, secret, key, plugins.facts.job.key.run)
     _record_binding(plugins, table, replace(binding, generation=plugins.facts.job.generation, reset=reset))
 
 
-def _create_binding(facts: JobFacts, secret: str, key: str, run: str) -> KeyBinding:
-    salt = _derive_salt(facts)
+def _create_binding(plugins: JobPlugins, secret: str, key: str, run: str) -> KeyBinding:
+    salt = _choose_salt(plugins, secret)
     return KeyBinding(secret=secret, salt=salt, check_value=_compute_check_value(key, salt), run=run)
+
+
+def _choose_salt(plugins: JobPlugins, secret: str) -> str:
+    """Let the small tasks of a worker share a salt, because a check value costs far more than such a task.
+
+    The shards, targets and sites of a task must arrive at the same binding, so they derive theirs.
+    """
+    facts = plugins.facts
+    is_only_job = facts.job.key.kind == "solo" and not (facts.writes_to_buffer or facts.job.target)
+    if is_only_job:
+        return plugins.process_host.templates.ensure_salt(facts.job.tenant, secret)
+    return _derive_salt(facts)
 
 
 def _derive_salt(facts: JobFacts) -> str:

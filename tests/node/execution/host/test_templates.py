@@ -13,6 +13,7 @@ import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
+from msgspec.structs import replace
 
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionSpec
@@ -25,6 +26,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from node.execution.pipeline.mask_keys import KeyBinding, bind_run_keys, list_bindings
 from node.spec.connections import bind_table, build_connection
 from plugins.http.session import SessionPool
 from plugins.http.source import HttpSource
@@ -221,3 +223,24 @@ async def test_the_least_recently_used_template_is_dropped(worker: Worker, monke
     )
     assert a is second_a is third_a
     assert len({a, b, second_b}) == 3
+
+
+async def test_the_small_tasks_of_a_tenant_share_the_check_value_of_a_mask_key(worker: Worker) -> None:
+    def bind_key(task: str, tenant: str, secret: str) -> KeyBinding:
+        mask = {"plugin": "fields", "mask": {"email": "hash"}, "mask_key": {"secret": secret}}
+        template = worker.load_plugins(worker.use_secret(), mask, tenant=tenant).facts.job
+        plugins = JobPlugins(replace(template, key=replace(template.key, task=task)), worker.host)
+        bind_run_keys(plugins)
+        [binding] = list_bindings(plugins, "")
+        return binding
+
+    for secret in ("KEY", "OTHER"):
+        worker.node.put(secret, "first-key", None)
+    first = bind_key("first", "a", "KEY")
+    assert bind_key("second", "a", "KEY") == first
+    assert len({first.salt, bind_key("third", "b", "KEY").salt, bind_key("fourth", "a", "OTHER").salt}) == 3
+
+    worker.node.put("KEY", "rotated-key", None)
+    rotated = bind_key("fifth", "a", "KEY")
+    assert rotated.has_key("rotated-key")
+    assert not first.has_key("rotated-key")
