@@ -3,11 +3,13 @@
 import asyncio
 import concurrent.futures
 import threading
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Hashable
+from typing import Any, TypeVar
 
 T = TypeVar("T")
 
+MAX_IDLE_THREADS = 64
+"""That a worker keeps for later batches."""
 _POLL_SECONDS = 0.25
 
 
@@ -15,9 +17,13 @@ class TransformThread:
     """Runs the transforms of one batch in a thread of their own, which can hand single steps back to the event loop.
 
     A job that is cancelled does not wait for its thread. The thread then ends after its current step.
+    `shared`: see `PluginContext`. With it, a thread that has done its work serves a later batch.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, shared: dict[Hashable, Any] | None) -> None:
+        self._idle: list[concurrent.futures.ThreadPoolExecutor] | None = (
+            None if shared is None else shared.setdefault(TransformThread, [])
+        )
         self._loop = asyncio.get_running_loop()
         self._is_abandoned = threading.Event()
         self._loop_thread = threading.get_ident()
@@ -28,12 +34,17 @@ class TransformThread:
         return threading.get_ident() != self._loop_thread
 
     async def run(self, work: Callable[[], T]) -> T:
-        executor = concurrent.futures.ThreadPoolExecutor(1, "transforms")  # costly ones must not fill a shared pool
+        # Each batch has an executor to itself, because costly ones would fill a pool.
+        executor = self._idle.pop() if self._idle else concurrent.futures.ThreadPoolExecutor(1, "transforms")
+        future = executor.submit(work)
         try:
-            return await self._loop.run_in_executor(executor, work)
+            return await asyncio.wrap_future(future)
         finally:
             self._is_abandoned.set()
-            executor.shutdown(wait=False)
+            if future.done() and self._idle is not None and len(self._idle) < MAX_IDLE_THREADS:
+                self._idle.append(executor)
+            else:
+                executor.shutdown(wait=False)
 
     def call_here(self, step: Callable[[], T]) -> T:
         """Call a step in the thread. Raises CancelledError if the job has ended meanwhile."""

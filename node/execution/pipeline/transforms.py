@@ -80,7 +80,7 @@ class ShardTransforms:
         """Do work that calls the transforms. It runs in a thread if one of them `runs_in_thread`."""
         if not any(transform.runs_in_thread for transform in self._transforms):
             return work()
-        self._thread = TransformThread()
+        self._thread = TransformThread(self._plugins.process_host.shared)
         try:
             return await self._thread.run(work)
         except asyncio.CancelledError:

@@ -2,11 +2,14 @@
 
 import asyncio
 import threading
+from collections.abc import Hashable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from node.execution.pipeline import transform_thread
+from node.execution.pipeline.transform_thread import TransformThread
 from plugins.transforms.expressions import evaluation
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite, use_fields, use_function
 from tests.support.waiting import HANG_TIMEOUT
@@ -61,3 +64,22 @@ async def test_a_cancelled_job_does_not_wait_for_an_expression(tmp_path: Path, m
     queries.release.set()
     await asyncio.to_thread(queries.threads[0].join)
     assert len(queries.threads) == 1
+
+
+async def test_a_worker_reuses_only_threads_that_have_done_their_work(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transform_thread, "MAX_IDLE_THREADS", 2)
+    shared: dict[Hashable, Any] = {}
+    first = await TransformThread(shared).run(threading.current_thread)
+    assert await TransformThread(shared).run(threading.current_thread) is first
+    assert await TransformThread({}).run(threading.current_thread) is not first
+
+    barrier = threading.Barrier(2, timeout=HANG_TIMEOUT)
+    cancelled = asyncio.create_task(TransformThread(shared).run(lambda: (barrier.wait(), barrier.wait())))
+    await asyncio.to_thread(barrier.wait)
+    cancelled.cancel()
+    await asyncio.wait([cancelled])
+    assert await TransformThread(shared).run(threading.current_thread) is not first
+    barrier.wait()
+
+    await asyncio.gather(*(TransformThread(shared).run(threading.current_thread) for _ in range(5)))
+    assert len(shared[TransformThread]) == 2
