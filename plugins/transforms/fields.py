@@ -369,7 +369,9 @@ class FieldsTransform(Transform[FieldsOptions]):
             return None
         from plugins.transforms.expressions.step import ExpressionStep
 
-        return ExpressionStep(expressions, self._now, self._cast_input, self._note_changed, self.context.time_zone)
+        return ExpressionStep(
+            expressions, self._now, self._cast_input, self._note_changed, self.context.time_zone, self.context.shared
+        )
 
     def _cast_input(self, name: str, column: "InputColumn") -> "InputColumn":
         """Apply `types` to a field that an expression reads."""

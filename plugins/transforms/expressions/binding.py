@@ -8,6 +8,7 @@ A constant that does not fit its type is refused here, because it would fail in 
 
 import datetime as dt
 import re
+import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -33,6 +34,8 @@ from plugins.transforms.expressions.trees import (
 )
 
 TABLE = "batch"
+CLOCK_COLUMN = f"_clock_{uuid.uuid4().hex}"
+"""Has the start of the run, in a query that serves several runs. No expression can guess it, so it can be replaced."""
 _INTEGER_TYPE = re.compile(r"U?(TINYINT|SMALLINT|INTEGER|BIGINT|HUGEINT)")
 _NUMBER_TYPE = re.compile(rf"{_INTEGER_TYPE.pattern}|FLOAT|DOUBLE|DECIMAL\(\d+,\d+\)")
 _NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*", re.ASCII)
@@ -60,6 +63,13 @@ class BoundExpression(NamedTuple):
     guarded_sql: str
     type: Type
 
+    def fill_clock(self, now: dt.datetime) -> "BoundExpression":
+        """Put the start of a run in the place of `CLOCK_COLUMN`. DuckDB computes with a constant only once."""
+        moment = format_moment(now)
+        return self._replace(
+            sql=self.sql.replace(CLOCK_COLUMN, moment), guarded_sql=self.guarded_sql.replace(CLOCK_COLUMN, moment)
+        )
+
 
 @dataclass(eq=False, repr=False)
 class ArrowStream:
@@ -79,6 +89,10 @@ def name_column(index: int) -> str:
     return f"_input_{index}"
 
 
+def format_moment(moment: dt.datetime) -> str:
+    return f"CAST('{moment.astimezone(dt.UTC)}' AS TIMESTAMPTZ)"
+
+
 def restore_names(message: str, inputs: Sequence[str]) -> str:
     """Put the names of the fields back into a message of DuckDB."""
     names = {name_column(index): name for index, name in enumerate(inputs)}
@@ -86,9 +100,12 @@ def restore_names(message: str, inputs: Sequence[str]) -> str:
 
 
 class ExpressionBinder:
-    """Binds expressions to the `inputs`, whose types are those of the empty table `TABLE` of the cursor."""
+    """Binds expressions to the `inputs`, whose types are those of the empty table `TABLE` of the cursor.
 
-    def __init__(self, cursor: duckdb.DuckDBPyConnection, inputs: Sequence[str], now: dt.datetime) -> None:
+    `now`: the SQL for the start of the run, which is a constant or `CLOCK_COLUMN`.
+    """
+
+    def __init__(self, cursor: duckdb.DuckDBPyConnection, inputs: Sequence[str], now: str) -> None:
         self._cursor = cursor
         self._inputs = inputs
         self._now = now
@@ -129,7 +146,7 @@ class ExpressionBinder:
         if node["class"] == INPUT:
             return parse_own_tree(name_column(self._inputs.index(node["name"])))
         if node["class"] == CLOCK:
-            moment = f"TIMESTAMPTZ '{self._now.astimezone(dt.UTC)}'"
+            moment = self._now
             if node["sql_type"] != "TIMESTAMPTZ":
                 moment = f"CAST({moment} AS TIMESTAMP)"
             return parse_own_tree(f"CAST({moment} AS {node['sql_type']})")

@@ -75,10 +75,10 @@ def open_cursor(time_zone: str = UTC) -> Iterator["DuckDBPyConnection"]:
 
 
 @contextlib.contextmanager
-def limit_cpu_time(cursor: "DuckDBPyConnection") -> Iterator[None]:
-    """Interrupt the queries of a cursor after `MAX_CPU_SECONDS`. They then raise `duckdb.InterruptException`."""
+def limit_cpu_time(cursor: "DuckDBPyConnection", seconds: float) -> Iterator[None]:
+    """Interrupt the queries of a cursor after this much CPU time. They then raise `duckdb.InterruptException`."""
     read_clock = find_cpu_clock()
-    deadline = read_clock() + MAX_CPU_SECONDS
+    deadline = read_clock() + seconds
     done = threading.Event()
 
     def watch_queries() -> None:

@@ -8,7 +8,7 @@ import contextlib
 import datetime as dt
 import functools
 import itertools
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import duckdb
@@ -20,10 +20,12 @@ from collect_node.plugin.times import format_interval
 from collect_node.plugin.values import convert_value, infer_type, to_json_value
 from plugins.transforms.expressions import engine
 from plugins.transforms.expressions.binding import (
+    CLOCK_COLUMN,
     TABLE,
     ArrowStream,
     BoundExpression,
     ExpressionBinder,
+    format_moment,
     name_column,
     restore_names,
 )
@@ -36,6 +38,7 @@ from plugins.transforms.expressions.inputs import (
     group_rows,
     to_arrow_type,
 )
+from plugins.transforms.expressions.shared_queries import SharedQueries, is_small
 from plugins.transforms.expressions.syntax import ANY_KEY, Expression
 from plugins.transforms.expressions.trees import InvalidExpression
 
@@ -43,6 +46,8 @@ MAX_EXPLAINED_ROWS = 50
 """The failed rows of a query that get DuckDB's own message. Each costs a query."""
 MAX_HALVINGS = 1000
 MAX_SIGNATURES = 1024
+MAX_SHARED_CPU_SECONDS = 0.2
+"""For a query that several jobs share. After that each runs its own, so that a costly row fails only its own job."""
 _MAX_GUESSES = 30
 _NULL_GUESSES = (Type("timestamp"), types.TEXT, Type("date"))
 """The types to try for a value that is null and has no type, because `year(NULL)` is ambiguous."""
@@ -64,10 +69,12 @@ class _Query(NamedTuple):
     """The expressions, bound to the types of one kind of batch.
 
     `signature`: with the types that were guessed for nulls.
+    `shared_items`: the SQL of each result for the rows of any runs, which may read `CLOCK_COLUMN`; () if there is none.
     """
 
     signature: Signature
     expressions: list[BoundExpression]
+    shared_items: tuple[str, ...]
 
 
 _bound_queries: dict[Hashable, _Query | str] = {}
@@ -77,23 +84,34 @@ _bound_queries: dict[Hashable, _Query | str] = {}
 class Evaluator:
     """Evaluates expressions on rows. `inputs`: the fields that they read. `now`: the start of the run.
 
+    `shared`: the queries of the tenant's other jobs.
+
     Both methods raise Permanent if an expression does not suit the types in the schema, or takes too long.
     """
 
     def __init__(
-        self, expressions: Sequence[Expression], now: dt.datetime, *, are_conditions: bool, time_zone: str = "UTC"
+        self,
+        expressions: Sequence[Expression],
+        now: dt.datetime,
+        *,
+        are_conditions: bool,
+        time_zone: str = "UTC",
+        shared: SharedQueries | None = None,
     ) -> None:
         self.inputs = list(dict.fromkeys(name for expression in expressions for name in expression.inputs))
         self._expressions = expressions
         self._now = now
+        self._reads_clock = any(expression.reads_clock for expression in expressions)
         self._time_zone = time_zone
+        self._shared = shared
         self._are_conditions = are_conditions
         self._queries: dict[Signature, _Query | str] = {}
         """A text is the reason why the expressions do not bind."""
         self._parts = []
         if len(expressions) > 1 and not are_conditions:
             self._parts = [
-                Evaluator([expression], now, are_conditions=False, time_zone=time_zone) for expression in expressions
+                Evaluator([expression], now, are_conditions=False, time_zone=time_zone, shared=shared)
+                for expression in expressions
             ]
 
     def evaluate_columns(self, columns: Mapping[str, InputColumn], count: int) -> Results | None:
@@ -243,24 +261,39 @@ class Evaluator:
 
     def _bind_expressions(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
         key = self._binding_key, signature
-        query = _bound_queries.get(key)
-        if query is None:
-            query = self._build_query(cursor, signature)
-            if len(_bound_queries) >= MAX_SIGNATURES:
-                _bound_queries.clear()
-            _bound_queries[key] = query
-        return query
+        if not self._reads_clock:
+            return _ensure_query(key, lambda: self._build_query(cursor, signature, CLOCK_COLUMN))
+
+        template = _ensure_query(key, lambda: self._build_clock_template(cursor, signature))
+        if isinstance(template, str):
+            now = format_moment(self._now)
+            return _ensure_query((key, now), lambda: self._build_query(cursor, signature, now))
+        return template._replace(expressions=[expression.fill_clock(self._now) for expression in template.expressions])
 
     @functools.cached_property
     def _binding_key(self) -> Hashable:
-        """All that a query depends on, besides its signature. Its SQL has the start of the run as a constant."""
-        reads_clock = any(expression.reads_clock for expression in self._expressions)
-        trees = repr([(expression.label, expression.tree) for expression in self._expressions])
-        return trees, tuple(self.inputs), self._are_conditions, self._time_zone, self._now if reads_clock else None
+        """All that a query depends on, besides its signature and the start of the run."""
+        trees = tuple(expression.fingerprint for expression in self._expressions)
+        return trees, tuple(self.inputs), self._are_conditions, self._time_zone
 
-    def _build_query(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
-        cursor.register(TABLE, ArrowStream(_build_table([pa.nulls(0)] * len(signature), signature, 0)))
-        binder = ExpressionBinder(cursor, self.inputs, self._now)
+    def _build_clock_template(self, cursor: duckdb.DuckDBPyConnection, signature: Signature) -> _Query | str:
+        """Bind the expressions for all runs. A text: each run must bind them with its own start.
+
+        Some functions, such as `round`, need a constant argument or choose their type by it.
+        """
+        template = self._build_query(cursor, signature, CLOCK_COLUMN)
+        if isinstance(template, str):
+            return template
+        own = self._build_query(cursor, signature, format_moment(self._now))
+        if isinstance(own, str) or self._list_types(own) != self._list_types(template):
+            return "the types depend on the start of the run"
+        return template
+
+    def _build_query(self, cursor: duckdb.DuckDBPyConnection, signature: Signature, now: str) -> _Query | str:
+        """`now`: see `ExpressionBinder`."""
+        empty = _build_table([pa.nulls(0)] * len(signature), signature, 0)
+        cursor.register(TABLE, ArrowStream(self._add_clock(empty)))
+        binder = ExpressionBinder(cursor, self.inputs, now)
         bound = []
         for expression in self._expressions:
             try:
@@ -269,7 +302,19 @@ class Evaluator:
                 typed = zip(self.inputs, signature, strict=True)
                 listed = ", ".join(f"{name} is {kind}" for name, kind in typed if name in expression.inputs)
                 return f"{expression.label}: {error.problem}{f' ({listed})' if listed else ''}; {error.remedy}"
-        return _Query(signature, bound)
+        return _Query(signature, bound, self._list_items(bound) if now == CLOCK_COLUMN else ())
+
+    def _list_items(self, expressions: Sequence[BoundExpression]) -> tuple[str, ...]:
+        """List the SQL of each result."""
+        items = tuple(expression.sql for expression in expressions)
+        if self._are_conditions:  # in CASE, a part is evaluated only for the rows that the others leave open
+            return (f"CASE WHEN ({') AND ('.join(items)}) THEN true ELSE false END",)
+        return items
+
+    def _add_clock(self, table: pa.Table) -> pa.Table:
+        if not self._reads_clock:
+            return table
+        return table.append_column(CLOCK_COLUMN, arrow.build_array([self._now] * len(table), Type("timestamp")))
 
     # ---- evaluation
 
@@ -282,7 +327,8 @@ class Evaluator:
             errors |= {row: query for row in group.rows if row not in errors}
             return []
         table = _build_table(group.arrays, query.signature, len(group.rows))
-        outputs, failed = self._run_query(cursor, query, table)
+        shared = self._run_shared_query(cursor, query, table)
+        outputs, failed = self._run_query(cursor, query, table) if shared is None else (shared.columns, {})
         for number, (index, expression) in enumerate(failed.items()):
             reason = f"{expression.label} cannot be computed for this row"
             if number < MAX_EXPLAINED_ROWS:
@@ -292,15 +338,25 @@ class Evaluator:
             (kind, _list_values(output, kind)) for kind, output in zip(self._list_types(query), outputs, strict=True)
         ]
 
+    def _run_shared_query(self, cursor: duckdb.DuckDBPyConnection, query: _Query, table: pa.Table) -> pa.Table | None:
+        """Evaluate a small batch together with those of other jobs. None: it needs a query of its own."""
+        if self._shared is None or not query.shared_items or not is_small(table):
+            return None
+
+        def select_rows(rows: pa.Table) -> pa.Table | None:
+            with contextlib.suppress(duckdb.Error, MemoryError):  # the row of another job may be at fault
+                return _select_table(cursor, query.shared_items, rows, MAX_SHARED_CPU_SECONDS)
+            return None
+
+        key = query.shared_items, self._time_zone, query.signature, tuple(table.schema.types)
+        return self._shared.run_query(key, self._add_clock(table), select_rows)
+
     def _run_query(
         self, cursor: duckdb.DuckDBPyConnection, query: _Query, table: pa.Table
     ) -> tuple[list[pa.ChunkedArray], dict[int, BoundExpression]]:
         """Return the results, and an expression that has failed for each row in which one has."""
-        items = [expression.sql for expression in query.expressions]
-        if self._are_conditions:  # in CASE, a part is evaluated only for the rows that the others leave open
-            items = [f"CASE WHEN ({') AND ('.join(items)}) THEN true ELSE false END"]
         with contextlib.suppress(*_ROW_ERRORS):
-            return _select_items(cursor, items, table), {}
+            return _select_items(cursor, self._list_items(query.expressions), table), {}
 
         # Some row fails. The guarded queries give null for it.
         outputs = [_select_guarded(cursor, expression, table) for expression in query.expressions]
@@ -330,6 +386,16 @@ class Evaluator:
         return ""
 
 
+def _ensure_query(key: Hashable, build: Callable[[], _Query | str]) -> _Query | str:
+    query = _bound_queries.get(key)
+    if query is None:
+        query = build()
+        if len(_bound_queries) >= MAX_SIGNATURES:
+            _bound_queries.clear()
+        _bound_queries[key] = query
+    return query
+
+
 def _build_table(arrays: Sequence[Any], signature: Signature, count: int) -> pa.Table:
     columns = {
         name_column(index): pa.nulls(count, to_arrow_type(kind)) if array.type == pa.null() else array
@@ -339,11 +405,17 @@ def _build_table(arrays: Sequence[Any], signature: Signature, count: int) -> pa.
 
 
 def _select_items(cursor: duckdb.DuckDBPyConnection, items: Sequence[str], table: pa.Table) -> list[pa.ChunkedArray]:
+    return list(_select_table(cursor, items, table, engine.MAX_CPU_SECONDS).columns)
+
+
+def _select_table(
+    cursor: duckdb.DuckDBPyConnection, items: Sequence[str], table: pa.Table, cpu_seconds: float
+) -> pa.Table:
     cursor.register(TABLE, ArrowStream(table))
     named = ", ".join(f"{item} AS value_{index}" for index, item in enumerate(items))
-    with engine.limit_cpu_time(cursor):
+    with engine.limit_cpu_time(cursor, cpu_seconds):
         relation = cursor.sql(f"SELECT {named} FROM {TABLE}")  # noqa: S608 -- from the checked tree
-        return list(relation.to_arrow_table().columns)
+        return relation.to_arrow_table()
 
 
 def _select_guarded(cursor: duckdb.DuckDBPyConnection, expression: BoundExpression, table: pa.Table) -> pa.ChunkedArray:

@@ -1,8 +1,9 @@
 """Filters a batch by `where`, and then adds the columns of `compute` to the rows that remain."""
 
 import datetime as dt
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Hashable, Mapping
 from itertools import chain
+from typing import Any
 
 import pyarrow as pa
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from plugins.transforms.expressions.inputs import (
     read_record_column,
     read_table_column,
 )
+from plugins.transforms.expressions.shared_queries import SharedQueries
 from plugins.transforms.expressions.syntax import ANY_KEY, Expressions
 
 CastInput = Callable[[str, InputColumn], InputColumn]
@@ -26,7 +28,7 @@ class ExpressionStep:
     """The expressions of one transform in one run. `now`: the start of the run. Both methods may raise Permanent.
 
     `note_changed`: gets a field, a reason and a number of values. It may get the same values more than once.
-    `time_zone`: the zone in which the expressions are evaluated.
+    `time_zone`: the zone in which the expressions are evaluated. `shared`: see `PluginContext`.
     """
 
     def __init__(
@@ -36,6 +38,7 @@ class ExpressionStep:
         cast_input: CastInput,
         note_changed: Callable[[str, str, int], None],
         time_zone: str,
+        shared: dict[Hashable, Any] | None,
     ) -> None:
         self._cast_input = cast_input
         self._note_changed = note_changed
@@ -43,9 +46,11 @@ class ExpressionStep:
         self._aliases = {name for expression in expressions.list_all() for name in expression.aliases}
         self._reads_clock = any(expression.reads_clock for expression in expressions.list_all())
         self._has_conditions = bool(expressions.conditions)
-        self._filter = Evaluator(expressions.conditions, now, are_conditions=True, time_zone=time_zone)
+
+        queries = None if shared is None else shared.setdefault(SharedQueries, SharedQueries())
+        self._filter = Evaluator(expressions.conditions, now, are_conditions=True, time_zone=time_zone, shared=queries)
         self._computation = Evaluator(
-            list(expressions.computed.values()), now, are_conditions=False, time_zone=time_zone
+            list(expressions.computed.values()), now, are_conditions=False, time_zone=time_zone, shared=queries
         )
 
     def depends_on_zone(self, schema: Schema) -> bool:

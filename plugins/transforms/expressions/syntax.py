@@ -81,6 +81,11 @@ class Expression:
         return self.expand_node(self.own_tree)
 
     @functools.cached_property
+    def fingerprint(self) -> str:
+        """Equal for expressions with the same label and `tree`."""
+        return repr((self.label, self.tree))
+
+    @functools.cached_property
     def json_keys(self) -> frozenset[str]:
         """The keys that `tree` may look up in JSON text, as `->>` does; also `ANY_KEY` and `INNER_KEYS`."""
         return _find_json_keys(self.tree)
