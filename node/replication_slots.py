@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from collect_node.plugin import FollowsLog
 from collect_node.plugin.changes import SlotSize
 from collect_node.schema.spec import Seconds, StreamSpec, TaskSpec
 from collect_node.schema.tasks import Task
@@ -87,6 +88,13 @@ class SourceReleases:
     """Releases and measures the source of a task, through a node that can connect to it."""
 
     host: ServiceHost
+
+    def may_hold_slot(self, spec: TaskSpec) -> bool:
+        """Check whether `settle_source` can have anything to do for a task with this spec."""
+        if spec.has_only_steps:
+            return False
+        plugin = self.host.registry.find_source(spec.source["plugin"])
+        return plugin is not None and issubclass(plugin, FollowsLog)
 
     async def settle_source(self, action: str, before: Task, after: Task) -> list[str]:
         """Release the source of a task that was cancelled or deleted. Returns the warnings for any action."""

@@ -112,6 +112,8 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     updated_ms: int = 0
     paused: bool = False
     paused_by: str = ""
+    paused_with_tenant: bool = False
+    """The task is `paused` only because its tenant is. No command sets this; see `apply_tenant_pause`."""
     quarantine: str = ""
     """Why the steward has paused the task; "" if it is not quarantined."""
     superseded_by: str = ""
@@ -158,6 +160,16 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
 
     def is_cancelled(self, request: RunRequest) -> bool:
         return request.revision <= self.cancelled_at
+
+    @property
+    def has_own_pause(self) -> bool:
+        return self.paused and not self.paused_with_tenant
+
+    def apply_tenant_pause(self, *, is_tenant_paused: bool) -> "DesiredState":
+        """Return the state while the task's tenant is paused, or after it was resumed."""
+        if self.has_own_pause or self.deleted or self.paused == is_tenant_paused:
+            return self
+        return msgspec.structs.replace(self, paused=is_tenant_paused, paused_with_tenant=is_tenant_paused)
 
 
 DEFAULT_DESIRED = DesiredState()

@@ -749,9 +749,18 @@ class AsyncClient(Connection):
             on_warning(warning)
         return answer.told
 
-    async def control_tenant(self, tenant: str, action: str) -> int:
-        """Run, pause, resume, retry or cancel all tasks of a tenant. Return their number."""
-        return (await self._change("POST", MatchCount, "tenants", tenant, action, json={})).told
+    async def control_tenant(
+        self, tenant: str, action: str, *, on_warning: Callable[[str], None] = lambda _: None
+    ) -> int:
+        """Run, pause, resume, retry or cancel all tasks of a tenant. Return their number.
+
+        A pause also holds back the tasks that are submitted later. A resume leaves a task paused if it has a pause of
+        its own. `on_warning` is called with each warning, for example about a node that has not confirmed the pause.
+        """
+        answer = await self._change("POST", MatchCount, "tenants", tenant, action, json={})
+        for warning in answer.warnings:
+            on_warning(warning)
+        return answer.told
 
     async def update_task(
         self, ref: str, changes: dict[str, Any], *, tenant: str | None = None, if_match: int | None = None

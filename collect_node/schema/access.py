@@ -108,6 +108,7 @@ class Tenant(msgspec.Struct, kw_only=True):
     policy: TenantPolicy
     used: dict[str, int]
     held: str | None = None
+    paused: bool = False
 
 
 class AccessToken(msgspec.Struct, kw_only=True):

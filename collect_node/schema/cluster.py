@@ -268,11 +268,13 @@ class Health(msgspec.Struct, kw_only=True, omit_defaults=True):
 class MatchCount(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The result of an action on many tasks. `told` is the number of tasks that it applied to.
 
-    `warnings` name the tasks whose replication slots need attention.
+    `warnings` say what needs attention, such as a replication slot. `unconfirmed` names the nodes that have not
+    confirmed a pause, and may go on until they learn of it.
     """
 
     told: int
     warnings: list[str] = []
+    unconfirmed: list[str] = []
 
 
 class Event(msgspec.Struct, kw_only=True, frozen=True):

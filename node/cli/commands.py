@@ -139,6 +139,8 @@ COMMANDS = {
     "tenant list": "access.tenant:list_tenants",
     "tenant show": "access.tenant:show_tenant",
     "tenant set": "access.tenant:change_tenant",
+    "tenant pause": "access.tenant:pause_tenant",
+    "tenant resume": "access.tenant:resume_tenant",
     "tenant delete": "access.tenant:delete_tenant",
     "completion": "completion:set_up_completion",
 }
@@ -161,7 +163,8 @@ EFFECTS = {
         "config set", "config unset", "config rollback",
         "resources allocate", "resources release", "backup key", "backup drill", "backup restore", "access login",
         "access logout", "access create", "access revoke", "token join", "token withdraw", "token rotate",
-        "token revoke-node", "token readmit-node", "tenant create", "tenant set", "completion",
+        "token revoke-node", "token readmit-node", "tenant create", "tenant set", "tenant pause", "tenant resume",
+        "completion",
     ),
     "destroys": (
         "copy", "submit", "run", "diff", "task apply", "task delete", "task errors", "task erase", "state reset",

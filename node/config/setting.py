@@ -131,6 +131,13 @@ def _check_tenant_policy(policy: TenantPolicy) -> None:
             raise ValueError(f"networks: {network[:64]!r} is not a network; write it as 10.1.0.0/16") from None
 
 
+class TenantPause(msgspec.Struct, frozen=True, kw_only=True):
+    """`by`: who paused the tenant. `each_task`: each task was paused too, because a node ran version 3.2.0."""
+
+    by: str = ""
+    each_task: bool = False
+
+
 TENANTS: Setting[TenantPolicy | None] = Setting(
     "tenants.*",
     TenantPolicy,
@@ -149,3 +156,12 @@ TENANT_EPOCHS: Setting[int] = Setting(
     title="Deleted tenant",
 )
 """The epoch of a tenant's name. See `node.services.tenants.deletion`."""
+PAUSED_TENANTS: Setting[TenantPause | None] = Setting(
+    "paused_tenants.*",
+    TenantPause,
+    None,
+    "Set while a tenant is paused. Change it with `collect tenant pause` and `resume`.",
+    title="Paused tenant",
+    drop_tenant=drop_named_value,
+)
+"""Not a field of `TenantPolicy`: version 3.2.0 would reject that policy, and `default` needs none."""

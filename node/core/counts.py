@@ -49,8 +49,10 @@ def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFac
     """
     groups = core.scheduler.bulk.get((slot, name), ())
     unfinished = bulk - submission.done
-    leased = unfinished & BitMap(index for group in groups for index in group.leased)
-    return {"succeeded": bulk & submission.done, "running": leased, "pending": unfinished - leased}
+    paused = unfinished if submission.tenant in core.scheduler.paused_tenants else BitMap()
+    active = unfinished - paused
+    leased = active & BitMap(index for group in groups for index in group.leased)
+    return {"succeeded": bulk & submission.done, "paused": paused, "running": leased, "pending": active - leased}
 
 
 def _count_submission_tasks(

@@ -366,6 +366,14 @@ class Core:
         self._set_time(now, wall_ms)
         return self.replicator.write(slot, facts, now, disks=disks)
 
+    def set_paused_tenants(self, tenants: Mapping[str, str], now: float, wall_ms: int) -> None:
+        """Apply the pauses of the mesh's settings. `tenants`: tenant -> who has paused it."""
+        self._set_time(now, wall_ms)
+        # The steward of a job may be out of reach, so this node does not wait for it to revoke the lease.
+        for tenant in sorted(tenants.keys() - self.scheduler.paused_tenants.keys()):
+            self.executor.drain_jobs(tenant)
+        self.steward.set_paused_tenants(tenants)
+
     def propose_lease(
         self,
         kind: str,

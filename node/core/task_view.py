@@ -62,7 +62,7 @@ from state.commands import Home
 from state.entries import RunFacts, SubmissionFacts, TaskFacts
 from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, TargetTotals, Totals, split_shard_key
 from state.ledger import Ledger
-from state.merge import DesiredState, RunRequest
+from state.merge import RunRequest
 from state.summaries import is_run_pruned
 
 NO_FACTS = TaskFacts()
@@ -123,7 +123,7 @@ class TaskReader:
         self.id = task
         self.wall_ms = wall_ms
         self.facts = self.submission.tasks.get(task.task_index, NO_FACTS)
-        self.desired: DesiredState = merge.merge_commands(self.facts.commands)
+        self.desired = core.scheduler.compute_desired_state(self.submission.tenant, self.facts.commands)
         self._ledger = ledger
         self.live_task = core.scheduler.tasks.get(task) or LiveTask(task, self.submission, self.effective, self.desired)
         self.live_run: LiveRun | None = self.live_task.run
@@ -195,7 +195,13 @@ class TaskReader:
         if self.desired.quarantine:
             return f"{QUARANTINED}: {self.desired.quarantine}", QUARANTINED
 
-        reason = f"paused by {self.desired.paused_by}" if self.desired.paused_by else "paused"
+        reason = "paused"
+        who = self.desired.paused_by
+        if self.desired.paused_with_tenant:
+            reason = f"its tenant {self.submission.tenant} is paused"
+            who = self.core.scheduler.paused_tenants.get(self.submission.tenant, "")
+        if who:
+            reason += f" by {who}"
         stopping = len(self.live_run.list_leased_shards()) if self.live_run is not None else 0
         if stopping:
             return f"{reason}; shards still committing: {stopping}", "stopping"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import msgspec
 
 from node.config.config import KEYS
-from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
+from node.config.setting import PAUSED_TENANTS, TENANT_EPOCHS, TENANTS, Setting
 from node.logs import get_logger
 from node.problems import build_refusal
 from node.runtime.sharing import run_enrollment
@@ -146,7 +146,7 @@ class MeshSettings:
     def plan_rollback(self, number: int) -> dict[str, Any]:
         """Return the changes that restore the permanent values of a revision. Raises Refused 404.
 
-        They delete no tenant, and bring back nothing of a tenant that was deleted since.
+        They delete, pause or resume no tenant, and bring back nothing of a tenant that was deleted since.
         """
         self.refresh()
         oldest = self.applied[-MAX_HISTORY].number if len(self.applied) > MAX_HISTORY else 0
@@ -176,7 +176,7 @@ class MeshSettings:
         name = key.removeprefix(setting.prefix)
         is_tenant = setting is TENANTS and name != DEFAULT
         deletes_or_revives_tenant = is_tenant and (value is None or name in deleted)
-        if setting is TENANT_EPOCHS or deletes_or_revives_tenant:
+        if setting in (TENANT_EPOCHS, PAUSED_TENANTS) or deletes_or_revives_tenant:
             return False
 
         # A value of another setting may mention a tenant that was deleted since.

@@ -1,4 +1,4 @@
-"""The commands for tenants: create, list, show, change and delete them."""
+"""The commands for tenants: create, list, show, change, pause and delete them."""
 
 from collections.abc import Callable
 from functools import partial
@@ -7,12 +7,13 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from collect_node import AsyncClient
+from collect_node.plurals import format_count
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, Yes, call_mesh, send_confirmed
 from node.spec.tenant_grants import get_tenant_folder
 from node.terminal.failures import UsageError
 from node.terminal.inputs import parse_value
-from node.terminal.output import format_pairs, print_item, print_items
+from node.terminal.output import format_pairs, print_item, print_items, print_warning
 
 KEYS = TenantPolicy.__struct_fields__
 Name = Annotated[str, Parameter(name="name", help="The name of the tenant.")]
@@ -68,6 +69,28 @@ def list_tenants(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
     print_items(call_mesh(endpoint, AsyncClient.list_tenants), _build_tenant_row, output)
 
 
+def pause_tenant(name: Name, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+    """Pause all tasks of a tenant, including those that it submits later.
+
+    For example:
+
+        collect tenant pause sales
+    """
+    count = call_mesh(endpoint, lambda client: client.control_tenant(name, "pause", on_warning=print_warning))
+    print(f"{name}: paused, with {format_count(count, 'task')}")
+
+
+def resume_tenant(name: Name, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
+    """Resume a paused tenant. Tasks that were paused separately stay paused.
+
+    For example:
+
+        collect tenant resume sales
+    """
+    count = call_mesh(endpoint, lambda client: client.control_tenant(name, "resume", on_warning=print_warning))
+    print(f"{name}: resumed, with {format_count(count, 'task')}")
+
+
 def delete_tenant(name: Name, *, yes: Yes = False, endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
     """Delete a tenant that has no tasks, with its tokens, sites, secrets and connections. Its files are moved aside.
 
@@ -100,7 +123,8 @@ def _print_tenant(tenant: Tenant, output: Output) -> None:
     if output == "table":
         folder = None if tenant.name == "default" else get_tenant_folder(tenant.name)
         grants = {key: ", ".join(getattr(tenant.policy, key)) or None for key in GRANTS}
-        print(format_pairs({**_build_tenant_row(tenant), "folder": folder, **grants, "held": tenant.held}))
+        held = f"paused; `collect tenant resume {tenant.name}` ends that" if tenant.paused else tenant.held
+        print(format_pairs({**_build_tenant_row(tenant), "folder": folder, **grants, "held": held}))
     else:
         print_item(tenant, _build_tenant_row, output)
 

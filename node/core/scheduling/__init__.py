@@ -16,6 +16,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `pruning`: which old runs are removed, and what is kept of them
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
 - `rate_queues`: small tasks wait for their `rate_key` by priority, and without a place
+- `bulk_commands`: pauses, cancels or reprioritises the tasks of a bulk group together
 - `flows`: a share of jobs for work that would otherwise queue behind an unrelated slow server
 - `eligibility`: which nodes can run a task, and why the others cannot
 - `sides`: splits the needs of a task into those of its source and of each sink, which may run on different nodes

@@ -448,11 +448,13 @@ class Executor:
         if paused:
             self.drain_jobs()
 
-    def drain_jobs(self) -> None:
+    def drain_jobs(self, tenant: str | None = None) -> None:
+        """Let all jobs commit and stop, or only those of one tenant."""
         for bundle in list(self._bundles):
-            self._split_bundle(bundle)
+            if tenant in (None, bundle.first.tenant):
+                self._split_bundle(bundle)
         for key, lease in list(self._leases.items()):
-            if not lease.stopping:
+            if tenant in (None, lease.job.tenant) and not lease.stopping:
                 self._stop_job(key, lease, drain=True)
 
     def update_members(self, live: frozenset[NodeId]) -> None:

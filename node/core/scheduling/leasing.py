@@ -510,7 +510,7 @@ class Leasing:
         """Lease jobs of the item, and return how many. Remove an item without more work; park one that got no node."""
         if isinstance(item, BulkGroup):
             assigned = self._assign_bulk_group(item)
-            empty = not item.pending
+            empty = item.is_paused or not item.pending
         else:
             assert isinstance(item, LiveTask)
             assigned = self._assign_task(item)
@@ -530,7 +530,9 @@ class Leasing:
 
     def _assign_bulk_group(self, group: BulkGroup) -> int:
         """Lease the next tasks of the group to one node, and return how many."""
-        if not group.pending or (self.scheduler.closing_slots and self.scheduler.is_slot_closing(group.slot)):
+        if group.is_paused or not group.pending:
+            return 0
+        if self.scheduler.closing_slots and self.scheduler.is_slot_closing(group.slot):
             return 0
 
         submission = self.scheduler.replicator.ensure_ledger(group.slot).submissions[group.submission]
@@ -784,11 +786,13 @@ class Leasing:
         return False
 
     def _is_bulk_job_needed(self, node: NodeId, task_id: TaskId) -> bool:
-        """Check whether the node's job for a bulk task is leased to that node, or is unleased and not done."""
+        """Check whether the node's job for a bulk task is leased to that node, or is unleased and may run."""
         if (group := self.scheduler.find_bulk_group(task_id)) is not None:
             return group.leased[task_id.task_index].node == node
         submission = self.scheduler.replicator.ensure_ledger(task_id.slot).submissions.get(task_id.submission)
-        return submission is not None and task_id.task_index not in submission.done
+        if submission is None or task_id.task_index in submission.done:
+            return False
+        return submission.tenant not in self.scheduler.paused_tenants
 
 
 def _label_sides(count: int) -> list[str]:

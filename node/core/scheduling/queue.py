@@ -281,7 +281,7 @@ class BulkGroup:
     """Tasks of one template and priority, queued as one `BacklogItem`.
 
     `spec`: that of one of them; the others differ only in the plain options of their source. `pending`: the indices to
-    lease. `leased`: the leases by index.
+    lease. `leased`: the leases by index. `is_paused`: none of its tasks may be leased.
     """
 
     is_short = True
@@ -290,8 +290,8 @@ class BulkGroup:
     start_by = math.inf
 
     __slots__ = (
-        "_findings", "leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "spec", "submission",
-        "tenant",
+        "_findings", "is_paused", "leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "spec",
+        "submission", "tenant",
     )  # fmt: skip
 
     def __init__(self, slot: int, submission: str, tenant: str, spec: TaskSpec, indices: Iterable[int]) -> None:
@@ -300,6 +300,7 @@ class BulkGroup:
         self.tenant = tenant
         self.spec = spec
         self.priority = spec.priority
+        self.is_paused = False
         self.pending = array("I", indices)
         self.leased: dict[int, BulkLease] = {}
         self.needs: TaskRequirements | None = None

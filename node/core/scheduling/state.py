@@ -2,8 +2,9 @@
 
 import heapq
 import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count
+from types import MappingProxyType
 
 from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
@@ -15,8 +16,8 @@ from node.core.scheduling.task import LiveTask, LiveTaskIndex, TaskKey
 from sharding.ids import TaskId
 from sharding.ownership import Ownership, Token, next_token
 from state import facts as model
-from state.facts import FIRST_RUN, Fact
-from state.merge import RunRequest
+from state.facts import FIRST_RUN, CommandFact, Fact
+from state.merge import DesiredState, RunRequest, merge_commands
 from state.replication.lag import CatchUpTracker
 from state.replication.replicator import Replicator
 
@@ -45,6 +46,8 @@ class SchedulerState:
     """Set by the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
     has_outdated_members = False
     """Whether there are `outdated_nodes`. It follows gossip at once, while the health checks take a moment."""
+    paused_tenants: Mapping[str, str] = MappingProxyType({})
+    """Tenant -> who has paused it. Change it with `Core.set_paused_tenants`."""
     request_upstream: Callable[[TaskKey], None] | None = None
     """Asks the node to set `LiveTask.upstream` of a task that has begun to wait for its upstream tasks."""
 
@@ -120,6 +123,10 @@ class SchedulerState:
     def iter_backlog_items(self) -> Iterator[BacklogItem]:
         """Iterate over all live tasks and bulk groups."""
         return chain(self.tasks.values(), *self.bulk.values())
+
+    def compute_desired_state(self, tenant: str, commands: Iterable[CommandFact]) -> DesiredState:
+        """Merge the commands of a task with the pause of its tenant."""
+        return merge_commands(commands).apply_tenant_pause(is_tenant_paused=tenant in self.paused_tenants)
 
     def get_node_name(self, node: NodeId) -> str:
         """Return the name of a node, or its id if the node has not introduced itself yet."""

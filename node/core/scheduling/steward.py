@@ -1,12 +1,13 @@
 """Decides what to do next for each slot and task that this node stewards."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import JobReport
 from node.core.quorum.holder import SlotLeases
+from node.core.scheduling.bulk_commands import drop_empty_groups, update_bulk_groups
 from node.core.scheduling.dead_letters import get_stored_letters
 from node.core.scheduling.definitions import EDITED_BEFORE_START, explain_restart, may_have_begun_unrecorded
 from node.core.scheduling.executor import FINAL_REPORT_STATES, Credit, Executor
@@ -53,6 +54,8 @@ answer nothing for seconds, and lose its slots as a result.
 """
 LIVE_TASK_COST = 20
 """A submission or a live task costs about as much as this many bulk tasks."""
+TENANT_WAKEUP_STEP = 0.0002
+"""Seconds between the live tasks that learn of their tenant's pause or resume. All at once could block the node."""
 
 
 class Steward:
@@ -146,6 +149,24 @@ class Steward:
         self._recheck_at = self.scheduler.now + self.scheduler.ownership.config.takeover_delay
         for node in lost_nodes:
             self.leasing.on_node_lost(node)
+
+    def set_paused_tenants(self, tenants: Mapping[str, str]) -> None:
+        """Hold back all tasks of these tenants, and release those of the others. `tenants`: tenant -> who paused it."""
+        scheduler = self.scheduler
+        changed = tenants.keys() ^ scheduler.paused_tenants.keys()
+        scheduler.paused_tenants = tenants
+        if not changed:
+            return
+
+        for number, task in enumerate(task for task in scheduler.tasks.values() if task.tenant in changed):
+            task.desired = task.desired.apply_tenant_pause(is_tenant_paused=task.tenant in tenants)
+            if task.leased_count:
+                self._dirty_tasks.add(task.id)
+            else:
+                scheduler.schedule_wakeup(task, scheduler.now + number * TENANT_WAKEUP_STEP)
+        for (slot, name), groups in list(scheduler.bulk.items()):
+            if groups[0].tenant in changed:
+                self._dirty_tasks.update(update_bulk_groups(scheduler, slot, name))
 
     def accept_handover(self, slots: Iterable[int]) -> None:
         """Claim the slots that their steward offers to this node."""
@@ -387,6 +408,8 @@ class Steward:
 
         for indices in by_template.values():
             self._queue_similar_tasks(slot, name, indices)
+        if by_template and submission.tenant in self.scheduler.paused_tenants:
+            self._dirty_tasks.update(update_bulk_groups(self.scheduler, slot, name))
         self.scheduler.trim_spec_cache(slot)
 
     def _adopt_submit_part(self, slot: int, name: str, start: int, by_template: dict[bytes, list[int]]) -> None:
@@ -427,7 +450,7 @@ class Steward:
             return
 
         facts = submission.tasks.get(index)
-        desired = merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED
+        desired = self.scheduler.compute_desired_state(submission.tenant, facts.commands if facts is not None else ())
         if (task := self.scheduler.tasks.get(key)) is None:
             task = self._create_live_task(key, submission, desired)
         elif task.desired != desired or submission.conflicting_submits:
@@ -464,6 +487,7 @@ class Steward:
                 shard.rate = submitted.limits.rate
                 self.scheduler.rates_changed[key] = task
                 self.scheduler.backlog.track_leases(task)
+        drop_empty_groups(self.scheduler, slot, name)
         return task
 
     def _advance_task(self, task: LiveTask) -> None:

@@ -118,7 +118,7 @@ class StallDetector:
         elif group.leased:
             self._busy_at = now
 
-        if not group.pending:
+        if group.is_paused or not group.pending:
             return
         ledger = self._core.replicator.ensure_ledger(group.slot)
         first = group.pending[0]

@@ -9,18 +9,20 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import Task, explain_ended_schedule, is_selected
-from node.api.context import record_change
+from node.api.context import Caller, record_change
 from node.api.request import Confirmed, IdempotencyKey, Nothing, RetryBody, RunBody
 from node.api.response import Reply
 from node.api.route import post
 from node.api.signature import Param
-from node.calls import Ask, ExpireMeshLogs
+from node.calls import ExpireMeshLogs
 from node.problems import Refused, build_parameter_error, require_confirmation
 from node.replication_slots import SourceReleases
+from node.service import ServiceHost
 from node.services.tasks.control import CHANGE_WITH_BODY, DESTROY_WITH_BODY, read_control_options
 from node.services.tasks.control_changer import ControlTask
 from node.services.tasks.control_losses import LossQueries
 from node.services.tasks.control_options import ControlOptions
+from node.services.tasks.control_tenants import TenantPauses
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
 from node.services.tasks.replicas import Replicas, TaskRef
 from node.spec.tenant_grants import UPSTREAM
@@ -30,13 +32,20 @@ class BulkControls:
     tag = "control"
 
     def __init__(
-        self, replicas: Replicas, lists: TaskLists, releases: SourceReleases, ask: Ask, losses: LossQueries
+        self,
+        host: ServiceHost,
+        replicas: Replicas,
+        lists: TaskLists,
+        releases: SourceReleases,
+        losses: LossQueries,
+        pauses: TenantPauses,
     ) -> None:
+        self._host = host
         self._losses = losses
         self._replicas = replicas
         self._lists = lists
         self._releases = releases
-        self._ask = ask
+        self._pauses = pauses
 
     @post("/v1/tasks:{action:pause|resume|cancel}", name="{action}_tasks", body=Nothing, **CHANGE_WITH_BODY)
     @post("/v1/tasks:{action:delete}", name="delete_tasks", body=Nothing, **DESTROY_WITH_BODY)
@@ -61,25 +70,52 @@ class BulkControls:
             raise build_parameter_error(
                 "all", "no filter is given; all=true means all tasks", allowed=list(TaskSelector._fields)
             )
-        return await self._change_matching_tasks(request, action, selection, key, confirmed=confirmed)
+        options = await read_control_options(request, action, confirmed=confirmed)
+        result = await self._change_matching_tasks(action, options, selection, key)
+        return self._build_reply(request, action, result, key)
 
-    @post("/v1/tenants/{tenant}/{action:pause|resume|cancel}", name="{action}_tenant", body=Nothing, **CHANGE_WITH_BODY)
+    @post("/v1/tenants/{tenant}/{action:pause|resume}", name="{action}_tenant", body=Nothing, **CHANGE_WITH_BODY)
+    async def pause_tenant(
+        self, request: web.Request, tenant: str, action: str, key: IdempotencyKey, caller: Caller
+    ) -> Reply[MatchCount]:
+        """Ask a tenant to {action}. Its pause holds back later tasks too, and leaves each task's own pause as it is."""
+        options = await read_control_options(request, action, confirmed=False)
+        paused = action == "pause"
+        each_task = self._pauses.needs_command_per_task(tenant, paused=paused)
+        result = await self._pauses.set_paused(tenant, paused=paused, who=caller.name, each_task=each_task)
+        if each_task:
+            changed = await self._change_matching_tasks(action, options, TaskSelector(tenant=tenant), key)
+            result.told = changed.told
+            result.warnings += changed.warnings
+        return self._build_reply(request, action, result, key)
+
+    @post("/v1/tenants/{tenant}/{action:cancel}", name="cancel_tenant", body=Nothing, **CHANGE_WITH_BODY)
     @post("/v1/tenants/{tenant}/{action:run}", name="run_tenant", body=RunBody, **DESTROY_WITH_BODY)
     @post("/v1/tenants/{tenant}/{action:retry}", name="retry_tenant", body=RetryBody, **DESTROY_WITH_BODY)
     async def control_tenant(
         self, request: web.Request, tenant: str, action: str, key: IdempotencyKey, *, confirmed: Confirmed = False
     ) -> Reply[MatchCount]:
         """Ask all tasks of a tenant to {action}."""
-        return await self._change_matching_tasks(request, action, TaskSelector(tenant=tenant), key, confirmed=confirmed)
+        options = await read_control_options(request, action, confirmed=confirmed)
+        result = await self._change_matching_tasks(action, options, TaskSelector(tenant=tenant), key)
+        return self._build_reply(request, action, result, key)
+
+    def _build_reply(self, request: web.Request, action: str, result: MatchCount, key: str) -> Reply[MatchCount]:
+        """Tell the audit log of the change. After a pause, name the nodes that may not know of it."""
+        record_change(request, None, {"tasks": result.told})
+        if action == "pause":
+            result.unconfirmed = sorted({*result.unconfirmed, *self._host.list_dead_nodes()})
+        if names := ", ".join(result.unconfirmed):
+            result.warnings.append(f"the pause is not confirmed by {names}: tasks may run there until it arrives")
+        return Reply(result, {"Idempotency-Key": key})
 
     async def _change_matching_tasks(
-        self, request: web.Request, action: str, selection: TaskSelector, key: str, *, confirmed: bool
-    ) -> Reply[MatchCount]:
+        self, action: str, options: ControlOptions, selection: TaskSelector, key: str
+    ) -> MatchCount:
         """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
-        options = await read_control_options(request, action, confirmed=confirmed)
         # `accept_sink` takes over a sink with the rows of others. `streams` selects tables for a full refresh.
         may_destroy = action == "delete" or options.full_refresh or options.accept_sink or options.streams
-        if may_destroy and not confirmed:
+        if may_destroy and not options.confirmed:
             require_confirmation(await self._list_matching_losses(action, options, selection), confirmed=False)
 
         changed = 0
@@ -114,10 +150,9 @@ class BulkControls:
                 if ended_schedules:
                     tasks = format_count(ended_schedules, "task")
                     warnings.append(f"the cancel has ended the schedule of {tasks}; `collect run` starts it again")
-                record_change(request, None, {"tasks": changed})
                 if action == "delete":
-                    await self._ask(ExpireMeshLogs())
-                return Reply(MatchCount(told=changed, warnings=warnings), {"Idempotency-Key": key})
+                    await self._host.rpc.call_local(ExpireMeshLogs())
+                return MatchCount(told=changed, warnings=warnings)
 
     async def _list_matching_losses(self, action: str, options: ControlOptions, selection: TaskSelector) -> list[Loss]:
         """List what an action would destroy in all matching tasks, so that it is refused before any is changed."""

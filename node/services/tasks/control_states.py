@@ -14,7 +14,7 @@ def list_state_commands(reader: TaskReader, action: str, state: str, run_key: st
             return []
         case "pause" | "cancel" if state in TERMINAL:
             raise build_refusal(409, "over", f"the task is {state}; there is nothing to {action}")
-        case "resume" if state in TERMINAL and not reader.desired.paused:
+        case "resume" if state in TERMINAL and not reader.desired.has_own_pause:
             remedy = "`collect task retry` runs it again"
             raise build_refusal(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
         case "resume":  # in any other state too: the pause may not have arrived here yet

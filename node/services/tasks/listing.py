@@ -374,7 +374,7 @@ class SlotSearch:
         # `done` has the tasks whose first run ended without incident. Their states are in `entry.outcomes`.
         left = plain - entry.done
         candidates = entry.present & BitMap(entry.tasks)
-        if not states.isdisjoint(("pending", "scheduled")):
+        if not states.isdisjoint(("pending", "scheduled", "paused", "cancelled")):
             candidates |= left
         elif live or "running" in states:
             groups = self.core.scheduler.bulk.get((slot, submission), ())

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from collect_node.schema.spec import Retry
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
 from node.clock import read_boottime
-from node.config.setting import Setting
+from node.config.setting import PAUSED_TENANTS, Setting
 from node.core.scheduling.results import RunCounters
 from node.problems import build_refusal
 from node.replication_slots import SourceReleases
@@ -19,6 +19,7 @@ from node.services.tasks.control import TaskControls
 from node.services.tasks.control_changer import TaskChanger
 from node.services.tasks.control_losses import LossQueries
 from node.services.tasks.control_many import BulkControls
+from node.services.tasks.control_tenants import TenantPauses
 from node.services.tasks.dead_letters import LetterWrites
 from node.services.tasks.diffs import TaskDiffs
 from node.services.tasks.editing import TaskEdits
@@ -74,7 +75,7 @@ RECORDS = {
 
 
 class TaskService(Service):
-    settings = (RETRY, REFUSE)
+    settings = (RETRY, REFUSE, PAUSED_TENANTS)
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
@@ -93,6 +94,7 @@ class TaskService(Service):
         losses = LossQueries(replicas, inspections)
         search = SlotSearch(host.core, host.driver.compactor)
         diffs = TaskDiffs(replicas, store, host.registry)
+        pauses = TenantPauses(host, releases)
         self._log_expiry = LogExpiry(host, replicas, store)
 
         self.parts = (
@@ -108,7 +110,8 @@ class TaskService(Service):
             TaskTexts(),
             RunReports(host.core, replicas),
             TaskControls(replicas, self.submits, releases, host.rpc.call_local, losses),
-            BulkControls(replicas, self.lists, releases, host.rpc.call_local, losses),
+            BulkControls(host, replicas, self.lists, releases, losses, pauses),
+            pauses,
             inspections,
             releases,
             AssignedTaskCalls(host, replicas, self.submits, self.lists),

@@ -18,7 +18,7 @@ from node.api.context import Caller, get_caller, record_change
 from node.api.request import Confirmed, NameParam, decode_json, read_body
 from node.api.route import delete, get, patch, post
 from node.clock import read_boottime
-from node.config.setting import TENANT_EPOCHS, TENANTS
+from node.config.setting import PAUSED_TENANTS, TENANT_EPOCHS, TENANTS
 from node.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.service import Metric, Service, ServiceHost
 from node.services.tenants.deletion import TenantDeletions
@@ -188,7 +188,9 @@ class TenantService(Service):
         used = dict(self._usage.sum_usage(name)) if name in self.host.quotas.tenants else {}
         if policy.storage is None:
             used.pop("storage", None)  # it is not measured then
-        return Tenant(name=name, policy=policy, used=used, held=None if exhausted is None else str(exhausted))
+        held = None if exhausted is None else str(exhausted)
+        paused = self.host.settings.get(PAUSED_TENANTS, name) is not None
+        return Tenant(name=name, policy=policy, used=used, held=held, paused=paused)
 
     @post(PATH, role="admin", status=201, body=TenantPolicy, problems=(409, 412, 422, 503), destroys=False)
     async def create_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:

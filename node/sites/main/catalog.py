@@ -86,6 +86,7 @@ class SiteTaskEntry:
     def __init__(self, notice: TaskNotice, copy: TaskCopy, host: ServiceHost) -> None:
         self.notice = notice
         self._copy = copy
+        self._scheduler = host.core.scheduler
         self.id = notice.task
         self.spec = msgspec.json.decode(copy.spec, type=TaskSpec)
         self.name = self.spec.name or self.id
@@ -118,7 +119,7 @@ class SiteTaskEntry:
 
     def is_paused_at(self, site: str) -> bool:
         """Check the last pause or resume that concerns the site. A cancelled task is paused, and keeps its state."""
-        if self._copy.cancelled:
+        if self._copy.cancelled or self.spec.tenant in self._scheduler.paused_tenants:
             return True
         actions = (command.action for command in reversed(self._list_commands(site)))
         return next((action for action in actions if action in ("pause", "resume")), "") == "pause"
@@ -183,7 +184,7 @@ class TaskCatalog:
         self._refreshing = asyncio.Lock()
         self.tasks: dict[str, SiteTaskEntry] = {}
         self._summary = _Summary({}, Counter(), set())
-        self._hashes: dict[str, tuple[tuple[str, int, int], str]] = {}
+        self._hashes: dict[str, tuple[tuple[str, int, int, bool], str]] = {}
         self._behind_since: dict[str, float] = {}
 
     def list_tasks(self, site: SiteRecord) -> list[SiteTaskEntry]:
@@ -201,7 +202,7 @@ class TaskCatalog:
         if not self.is_complete(site.tenant) or self._should_wait(f"site {site.name}", is_behind=is_behind):
             return None, digest
 
-        key = (site.tenant, version, site.labels_version)
+        key = (site.tenant, version, site.labels_version, site.tenant in self._host.core.scheduler.paused_tenants)
         if self._hashes.get(site.name) == (key, known_hash):
             return None, f"{version}-{known_hash}"
         assignments = [

@@ -145,6 +145,8 @@ async def test_a_filter_controls_many_tasks_at_once(client: AsyncClient, http: C
     assert await client.control_tasks("pause", tenant="many0") == 5
     assert await client.control_tasks("cancel", tenant="many0", state=["paused"]) == 5
     assert await client.control_tenant("many1", "pause") == 5
+    assert await client.control_tenant("many1", "resume") == 5
+    assert await client.control_tasks("pause", tenant="many1") == 5
     assert await client.control_tasks("resume", all=True) >= 5
     assert {task.state async for task in client.iter_tasks(tenant="many1")} == {"scheduled"}
     async with http.post("/v1/tasks:cancel", json={}) as response:

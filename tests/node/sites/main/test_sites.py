@@ -270,6 +270,11 @@ async def test_commands_reach_all_sites_or_one(client: AsyncClient) -> None:
     await client.submit_task(spec)
     await one.wait_for_assignment("orders", paused=False, generation=3)
 
+    await client.control_tenant("default", "pause")
+    await one.wait_for_assignment("orders", paused=True)
+    await client.control_tenant("default", "resume")
+    await one.wait_for_assignment("orders", paused=False)
+
 
 async def test_reports_are_sanitized_and_shown(client: AsyncClient) -> None:
     task = await client.submit_task(build_task("reported", {"kind": "report"}))
