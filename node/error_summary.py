@@ -22,6 +22,11 @@ def normalize_error(error: str) -> str:
     return VARIABLE_PARTS.sub(ELISION, error).partition(REMEDY_SEPARATOR)[0]
 
 
+def matches_error(error: str | None, wanted: str) -> bool:
+    """Apply the filter `error`. `wanted`: a cause as `normalize_error` gives it, or any part of an error's text."""
+    return error is not None and (wanted in error or wanted == normalize_error(error))
+
+
 def describe_similar_errors(errors: Iterable[str]) -> str:
     """Describe errors with one cause by a real example, without its remedy. Their normalized form is unreadable."""
     problems = {error.partition(REMEDY_SEPARATOR)[0] for error in errors}

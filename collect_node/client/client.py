@@ -402,6 +402,8 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         name: str | None = None,
         last_run: str | None = None,
+        batch: str | None = None,
+        error: str | None = None,
         sort: str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
@@ -413,16 +415,25 @@ class AsyncClient(Connection):
             tenant: Only tasks of this tenant.
             name: Only tasks with this name. Wildcards are allowed: `shop-*`.
             last_run: Only tasks whose last run ended in this state.
+            batch: Only tasks of this batch.
+            error: Only tasks whose last run ended with this error: a cause of failures, or any part of the text.
             sort: The sort key, such as "name". A leading minus reverses the order: "-records".
             limit: The size of the page, at most 1000.
             cursor: The field `next` of the previous page.
 
         """
         filters: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run}
+        filters |= {"batch": batch, "error": error}
         return await self._get(TaskPage, "tasks", **filters, sort=sort, limit=limit, cursor=cursor)
 
     async def iter_tasks(
-        self, *, state: Iterable[str] = (), tenant: str | None = None, name: str | None = None
+        self,
+        *,
+        state: Iterable[str] = (),
+        tenant: str | None = None,
+        name: str | None = None,
+        batch: str | None = None,
+        error: str | None = None,
     ) -> AsyncIterator[Task]:
         """Yield all matching tasks, fetching them page by page. See `list_tasks` for the filters.
 
@@ -431,7 +442,9 @@ class AsyncClient(Connection):
         states = _list_strings(state)
         cursor = None
         while True:
-            page = await self.list_tasks(state=states, tenant=tenant, name=name, limit=1000, cursor=cursor)
+            page = await self.list_tasks(
+                state=states, tenant=tenant, name=name, batch=batch, error=error, limit=1000, cursor=cursor
+            )
             if page.partial:
                 logging.getLogger("collect_node").warning("%s", page.explain_missing())
             for task in page.items:

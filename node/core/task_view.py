@@ -280,6 +280,13 @@ class TaskReader:
         ended = self._find_last_outcome()
         return ended[0] if ended else None
 
+    def find_failure_cause(self) -> str | None:
+        """Return the error of the last run that has ended; None if it had none and has not failed."""
+        state, error, _ = self._find_last_outcome() or (None, None, None)
+        if state == "failed" and not error:
+            return "no reason is known"
+        return error
+
     def get_counted_state(self) -> str:
         """Return the state, or `FAILING` if the schedule is in force and the last run failed."""
         state = self.get_state()[0]

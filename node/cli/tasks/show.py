@@ -69,6 +69,8 @@ def list_tasks(
     tenant: str | None = None,
     name: str | None = None,
     last_run: RunOutcome | None = None,
+    batch: str | None = None,
+    error: str | None = None,
     sort: Annotated[str | None, Parameter(allow_leading_hyphen=True)] = None,
     limit: int = 100,
     output: Output = "table",
@@ -88,11 +90,14 @@ def list_tasks(
         tenant: Only tasks of this tenant.
         name: Only tasks with this name. * stands for any text, as in 'feed-*'.
         last_run: Only tasks whose last run ended like this, whatever their state is now.
+        batch: Only tasks of this batch.
+        error: Only tasks whose last error contains this text.
         sort: Sort by name, state, priority, created, updated, next, records, lag, progress or rate. A minus before
             the word reverses the order.
         limit: Show at most this many tasks; 0 shows all.
     """
     filters = {"state": state, "tenant": tenant, "name": name, "last_run": last_run, "sort": sort}
+    filters |= {"batch": batch, "error": error}
     page = call_mesh(endpoint, lambda client: _fetch_tasks(client, limit, filters))
     print_tasks(page.items, output)
     if page.next is not None:

@@ -26,7 +26,7 @@ from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
 from node.clock import read_wall_ms
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader
-from node.error_summary import describe_similar_errors, normalize_error
+from node.error_summary import describe_similar_errors, matches_error, normalize_error
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
 from node.runtime.compaction import Compactor
@@ -97,6 +97,8 @@ def _read_task_filter(
     name: str | None = None,
     last_run: _RunEnd = None,
     dead_letters: bool = False,
+    batch: str | None = None,
+    error: str | None = None,
 ) -> TaskSelector:
     """Read the filter from the query.
 
@@ -107,6 +109,8 @@ def _read_task_filter(
         name: The task name. `*` matches any text, as in `feed-*`. The name of a task with `sinks` finds all its tasks.
         last_run: How the last run has ended, as in `failed`. This finds scheduled tasks too.
         dead_letters: Only tasks that have dead letters.
+        batch: Only tasks of this batch.
+        error: Only tasks whose last run ended with this error: a `cause` of failures, or any part of the text.
 
     """
     states = tuple(word for text in request.query.getall("state", [state]) for word in text.split(",") if word)
@@ -114,7 +118,10 @@ def _read_task_filter(
     _check_states("last_run", [last_run] if last_run else [], sorted(TERMINAL))
     if name and len(name) > MAX_NAME_PATTERN:
         raise build_parameter_error("name", f"is longer than {MAX_NAME_PATTERN} characters")
-    return TaskSelector(states, tenant, name, last_run, dead_letters)
+    for parameter, value in (("batch", batch), ("error", error)):
+        if value == "":  # an unset variable of a script must not select the tasks of all batches
+            raise build_parameter_error(parameter, "is empty; give a value, or leave the parameter out")
+    return TaskSelector(states, tenant, name, last_run, dead_letters, batch, error)
 
 
 QueryFilter = Annotated[TaskSelector, From(_read_task_filter)]
@@ -142,7 +149,7 @@ class TaskLists:
         scope="tenant",
         answers={200: TaskPage},
         answer_media=(JSON, NDJSON),
-        problems=(503,),
+        problems=(409, 503),
     )
     async def list_tasks(
         self, request: web.Request, selection: QueryFilter, *,
@@ -210,6 +217,12 @@ class TaskLists:
     async def search_mesh(self, search: TaskSearch[R], *, first_slot: int = 0) -> tuple[list[R], list[str]]:
         """Return the nodes' answers for the slots from `first_slot` on, and the slots for which no node answered."""
         self._replicas.require_node_caught_up()
+        # Version 3.2.0 ignores these filters. It would answer with all its tasks, and a cancel would hit them.
+        if (search.batch or search.error) and self._core.scheduler.has_outdated_members:
+            names = ", ".join(sorted(self._core.scheduler.outdated_nodes)) or "the other nodes"
+            detail = f"the filters 'batch' and 'error' need this version on all nodes; upgrade {names}"
+            raise build_refusal(409, "outdated", detail)
+
         by_node, missing = self._replicas.routes.group_slots_by_node()
 
         async def search_node(node: NodeId, slots: list[int]) -> R:
@@ -342,7 +355,11 @@ class SlotSearch:
         entry = ledger.submissions[submission]
         states = frozenset(search.state)
         last_run = search.last_run
+        if search.batch and entry.batch != search.batch:
+            return
         candidates = self._select_candidate_tasks(slot, submission, entry, states)
+        if search.error:
+            candidates &= BitMap(entry.tasks)  # a run that has ended in bulk has no error
         if search.dead_letters:
             candidates &= BitMap(index for index, facts in entry.tasks.items() if merge.collect_letter_ids(facts))
         if last_run:
@@ -360,6 +377,7 @@ class SlotSearch:
             reader = TaskReader(self.core, TaskId(slot, submission, index), read_wall_ms(), ledger)
             wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
             wanted = wanted and (not last_run or reader.get_last_run_state() == last_run)
+            wanted = wanted and (not search.error or matches_error(reader.find_failure_cause(), search.error))
             yield reader if wanted else None
 
     def _select_candidate_tasks(

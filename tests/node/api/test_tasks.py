@@ -374,6 +374,23 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncCli
     assert sorted(group["tasks"].values()) == ["apples", "pears"]
     assert "path …: no such file" in group["cause"]
 
+    async def list_names(**filters: Any) -> list[str | None]:
+        return [task.name for task in (await client.list_tasks(sort="name", **filters)).items]
+
+    assert await list_names(error=group["cause"]) == ["apples", "pears"]
+    assert await list_names(error="pears.csv") == ["pears"]
+    assert await list_names(batch="unknown") == []
+
+
+@pytest.mark.parametrize("query", ["batch=b", "error=e"])
+async def test_new_filters_are_refused_beside_an_outdated_node(
+    node: RunningNode, http: ClientSession, monkeypatch: pytest.MonkeyPatch, query: str
+) -> None:
+    monkeypatch.setattr(node.app.core.scheduler, "has_outdated_members", True)
+    async with http.post(f"/v1/tasks:cancel?{query}") as response:
+        assert response.status == 409
+        assert "need this version on all nodes" in await response.text()
+
 
 @pytest.mark.parametrize(
     ("query", "words"),
@@ -382,6 +399,7 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncCli
         ("sort=name&cursor=x", "cursor"),
         ("state=runing", "unknown state"),
         ("sttate=failed", "did you mean 'state'"),
+        ("batch=", "is empty"),
         ("limit=0", "from 1 to 1000"),
         ("limit=x", "whole number"),
     ],
