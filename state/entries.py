@@ -77,6 +77,28 @@ class BulkOutcome(NamedTuple):
         return 0 if self.group.elapsed_ms is None else max(0, self.at_ms - self.group.elapsed_ms)
 
 
+class BulkCommand(NamedTuple):
+    """A command for many tasks. `bits`: their indices, decoded."""
+
+    fact: CommandFact
+    bits: BitMap
+
+
+class BulkState(NamedTuple):
+    """The result of a submission's bulk commands, as indices. It holds for the tasks without facts of their own.
+
+    `cancelled` includes `deleted`. `priorities`: priority -> the tasks that have got it. Do not change the bitmaps.
+    """
+
+    paused: BitMap
+    cancelled: BitMap
+    deleted: BitMap
+    priorities: dict[int, BitMap]
+
+
+NO_BULK_STATE = BulkState(BitMap(), BitMap(), BitMap(), {})
+
+
 class PartLocation(NamedTuple):
     """Where a part is stored. If two parts hold the same tasks, the earlier one wins; on a tie, the smaller key."""
 
@@ -117,6 +139,9 @@ class SubmissionFacts:
     command_names: set[str] = field(default_factory=set)
     """Names of the known commands. Each derives from its request's idempotency key, so a repeat is recognised."""
     tasks: dict[int, TaskFacts] = field(default_factory=dict)
+    """The tasks with facts of their own. Their `commands` include the bulk commands that concern them."""
+    bulk_commands: tuple[BulkCommand, ...] = ()
+    bulk_state: BulkState = NO_BULK_STATE
 
     def add_part(self, segment: SegmentId, key: str, part: SubmitPart) -> None:
         """Add a part. If two different submits collide, the earlier one provides the metadata and the specs.
@@ -170,8 +195,14 @@ class SubmissionFacts:
 
     def ensure_task(self, index: int) -> TaskFacts:
         if index not in self.tasks:
-            self.tasks[index] = TaskFacts()
+            self.tasks[index] = TaskFacts(commands=self.list_commands(index))
         return self.tasks[index]
+
+    def list_commands(self, index: int) -> list[CommandFact]:
+        """Return all commands for a task, in no order."""
+        if (task := self.tasks.get(index)) is not None:
+            return task.commands
+        return [command.fact for command in self.bulk_commands if index in command.bits]
 
     def count_outcomes(self, indices: BitMap) -> dict[str, int]:
         """Count these tasks by how their first run ended. Covers only bulk outcomes, and counts each task once."""

@@ -94,6 +94,8 @@ class CommandFact(Fact, frozen=True, array_like=True):
     """A command for some tasks. `state.commands` explains `kind`, `arguments` and `run`.
 
     indices: the tasks, by index in the submission.
+    bits: in their place, a serialized bitmap of the tasks. Such a *bulk command* gives no task facts of its own. It
+        pauses, resumes, cancels, deletes or sets the priority. Version 3.2.0 would overlook it.
     """
 
     revision: BoundedInt
@@ -103,6 +105,7 @@ class CommandFact(Fact, frozen=True, array_like=True):
     by: str = ""
     arguments: dict[str, Any] = {}
     run: str = ""
+    bits: bytes = b""
 
 
 MAX_SCHEMA_CHANGES = 50

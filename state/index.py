@@ -7,7 +7,7 @@ from pyroaring import BitMap
 
 from sharding.ownership import NO_TOKEN, Token
 from state import facts, summaries
-from state.entries import BulkOutcome, RunFacts, SubmissionFacts, TaskFacts
+from state.entries import BulkCommand, BulkOutcome, RunFacts, SubmissionFacts, TaskFacts
 from state.envelope import SegmentId, Writer, get_writer_boot, get_writer_node
 from state.facts import (
     MAX_INDEX,
@@ -26,7 +26,7 @@ from state.facts import (
     SubmitPart,
     assemble_fragments,
 )
-from state.merge import pick_shard_outcome
+from state.merge import merge_bulk_commands, pick_shard_outcome
 
 DECODE_ERRORS = (msgspec.DecodeError, ValueError, IndexError, OverflowError, RecursionError)
 """Errors that a malformed key or value can raise. No correct node writes such a fact, and it is skipped."""
@@ -83,6 +83,8 @@ class FactIndex:
                 submission.findings += tuple((BitMap.deserialize(group.bits), group) for group in fact.findings)
             return
         if isinstance(fact, CommandFact):
+            if fact.bits:
+                _add_bulk_command(submission, BulkCommand(fact, BitMap.deserialize(fact.bits)))
             submission.command_names.add(parts[2])
             for index in fact.indices:
                 submission.ensure_task(index).commands.append(fact)
@@ -150,6 +152,14 @@ class FactIndex:
             return False
 
 
+def _add_bulk_command(submission: SubmissionFacts, command: BulkCommand) -> None:
+    submission.bulk_commands += (command,)
+    submission.bulk_state = merge_bulk_commands(submission.bulk_commands)
+    for index, task in submission.tasks.items():
+        if index in command.bits:
+            task.commands.append(command.fact)
+
+
 def _add_letters(letters: dict[str, LetterFact], fact: LetterList) -> None:
     for letter in fact.letters:
         known = letters.get(letter.id)
@@ -170,5 +180,5 @@ def list_affected_indexes(key: str, fact: object) -> Iterable[int]:
         case Outcomes():
             return BitMap().union(*(BitMap.deserialize(group.bits) for group in fact.groups))
         case CommandFact():
-            return fact.indices
+            return BitMap.deserialize(fact.bits) if fact.bits else fact.indices
     return [int(key.split("|")[2])]

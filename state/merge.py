@@ -17,6 +17,7 @@ from operator import attrgetter
 from typing import Any
 
 import msgspec
+from pyroaring import BitMap
 
 from state.commands import (
     AbandonRun,
@@ -42,7 +43,7 @@ from state.commands import (
     Undelete,
     decode_command,
 )
-from state.entries import RunFacts, SubmissionFacts, TaskFacts
+from state.entries import BulkCommand, BulkState, RunFacts, SubmissionFacts, TaskFacts
 from state.facts import (
     FIRST_RUN,
     CarriedState,
@@ -213,6 +214,31 @@ def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:
         requests=tuple(sorted(requests.values(), key=lambda request: (request.revision, request.run))),
         **state,
     )
+
+
+def merge_bulk_commands(commands: Iterable[BulkCommand]) -> BulkState:
+    """Merge the bulk commands of a submission. For each task, the result agrees with `merge_commands`."""
+    paused = BitMap()
+    cancelled = BitMap()
+    deleted = BitMap()
+    priorities: dict[int, BitMap] = {}
+    for fact, bits in sorted(commands, key=lambda command: _command_sort_key(command.fact)):
+        match decode_command(fact):
+            case Pause():
+                paused |= bits
+            case Resume():
+                paused -= bits
+            case Cancel():
+                cancelled |= bits
+            case Delete():
+                paused -= bits
+                cancelled |= bits
+                deleted |= bits
+            case SetPriority(priority=priority):
+                priorities = {other: rest for other, indices in priorities.items() if (rest := indices - bits)}
+                if priority is not None:
+                    priorities[priority] = priorities.get(priority, BitMap()) | bits
+    return BulkState(paused, cancelled, deleted, priorities)
 
 
 def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact: CommandFact) -> None:  # noqa: C901 -- one case for each command

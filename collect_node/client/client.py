@@ -745,16 +745,22 @@ class AsyncClient(Connection):
         tenant: str | None = None,
         name: str | None = None,
         last_run: str | None = None,
+        batch: str | None = None,
+        error: str | None = None,
         all: bool = False,  # noqa: A002 -- the parameter's name in the API
         yes: bool = False,
         on_warning: Callable[[str], None] = lambda _: None,
     ) -> int:
         """Apply an action of `control_task` to all tasks that match the filters of `list_tasks`. Return their number.
 
+        The further action "prioritize" takes `{"priority": 9}`. "retry" of a `batch` takes only its failed tasks,
+        unless you give a `state`.
+
         Without a filter you must pass `all=True`, so that a forgotten filter cannot affect every task. `on_warning` is
         called with each warning, for example about a replication slot that could not be dropped.
         """
         query: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run, "all": all}
+        query |= {"batch": batch, "error": error}
         answer = await self.request(
             "POST", f"/v1/tasks:{action}", MatchCount, json=arguments or {}, query={**query, "yes": yes}
         )

@@ -385,7 +385,19 @@ def is_selected(task: Task, action: str, states: Collection[str]) -> bool:
     """
     if action == "resume":
         return task.superseded_by is None
+    if action == "prioritize":
+        return is_priority_settable(task.state)
     return action not in ("cancel", "delete") or not states or task.state in states
+
+
+def is_priority_settable(state: str) -> bool:
+    """Check whether a new priority for many tasks applies to one in this state. A failed task keeps it for a retry."""
+    return state not in ("succeeded", "cancelled")
+
+
+def choose_states(action: str, states: tuple[str, ...], batch: str | None) -> tuple[str, ...]:
+    """Return the filter `state` of an action on many tasks. By default, a retry of a batch takes its failed tasks."""
+    return ("failed", "partial") if action == "retry" and batch and not states else states
 
 
 class SubmitPlan(msgspec.Struct, kw_only=True):

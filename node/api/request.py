@@ -166,6 +166,12 @@ OwningTenant = Annotated[str, From(_select_owner)]
 """The tenant of the token, or else the parameter `tenant`, or else "default"."""
 
 
+class PriorityBody(RequestBody):
+    """The new priority of the tasks. Higher ones run first."""
+
+    priority: Annotated[int, Meta(ge=0, le=9)]
+
+
 class PatchBody(RequestBody):
     """The keys that can change while a task runs. An absent key keeps its value."""
 

@@ -67,6 +67,7 @@ COMMANDS = {
     "task resume": "tasks.control:resume_tasks",
     "task retry": "tasks.control:retry_tasks",
     "task cancel": "tasks.control:cancel_tasks",
+    "task prioritize": "tasks.control:prioritize_tasks",
     "task delete": "tasks.control:delete_tasks",
     "task errors": "tasks.show:show_errors",
     "task report": "tasks.report:report_run",
@@ -156,7 +157,7 @@ EFFECTS = {
         "tenant list", "tenant show",
     ),
     "changes": (
-        "connections remove", "open", "task set", "task pause", "task resume",
+        "connections remove", "open", "task set", "task pause", "task resume", "task prioritize",
         "task cancel", "task export", "task move", "state set", "secrets set", "secrets delete", "plugins new",
         "connectors install", "connectors remove", "alert ack", "alert silence", "alert unsilence", "alert normal",
         "alert send", "alert resolve", "alert test", "cluster drain", "cluster verify", "cluster retention",

@@ -48,11 +48,19 @@ def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFac
     `bulk`: tasks that have no facts of their own and are not live. Only the steward knows which of them are running.
     """
     groups = core.scheduler.bulk.get((slot, name), ())
-    unfinished = bulk - submission.done
-    paused = unfinished if submission.tenant in core.scheduler.paused_tenants else BitMap()
+    desired = submission.bulk_state
+    kept = bulk - desired.deleted
+    unfinished = kept - submission.done - desired.cancelled
+    paused = unfinished if submission.tenant in core.scheduler.paused_tenants else unfinished & desired.paused
     active = unfinished - paused
     leased = active & BitMap(index for group in groups for index in group.leased)
-    return {"succeeded": bulk & submission.done, "paused": paused, "running": leased, "pending": active - leased}
+    return {
+        "succeeded": kept & submission.done,
+        "cancelled": (kept & desired.cancelled) - submission.done,
+        "paused": paused,
+        "running": leased,
+        "pending": active - leased,
+    }
 
 
 def _count_submission_tasks(
@@ -96,11 +104,19 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
     # Tasks with facts of their own are read one by one. The others are only bits in the bitmaps of the submission.
     individual = BitMap(submission.tasks)
     bulk = submission.present - individual
-    if not bulk.issubset(submission.done):
+    cancelled = bulk - submission.done
+    if not cancelled.issubset(submission.bulk_state.cancelled):
+        return None
+    # A task that was cancelled while it ran is live until its job has stopped.
+    if cancelled and any(key[1] == name for key in core.scheduler.tasks.list_slot_keys(slot)):
         return None
 
-    states = submission.count_outcomes(bulk)
+    deleted = submission.bulk_state.deleted
+    states = submission.count_outcomes(bulk - deleted)
+    if count := len(cancelled - deleted):
+        states["cancelled"] = states.get("cancelled", 0) + count
     ended = [submission.created_ms, *(outcome.at_ms for outcome in submission.outcomes)]
+    ended += [command.fact.at_ms for command in submission.bulk_commands]
     has_undeleted_task = False
     for index in individual & submission.present:
         if (slot, name, index) in core.scheduler.tasks:

@@ -49,16 +49,16 @@ class SubmissionHistory:
         self.submission = submission
 
     def build_task(self, index: int = 0) -> LiveTask:
-        facts = self.submission.tasks.get(index)
-        desired = merge.merge_commands(facts.commands if facts else ())
+        desired = merge.merge_commands(self.submission.list_commands(index))
         spec = apply_spec_changes(self.ledger.get_spec(self.id.submission, index), desired)
         return LiveTask(self.id._replace(task_index=index), self.submission, spec, desired)
 
     def count_tasks(self) -> int:
         """Count the tasks that are not deleted."""
-        return self.submission.count - sum(
-            merge.merge_commands(task.commands).deleted for task in self.submission.tasks.values()
-        )
+        tasks = self.submission.tasks
+        deleted = sum(merge.merge_commands(task.commands).deleted for task in tasks.values())
+        deleted += sum(index not in tasks for index in self.submission.bulk_state.deleted)
+        return self.submission.count - deleted
 
     def list_unfinished_tasks(self) -> list[LiveTask]:
         """Return the tasks that have a run to do, now or by their schedule."""

@@ -123,6 +123,8 @@ class TaskReader:
         self.id = task
         self.wall_ms = wall_ms
         self.facts = self.submission.tasks.get(task.task_index, NO_FACTS)
+        if self.facts is NO_FACTS and self.submission.bulk_commands:
+            self.facts = TaskFacts(commands=self.submission.list_commands(task.task_index))
         self.desired = core.scheduler.compute_desired_state(self.submission.tenant, self.facts.commands)
         self._ledger = ledger
         self.live_task = core.scheduler.tasks.get(task) or LiveTask(task, self.submission, self.effective, self.desired)

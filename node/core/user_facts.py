@@ -7,6 +7,7 @@ import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
+from pyroaring import BitMap
 
 from node.spec.edits import apply_spec_changes
 from node.spec.schedule import format_run_instant
@@ -113,8 +114,7 @@ def build_command_fact(
     `key`: the key of the user's request. Repeating the request gives the same fact; see `is_duplicate_command`.
     `after`: a revision that is known from elsewhere.
     """
-    tasks = ledger.submissions[submission].tasks
-    known = (fact.revision for index in indices if index in tasks for fact in tasks[index].commands)
+    known = (fact.revision for index in indices for fact in ledger.submissions[submission].list_commands(index))
     if isinstance(command, Edit) and len(indices) == 1:
         command = _attach_base(ledger, submission, indices[0], command)
     fact = encode_command(command, revision=1 + max([after, *known]), at_ms=now_ms, indices=indices, by=by)
@@ -125,10 +125,28 @@ def build_command_fact(
     )
 
 
+def build_bulk_command_fact(
+    ledger: Ledger, submission: str, indices: BitMap, command: Command, *, writer: Writer, key: str, now_ms: int
+) -> FactWrite:
+    """Build one fact for a command about any number of a submission's tasks; see `CommandFact.bits`.
+
+    The revision and `key` are as in `build_command_fact`. For `is_duplicate_command`, the indices are empty: a repeated
+    request may select other tasks.
+    """
+    entry = ledger.submissions[submission]
+    known = [earlier.fact.revision for earlier in entry.bulk_commands]
+    known += [fact.revision for index, task in entry.tasks.items() if index in indices for fact in task.commands]
+    fact = encode_command(command, revision=1 + max(known, default=0), at_ms=now_ms, indices=[])
+
+    bits = BitMap(indices)
+    bits.run_optimize()
+    fact_key = model.make_fact_key("w", submission, derive_command_name(command.kind, key, []), writer)
+    return submission, fact_key, msgspec.structs.replace(fact, bits=bits.serialize())
+
+
 def _attach_base(ledger: Ledger, submission: str, index: int, edit: Edit) -> Edit:
     """Add what this replica knows of the task, so that the edit can be merged with concurrent ones."""
-    tasks = ledger.submissions[submission].tasks
-    desired = merge.merge_commands(tasks[index].commands if index in tasks else ())
+    desired = merge.merge_commands(ledger.submissions[submission].list_commands(index))
     spec = apply_spec_changes(ledger.get_spec(submission, index), desired).current
     base = msgspec.json.encode(spec, order="deterministic")
     return msgspec.structs.replace(edit, base=base, base_generation=desired.generation, known_edits=desired.edit_count)

@@ -35,7 +35,10 @@ async def client(tmp_path: Path) -> AsyncIterator[AsyncClient]:
 async def test_tasks_out_of_reach_are_not_passed_over(client: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:
     warnings: list[str] = []
     await client.control_tasks("pause", all=True, on_warning=warnings.append)
-    assert [warning.partition(":")[0] for warning in warnings] == ["tasks may be missing"]
+    assert [warning.partition(":")[0] for warning in warnings] == [
+        "tasks may be missing",
+        "the pause is not confirmed by second",
+    ]
     assert [task async for task in client.iter_tasks()] == []
     assert warnings[0] in caplog.messages
     with pytest.raises(Unconfirmed, match="not all losses are known"):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from gossip.member import MemberState
 from state import merge
 from state import snapshot as bases
-from state.entries import SubmissionFacts
+from state.entries import SubmissionFacts, TaskFacts
 from state.envelope import decode_envelope
 from state.facts import FIRST_RUN
 from state.ledger import Ledger
@@ -122,9 +122,7 @@ def get_run_state(entry: SubmissionFacts, index: int, run: str = FIRST_RUN) -> s
     outcome = entry.find_outcome(index) if run == FIRST_RUN else None
     if outcome is not None:
         return outcome.group.state
-    facts = entry.tasks.get(index)
-    if facts is None:
-        return "open"
+    facts = entry.tasks.get(index) or TaskFacts(commands=entry.list_commands(index))
     if pruned := [summary.requested[run] for summary in facts.summaries if run in summary.requested]:
         return max(pruned)
     known = merge.pick_run_fact(facts.runs[run].facts) if run in facts.runs else None
@@ -225,8 +223,7 @@ def meanings_agree(world: "World") -> None:
         for node in world.members:
             entry = node.find_entry(task.slot, task.submission) if node.core.is_slot_holder(task.slot) else None
             if entry is not None:
-                facts = entry.tasks.get(task.index)
-                wanted = merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED
+                wanted = merge.merge_commands(entry.list_commands(task.index))
                 read.add((get_run_state(entry, task.index), repr(wanted)))
         assert len(read) <= 1, f"I10: {task.id} means {sorted(read)}"
 
@@ -236,7 +233,7 @@ def deleted_stays_deleted(world: "World") -> None:
     for task in world.tasks:
         entry = _find_entry(world, task)
         if task.deleted and entry is not None and not task.excused:
-            wanted = merge.merge_commands(entry.tasks[task.index].commands)
+            wanted = merge.merge_commands(entry.list_commands(task.index))
             assert wanted.deleted, f"I15: {task.id} has returned"
             world.hits["deleted task stayed deleted"] += 1
 
@@ -253,7 +250,7 @@ def queues_drain(world: "World") -> None:
             "final reports": executor.active_count - executor.running_count,
             "jobs": len(node.runner.jobs),
             "tasks": sum(not work.desired.paused for work in table.tasks.values()),
-            "bulk": sum(len(group) for groups in table.bulk.values() for group in groups),
+            "bulk": sum(len(group) for groups in table.bulk.values() for group in groups if not group.is_paused),
         }
         assert not any(left.values()), f"I18: {node.name} still has {left}"
 

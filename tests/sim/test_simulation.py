@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.sim.run import WORLDS_PER_PROCESS, Result, get_forkserver, simulate_world, tune_process
+from tests.sim.world import BULK_COMMAND_SEEDS
 from tests.support.repetitions import list_seeds
 
 pytestmark = pytest.mark.core
@@ -55,7 +56,7 @@ def beside() -> Iterator[WorldRunner]:
     worlds.close()
 
 
-@pytest.mark.parametrize("seed", sorted({*SEEDS, *FAILED_ONCE}))
+@pytest.mark.parametrize("seed", sorted({*SEEDS, *FAILED_ONCE, BULK_COMMAND_SEEDS[0]}))
 @pytest.mark.campaign("[2-6]", "242")
 def test_invariants_hold_under_faults(seed: int, beside: WorldRunner) -> None:
     print(f"again: make sim SEED={seed} SEEDS=1 SECONDS=60")

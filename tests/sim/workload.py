@@ -8,11 +8,13 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from pyroaring import BitMap
 
 from node.core.user_facts import (
     FactWrite,
     Submission,
     SubmitOrigin,
+    build_bulk_command_fact,
     build_command_fact,
     build_submit_facts,
     derive_run_id,
@@ -68,6 +70,8 @@ class Workload:
         self.rng = world.rng
         self._simple = random.Random(f"{world.seed}:simple")
         """Decides on simple tasks alone"""
+        self._bulk = random.Random(f"{world.seed}:bulk")
+        """Decides on bulk commands alone"""
         self.tasks: list[SubmittedTask] = []
         self.owners: dict[str, str] = {}
         """Tenants by task"""
@@ -255,6 +259,24 @@ class Workload:
         else:
             self.send_command(node, task, self.rng.choice(KINDS), priority=self.rng.randint(0, 9))
 
+    def send_bulk_command(self, tasks: list[SubmittedTask]) -> None:
+        """Give a random half of one submission's tasks the same command, in one fact."""
+        chosen = [task for task in tasks if task.acked and not task.excused and self._bulk.random() < 0.5]
+        node = self._pick_replica(chosen[0].slot) if chosen else None
+        if node is None or node.core.scheduler.has_outdated_members or self.find_entry(node, chosen[0]) is None:
+            return
+
+        first = chosen[0]
+        kind = self._bulk.choice(KINDS)
+        self._keys["wish"] += 1
+        node.compactor.restore_submission(first.slot, first.submission)
+        fact = build_bulk_command_fact(
+            node.core.replicator.ledgers[first.slot], first.submission, BitMap(task.index for task in chosen),
+            msgspec.convert({"priority": self._bulk.randint(0, 9)}, COMMAND_TYPES[kind]),
+            writer=node.core.writer, key=f"wish-{self._keys['wish']}", now_ms=node.wall,
+        )  # fmt: skip
+        self._write_command_fact(node, chosen, kind, fact)
+
     @staticmethod
     def find_entry(node: SimNode, task: SubmittedTask) -> object | None:
         entry = node.find_entry(task.slot, task.submission)
@@ -275,15 +297,22 @@ class Workload:
             writer=node.core.writer,
             key=f"wish-{self._keys['wish']}", now_ms=node.wall, by=by,
         )  # fmt: skip
+        return self._write_command_fact(node, [task], kind, fact)
+
+    def _write_command_fact(
+        self, node: SimNode, tasks: list[SubmittedTask], kind: str, fact: FactWrite
+    ) -> list[RecordId]:
         self.world.hits[kind] += 1
-        task.cancelled |= kind in ("cancel", "delete")
+        for task in tasks:
+            task.cancelled |= kind in ("cancel", "delete")
 
         def answer(names: list[RecordId], level: int) -> None:
             self._check_acknowledgement(names, level)
             if kind == "delete" and level:
-                task.deleted += names
+                for task in tasks:
+                    task.deleted += names
 
-        return self._write_facts(node, task.slot, [fact], answer)
+        return self._write_facts(node, tasks[0].slot, [fact], answer)
 
     def run_again(self, node: SimNode, task: SubmittedTask) -> bool:
         """Another run of an incremental task whose source has grown, once all runs before are over everywhere."""

@@ -40,6 +40,8 @@ SLOTS = 32
 SIZES = (5, 5, 5, 5, 6, 7)
 BUNDLE_SEED_DIGIT = 9
 """Worlds whose seed ends with this digit have many bundles."""
+BULK_COMMAND_SEEDS = (19, 49, 59, 69, 79, 99)
+"""Those whose seed ends with these digits have bulk commands too. No documented seed of a mutant does."""
 OWNERSHIP = structs.replace(OwnershipConfig.local(), region_takeover=10.0)
 MAX_MESSAGE_RATE = 500
 """Mean messages per second and node. About 60 are usual; many more mean a feedback loop between nodes."""
@@ -166,6 +168,9 @@ class World:
         self.clock.run_for(0.1)
         for _ in range(3):
             self.workload.send_random_command(tasks[:8])
+        if self.seed % 100 in BULK_COMMAND_SEEDS:
+            for _ in range(3):
+                self.workload.send_bulk_command(tasks[6:])
         if self.rng.random() < 0.5:
             self.injector.inject_random()
 
@@ -259,8 +264,8 @@ class World:
             self.clock.run_for(1.0)
 
     def _resume_all(self) -> None:
-        for task, node, facts in self._list_known_tasks():
-            if facts is not None and merge.merge_commands(facts.commands).paused:
+        for task, node, entry in self._list_known_tasks():
+            if merge.merge_commands(entry.list_commands(task.index)).paused:
                 self.workload.send_command(node, task, "resume")
 
     def _run_growing_again(self) -> None:
@@ -274,7 +279,7 @@ class World:
             holder = next((n for n in self.members if n.core.is_slot_holder(task.slot)), None)
             entry: Any = self.workload.find_entry(holder, task) if holder is not None else None
             if holder is not None and entry is not None:
-                known.append((task, holder, entry.tasks.get(task.index)))
+                known.append((task, holder, entry))
         return known
 
     def _count_fault_hits(self) -> None:

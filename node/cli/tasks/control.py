@@ -1,4 +1,4 @@
-"""The commands that control tasks: run, pause, resume, retry, cancel, delete.
+"""The commands that control tasks: run, pause, resume, retry, cancel, delete, prioritize.
 
 Tasks are named by id or name, or chosen by a filter. A filter shows a preview and asks before it changes
 anything.
@@ -19,7 +19,7 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError, WaitTimeout
 from collect_node.plurals import abbreviate_names, format_count
-from collect_node.schema.tasks import Task, explain_ended_schedule, is_selected
+from collect_node.schema.tasks import Task, choose_states, explain_ended_schedule, is_selected
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     AtSite,
@@ -65,6 +65,8 @@ class TaskSelection:
     ] = None
     name: Annotated[str | None, Parameter(help="Tasks with this name. * stands for any text, as in 'feed-*'.")] = None
     last_run: Annotated[RunOutcome | None, Parameter(help="Tasks whose last run ended like this.")] = None
+    batch: Annotated[str | None, Parameter(help="Tasks of this batch.")] = None
+    error: Annotated[str | None, Parameter(help="Tasks whose last error contains this text.")] = None
     all: Annotated[Flag, Parameter(help="All tasks.")] = False
     yes: Yes = False
 
@@ -281,14 +283,40 @@ def delete_tasks(
     return _control_tasks(ids, ControlRequest("delete", {}, selection, output, endpoint))
 
 
+def prioritize_tasks(
+    priority: int,
+    /,
+    *,
+    selection: TaskSelection = NO_SELECTION,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """Set the priority of many tasks. For one task, use `collect task set`.
+
+    For example:
+
+        collect task prioritize 9 --batch prices
+
+    Args:
+        priority: From 0 to 9. Higher ones run first.
+    """
+    return _control_tasks((), ControlRequest("prioritize", {"priority": priority}, selection, output, endpoint))
+
+
 def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
     """Check how the tasks were chosen, and apply the request to those that are named or match the filter."""
     selection = request.selection
-    filtered = selection.state or selection.name or selection.last_run or selection.all
+    # An unset variable of a script must not select the tasks of all batches.
+    if "" in (selection.batch, selection.error):
+        raise UsageError("--batch and --error need a value that is not empty")
+    filtered = any(
+        (selection.state, selection.name, selection.last_run, selection.batch, selection.error, selection.all)
+    )
     if ids and filtered:
         raise UsageError("name tasks, or choose them with a filter or --all, but not both")
     if not (ids or filtered or selection.tenant):
-        raise UsageError("name at least one task, or choose tasks with --state, --tenant, --name or --all")
+        by_name = "" if request.action == "prioritize" else "name at least one task, or "
+        raise UsageError(f"{by_name}choose tasks with --batch, --state, --tenant, --name or --all")
     if request.deadline is not None and not ids:
         raise UsageError("--wait needs the names of the tasks, not a filter")
     if request.site is not None and not (ids and request.site):
@@ -409,7 +437,8 @@ def _control_by_filter(request: ControlRequest) -> int:
     """Apply the action to all matching tasks, after a preview and a confirmation."""
     action = request.action
     selection = request.selection
-    filters: dict[str, Any] = {name: getattr(selection, name) for name in ("state", "tenant", "name", "last_run")}
+    filters = {name: getattr(selection, name) for name in ("tenant", "name", "last_run", "batch", "error")}
+    filters["state"] = choose_states(action, tuple(selection.state), selection.batch)
     if not selection.yes:
         page = call_mesh(request.endpoint, lambda client: client.list_tasks(**filters, limit=1000))
         page.items = [task for task in page.items if is_selected(task, action, selection.state)]

@@ -1,22 +1,72 @@
-"""Applies the pause of a tenant to bulk groups. The waiting tasks do not become live tasks."""
+"""Applies bulk commands, and the pause of a tenant, to bulk groups. The waiting tasks do not become live tasks."""
+
+from array import array
+
+from pyroaring import BitMap
 
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import TaskKey
+from state.entries import BulkState
+
+_Treatment = tuple[bool, int]
+"""Whether tasks are paused, and their priority. All waiting tasks of a group have the same."""
 
 
 def update_bulk_groups(scheduler: SchedulerState, slot: int, name: str) -> list[TaskKey]:
-    """Hold back or release the waiting tasks of a submission.
+    """Hold back, release, drop or reprioritise the waiting tasks of a submission. Repeating it changes nothing.
 
     Returns the leased tasks that must stop. The caller makes them live tasks, which record what their jobs have done.
     """
+    groups = scheduler.bulk.get((slot, name))
+    if not groups:
+        return []
+    submission = scheduler.replicator.ensure_ledger(slot).submissions[name]
+    desired = submission.bulk_state
+    if submission.tenant in scheduler.paused_tenants:
+        desired = desired._replace(paused=submission.present)
+
     stopping: list[TaskKey] = []
-    for group in scheduler.bulk.get((slot, name), ()):
-        group.is_paused = group.tenant in scheduler.paused_tenants
-        if group.is_paused:
-            stopping += [(slot, name, index) for index in group.leased]
+    stopped = desired.paused | desired.cancelled
+    for group in list(groups):
+        stopping += [(slot, name, index) for index in group.leased if index in stopped]
+        groups += _split_group(scheduler, group, desired)
+    for group in groups:
         _update_backlog(scheduler, group)
+    drop_empty_groups(scheduler, slot, name)
     return stopping
+
+
+def _split_group(scheduler: SchedulerState, group: BulkGroup, desired: BulkState) -> list[BulkGroup]:
+    """Leave the group those of its waiting tasks that get one treatment. Returns new groups for the others."""
+    parts = _split_by_treatment(BitMap(group.pending) - desired.cancelled, desired, group.spec.priority)
+
+    # A leased task returns to its group if its node is lost, so a group with leases is never paused.
+    candidates = (treatment for treatment in parts if not (group.leased and treatment[0]))
+    group.is_paused, priority = next(candidates, (False, group.priority))
+    group.pending = array("I", parts.pop((group.is_paused, priority), ()))
+    if priority != group.priority:
+        scheduler.backlog.remove(group)
+        group.priority = priority
+
+    others = []
+    for treatment, indices in parts.items():
+        other = BulkGroup(group.slot, group.submission, group.tenant, group.spec, indices)
+        other.is_paused, other.priority = treatment
+        others.append(other)
+    return others
+
+
+def _split_by_treatment(indices: BitMap, desired: BulkState, submitted_priority: int) -> dict[_Treatment, BitMap]:
+    by_priority = {priority: indices & changed for priority, changed in desired.priorities.items()}
+    unchanged = indices.difference(*by_priority.values()) if by_priority else indices
+    by_priority[submitted_priority] = by_priority.get(submitted_priority, BitMap()) | unchanged
+
+    parts = {}
+    for priority, part in by_priority.items():
+        parts[False, priority] = part - desired.paused
+        parts[True, priority] = part & desired.paused
+    return {treatment: part for treatment, part in parts.items() if part}
 
 
 def drop_empty_groups(scheduler: SchedulerState, slot: int, name: str) -> None:

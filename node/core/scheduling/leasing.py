@@ -792,7 +792,9 @@ class Leasing:
         submission = self.scheduler.replicator.ensure_ledger(task_id.slot).submissions.get(task_id.submission)
         if submission is None or task_id.task_index in submission.done:
             return False
-        return submission.tenant not in self.scheduler.paused_tenants
+        commands = submission.list_commands(task_id.task_index)
+        desired = self.scheduler.compute_desired_state(submission.tenant, commands)
+        return not desired.paused and desired.cancelled_at < 0
 
 
 def _label_sides(count: int) -> list[str]:

@@ -89,6 +89,8 @@ class Steward:
         self._dirty_slots: set[int] = set()
         self._dirty_submissions: set[tuple[int, str]] = set()
         self._dirty_tasks: set[TaskKey] = set()
+        self._commanded_submissions: set[tuple[int, str]] = set()
+        """Submissions with a new bulk command."""
         self._adopted: dict[tuple[int, str], set[int]] = {}
         """(slot, submission) -> starts of the parts whose tasks were taken up already."""
         self._unadopted: dict[int, list[str]] = {}
@@ -118,6 +120,8 @@ class Steward:
                 self._dirty_submissions.add((slot, submission))
                 if slot not in self.scheduler.owned_slots:
                     self._dirty_slots.add(slot)
+            elif isinstance(fact, CommandFact) and fact.bits:
+                self._commanded_submissions.add((slot, submission))
             elif isinstance(fact, CommandFact):
                 self._dirty_tasks.update((slot, submission, index) for index in fact.indices)
             elif author != self.scheduler.writer or kind == "l":  # shards also write dead letters, outside the steward
@@ -271,7 +275,7 @@ class Steward:
 
     @property
     def _has_changes(self) -> bool:
-        if self._unadopted and self._adopt_budget > 0:
+        if self._commanded_submissions or (self._unadopted and self._adopt_budget > 0):
             return True
         return bool(self._dirty_slots or self._dirty_submissions or self._dirty_tasks or self.results.single_reports)
 
@@ -290,6 +294,12 @@ class Steward:
         for slot, submission in sorted(dirty_submissions):
             if slot in self.scheduler.owned_slots:
                 self._adopt_submission(slot, submission)
+
+        commanded = self._commanded_submissions
+        self._commanded_submissions = set()
+        for slot, submission in sorted(commanded):
+            self._dirty_tasks.update(update_bulk_groups(self.scheduler, slot, submission))
+            self._dirty_tasks.update(key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] == submission)
 
         dirty_tasks = self._dirty_tasks
         self._dirty_tasks = set()
@@ -408,7 +418,7 @@ class Steward:
 
         for indices in by_template.values():
             self._queue_similar_tasks(slot, name, indices)
-        if by_template and submission.tenant in self.scheduler.paused_tenants:
+        if by_template and (submission.bulk_commands or submission.tenant in self.scheduler.paused_tenants):
             self._dirty_tasks.update(update_bulk_groups(self.scheduler, slot, name))
         self.scheduler.trim_spec_cache(slot)
 
@@ -418,7 +428,8 @@ class Steward:
         submission = ledger.submissions[name]
         specs = ledger.get_part_specs(name, start)
         templates = derive_templates(specs) if submission.count > 1 else [b""] * len(specs)
-        is_untouched = not submission.tasks and not submission.done
+        ended = submission.done | submission.bulk_state.cancelled
+        is_untouched = not submission.tasks and not ended
         if is_untouched and len(set(templates)) == 1:  # the usual case, and much cheaper than the loop below
             by_template.setdefault(templates[0], []).extend(range(start, start + len(specs)))
             return
@@ -426,7 +437,7 @@ class Steward:
         for index, template in enumerate(templates, start):
             if index in submission.tasks:
                 self._refresh_task((slot, name, index))
-            elif index not in submission.done:
+            elif index not in ended:
                 by_template.setdefault(template, []).append(index)
 
     def _queue_similar_tasks(self, slot: int, name: str, indices: list[int]) -> None:
@@ -449,8 +460,7 @@ class Steward:
         if index not in submission.present:
             return
 
-        facts = submission.tasks.get(index)
-        desired = self.scheduler.compute_desired_state(submission.tenant, facts.commands if facts is not None else ())
+        desired = self.scheduler.compute_desired_state(submission.tenant, submission.list_commands(index))
         if (task := self.scheduler.tasks.get(key)) is None:
             task = self._create_live_task(key, submission, desired)
         elif task.desired != desired or submission.conflicting_submits:

@@ -54,6 +54,7 @@ These files turn an action into commands, and write nothing. The way of a reques
 
 control.py          the routes for one task
 control_many.py     the routes for all tasks that match a filter
+control_bulk.py     writes one command for all such tasks of a submission
 control_tenants.py  pauses and resumes a tenant
 control_options.py  the arguments of all actions
 control_losses.py   asks what an action would destroy

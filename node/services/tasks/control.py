@@ -19,6 +19,7 @@ from node.api.request import (
     IfMatch,
     Nothing,
     PatchBody,
+    PriorityBody,
     RetryBody,
     RunBody,
     decode_task,
@@ -96,7 +97,7 @@ class _Change(NamedTuple):
 
 Change = Annotated[_Change, From(_Change)]
 SiteParam = Annotated[str | None, Param("For a task with `sites`: act only at this site.")]
-_ACTION_BODIES: dict[str, type[RequestBody]] = {"run": RunBody, "retry": RetryBody}
+_ACTION_BODIES: dict[str, type[RequestBody]] = {"run": RunBody, "retry": RetryBody, "prioritize": PriorityBody}
 Reload = Annotated[
     bool, Param("Instead of starting over, read all rows again and update them by key. Other rows of the copy stay.")
 ]

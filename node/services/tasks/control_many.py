@@ -1,6 +1,7 @@
 """Applies an action to all tasks that match a filter, or to all tasks of a tenant."""
 
 import asyncio
+from collections.abc import AsyncIterator
 from typing import Annotated
 
 from aiohttp import web
@@ -8,9 +9,9 @@ from aiohttp import web
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.losses import Loss
-from collect_node.schema.tasks import Task, explain_ended_schedule, is_selected
+from collect_node.schema.tasks import Task, TaskPage, choose_states, explain_ended_schedule, is_selected
 from node.api.context import Caller, record_change
-from node.api.request import Confirmed, IdempotencyKey, Nothing, RetryBody, RunBody
+from node.api.request import Confirmed, IdempotencyKey, Nothing, PriorityBody, RetryBody, RunBody
 from node.api.response import Reply
 from node.api.route import post
 from node.api.signature import Param
@@ -19,13 +20,18 @@ from node.problems import Refused, build_parameter_error, require_confirmation
 from node.replication_slots import SourceReleases
 from node.service import ServiceHost
 from node.services.tasks.control import CHANGE_WITH_BODY, DESTROY_WITH_BODY, read_control_options
+from node.services.tasks.control_bulk import BulkResult, BulkSender, ControlSubmissions
 from node.services.tasks.control_changer import ControlTask
 from node.services.tasks.control_losses import LossQueries
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.control_tenants import TenantPauses
 from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
-from node.services.tasks.replicas import Replicas, TaskRef
+from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
 from node.spec.tenant_grants import UPSTREAM
+from sharding.slots import format_slot
+
+PAGE_SIZE = 500
+"""Tasks that are changed at the same time, if each needs a call of its own."""
 
 
 class BulkControls:
@@ -46,8 +52,16 @@ class BulkControls:
         self._lists = lists
         self._releases = releases
         self._pauses = pauses
+        self._bulk = BulkSender(host, replicas)
 
     @post("/v1/tasks:{action:pause|resume|cancel}", name="{action}_tasks", body=Nothing, **CHANGE_WITH_BODY)
+    @post(
+        "/v1/tasks:{action:prioritize}",
+        name="prioritize_tasks",
+        body=PriorityBody,
+        body_required=True,
+        **CHANGE_WITH_BODY,
+    )
     @post("/v1/tasks:{action:delete}", name="delete_tasks", body=Nothing, **DESTROY_WITH_BODY)
     @post("/v1/tasks:{action:run}", name="run_tasks", body=RunBody, **DESTROY_WITH_BODY)
     @post("/v1/tasks:{action:retry}", name="retry_tasks", body=RetryBody, **DESTROY_WITH_BODY)
@@ -71,6 +85,7 @@ class BulkControls:
                 "all", "no filter is given; all=true means all tasks", allowed=list(TaskSelector._fields)
             )
         options = await read_control_options(request, action, confirmed=confirmed)
+        selection = selection._replace(state=choose_states(action, selection.state, selection.batch))
         result = await self._change_matching_tasks(action, options, selection, key)
         return self._build_reply(request, action, result, key)
 
@@ -112,54 +127,97 @@ class BulkControls:
     async def _change_matching_tasks(
         self, action: str, options: ControlOptions, selection: TaskSelector, key: str
     ) -> MatchCount:
-        """Change all matching tasks, a page at a time. Skip those whose state does not allow the action."""
+        """Change all matching tasks. Skip those whose state does not allow the action."""
         # `accept_sink` takes over a sink with the rows of others. `streams` selects tables for a full refresh.
         may_destroy = action == "delete" or options.full_refresh or options.accept_sink or options.streams
         if may_destroy and not options.confirmed:
             require_confirmation(await self._list_matching_losses(action, options, selection), confirmed=False)
 
-        changed = 0
+        result = MatchCount(told=0)
+        if self._bulk.can_send(action, selection):
+            bulk = await self._bulk.send_to_mesh(_build_bulk_call(action, options, selection, key))
+            result.told = bulk.changed
+            if action == "pause":
+                result.unconfirmed = [self._host.core.ownership.members[node].meta.name for node in bulk.silent]
+            pages = self._read_separate_tasks(bulk)
+        else:
+            pages = self._list_tasks(selection)
+
         ended_schedules = 0
-        cursor = None
-        warnings: list[str] = []
+        async for page in pages:
+            if page.partial and page.explain_missing() not in result.warnings:
+                result.warnings.append(page.explain_missing())
+            tasks = [task for task in page.items if is_selected(task, action, selection.state)]
+            changed = await self._change_each_task(tasks, action, options, key, result.warnings)
+            result.told += len(changed)
+            if action == "cancel":
+                ended_schedules += sum(bool(explain_ended_schedule(task)) for task in changed)
+
+        if ended_schedules:
+            count = format_count(ended_schedules, "task")
+            result.warnings.append(f"the cancel has ended the schedule of {count}; `collect run` starts it again")
+        if action == "delete":
+            await self._host.rpc.call_local(ExpireMeshLogs())
+        return result
+
+    async def _change_each_task(
+        self, tasks: list[Task], action: str, options: ControlOptions, key: str, warnings: list[str]
+    ) -> list[Task]:
+        """Change the tasks with one call each, and return those that have changed. Adds to `warnings`."""
+        single_action = "patch" if action == "prioritize" else action
 
         async def change_task(task: Task) -> Task:
             slot = (await self._replicas.find_task_id(TaskRef(task.id))).slot
-            after = await self._replicas.write(slot, ControlTask(task.id, action, options, f"{key}/{task.id}"))
-            texts = await self._releases.settle_source(action, task, after)
+            after = await self._replicas.write(slot, ControlTask(task.id, single_action, options, f"{key}/{task.id}"))
+            texts = await self._releases.settle_source(single_action, task, after)
             warnings.extend(f"{task.name or task.id}: {text}" for text in texts)
             return after
 
-        while True:
-            page = await self._lists.fetch_page(selection, limit=500, cursor=cursor)
-            if page.partial and page.explain_missing() not in warnings:
-                warnings.append(page.explain_missing())
+        changed = []
+        for outcome in await asyncio.gather(*map(change_task, tasks), return_exceptions=True):
+            if isinstance(outcome, Task):
+                changed.append(outcome)
+                continue
+            is_forbidden_by_state = isinstance(outcome, Refused) and outcome.problem.status == 409
+            if not is_forbidden_by_state:
+                raise outcome
+        return changed
 
-            changes = (change_task(task) for task in page.items if is_selected(task, action, selection.state))
-            for result in await asyncio.gather(*changes, return_exceptions=True):
-                if isinstance(result, Task):
-                    changed += 1
-                    if action == "cancel" and explain_ended_schedule(result):
-                        ended_schedules += 1
-                    continue
-                is_forbidden_by_state = isinstance(result, Refused) and result.problem.status == 409
-                if not is_forbidden_by_state:
-                    raise result
+    async def _list_tasks(self, selection: TaskSelector) -> AsyncIterator[TaskPage]:
+        page = await self._lists.fetch_page(selection, limit=PAGE_SIZE)
+        yield page
+        while page.next is not None:
+            page = await self._lists.fetch_page(selection, limit=PAGE_SIZE, cursor=page.next)
+            yield page
 
-            if (cursor := page.next) is None:
-                if ended_schedules:
-                    tasks = format_count(ended_schedules, "task")
-                    warnings.append(f"the cancel has ended the schedule of {tasks}; `collect run` starts it again")
-                if action == "delete":
-                    await self._host.rpc.call_local(ExpireMeshLogs())
-                return MatchCount(told=changed, warnings=warnings)
+    async def _read_separate_tasks(self, bulk: BulkResult) -> AsyncIterator[TaskPage]:
+        """Yield the tasks that a bulk command has left out, as a list would."""
+        if bulk.missing:
+            missing = [format_slot(slot, self._host.core.config.region) for slot in sorted(bulk.missing)]
+            yield TaskPage(items=[], partial=True, missing=missing)
+        for start in range(0, len(bulk.separate), PAGE_SIZE):
+            tasks = await asyncio.gather(*map(self._read_task, bulk.separate[start : start + PAGE_SIZE]))
+            yield TaskPage(items=[task for task in tasks if task is not None])
+
+    async def _read_task(self, task_id: str) -> Task | None:
+        """Return None if the task was deleted meanwhile."""
+        try:
+            return await self._replicas.read_about(TaskRef(task_id), ReadTask)
+        except Refused as refused:
+            if refused.problem.status != 404:
+                raise
+            return None
 
     async def _list_matching_losses(self, action: str, options: ControlOptions, selection: TaskSelector) -> list[Loss]:
         """List what an action would destroy in all matching tasks, so that it is refused before any is changed."""
+        if self._bulk.can_send(action, selection):
+            check = _build_bulk_call(action, options, selection, "", only_checks=True)
+            pages = self._read_separate_tasks(await self._bulk.send_to_mesh(check))
+        else:
+            pages = self._list_tasks(selection)
+
         losses: list[Loss] = []
-        cursor = None
-        while True:
-            page = await self._lists.fetch_page(selection, limit=500, cursor=cursor)
+        async for page in pages:
             if page.partial:
                 losses.append(Loss(effect=f"not all losses are known, because {page.explain_missing()}"))
 
@@ -170,9 +228,22 @@ class BulkControls:
                 *(self._losses.fetch_losses(task.id, action, options) for task in tasks)
             ):
                 losses += task_losses
+        return losses
 
-            if (cursor := page.next) is None:
-                return losses
+
+def _build_bulk_call(
+    action: str, options: ControlOptions, selection: TaskSelector, key: str, *, only_checks: bool = False
+) -> ControlSubmissions:
+    return ControlSubmissions(
+        slots=[],
+        action=action,
+        key=key,
+        priority=options.priority if isinstance(options.priority, int) else None,
+        only_checks=only_checks,
+        state=selection.state,
+        tenant=selection.tenant or None,
+        batch=selection.batch,
+    )
 
 
 def _may_hold_undelivered_rows(task: Task) -> bool:

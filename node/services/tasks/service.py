@@ -16,6 +16,7 @@ from node.services.tasks.assigned import AssignedTaskCalls
 from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.code_usage import CodeUsage
 from node.services.tasks.control import TaskControls
+from node.services.tasks.control_bulk import BulkWriter
 from node.services.tasks.control_changer import TaskChanger
 from node.services.tasks.control_losses import LossQueries
 from node.services.tasks.control_many import BulkControls
@@ -111,6 +112,7 @@ class TaskService(Service):
             RunReports(host.core, replicas),
             TaskControls(replicas, self.submits, releases, host.rpc.call_local, losses),
             BulkControls(host, replicas, self.lists, releases, losses, pauses),
+            BulkWriter(host, releases),
             pauses,
             inspections,
             releases,

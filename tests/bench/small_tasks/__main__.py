@@ -154,6 +154,15 @@ async def report_memory(lab: Lab) -> AsyncIterator[Figure]:
     yield Figure("memory of a waiting real task", size, "bytes", at_most=1000)
 
 
+async def report_bulk_commands(lab: Lab) -> AsyncIterator[Figure]:
+    async with run_database("PostgreSQL") as sink:
+        seconds = await meters.measure_bulk_commands(lab, sink, 50_000)
+    for action in ("pause", "cancel"):
+        remark = f"{seconds[action]:.2f} s and {seconds['submit']:.2f} s"
+        share = 100 * seconds[action] / seconds["submit"]
+        yield Figure(f"{action} 50,000 waiting real tasks", share, "% of their submit", remark, at_most=10)
+
+
 ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
     "real": report_real,
     "three-nodes": report_three_nodes,
@@ -165,6 +174,7 @@ ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
     "wait": report_waits,
     "control": report_control,
     "memory": report_memory,
+    "bulk-commands": report_bulk_commands,
 }
 
 

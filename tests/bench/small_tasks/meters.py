@@ -6,7 +6,7 @@ import os
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -112,6 +112,35 @@ async def measure_waiting_memory(lab: Lab, sink: Sink, tasks: int) -> float:
             await asyncio.sleep(2 * SETTLE_SECONDS)
             sizes.append(rates.read_resident_bytes(node))
     return (sizes[1] - sizes[0]) / count
+
+
+async def measure_bulk_commands(lab: Lab, sink: Sink, tasks: int) -> dict[str, float]:
+    """Return the CPU seconds to "submit" real tasks that wait for their rate key, and to "pause" and "cancel" them.
+
+    Each step includes the second after its answer, less what the node spends in a second anyway.
+    """
+    count = lab.scale_count(tasks)
+    lines = _encode_tasks(sink.build_real_task, range(count))
+    async with lab.run_mesh(1, sink, rate="1/h") as mesh, mesh.nodes[0].open_client() as client:
+        await _submit_tasks(mesh, lines[:1])  # starts the workers
+        await asyncio.sleep(SETTLE_SECONDS)
+
+        async def measure_step(step: Awaitable[object]) -> float:
+            began = _read_cpu_seconds(mesh)[0]
+            await step
+            await asyncio.sleep(1)
+            ended = _read_cpu_seconds(mesh)[0]
+            await asyncio.sleep(SETTLE_SECONDS)
+            idle = (_read_cpu_seconds(mesh)[0] - ended) / SETTLE_SECONDS
+            return ended - began - idle
+
+        async def send_command(action: str) -> None:
+            assert await client.control_tasks(action, all=True) >= 0.9 * count
+
+        seconds = {"submit": await measure_step(_submit_tasks(mesh, lines))}
+        for action in ("pause", "resume", "cancel"):
+            seconds[action] = await measure_step(send_command(action))
+    return seconds
 
 
 async def measure_plain_loop(lab: Lab, sink: Sink | None = None) -> float:

@@ -1,11 +1,17 @@
 """What holds back many tasks at once: the pause of their tenant, and commands for whole submissions."""
 
+import random
 from collections import Counter
 
 import pytest
+from pyroaring import BitMap
 
-from node.core.counts import count_tasks
-from tests.node.core.harness import CoreHarness, make_spec
+from gossip.member import MemberState
+from node.core import user_facts
+from node.core.counts import count_tasks, find_submission_end
+from node.core.history import SubmissionHistory
+from state.commands import Cancel, Command, Delete, Pause, Resume, SetPriority
+from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
 
 BACKLOG = 300
 
@@ -19,6 +25,19 @@ def harness() -> CoreHarness:
 
 def pause_tenants(harness: CoreHarness, *tenants: str) -> None:
     harness.core.set_paused_tenants(dict.fromkeys(tenants, "anna"), harness.now, harness.wall)
+    harness.flush()
+
+
+def send_bulk_command(harness: CoreHarness, tasks: list[str], command: Command) -> None:
+    ids = [harness.get_reader(task).id for task in tasks]
+    slot, submission, _ = ids[0]
+    ledger = harness.core.replicator.ensure_ledger(slot)
+    key = str(len(ledger.submissions[submission].command_names))
+    indices = BitMap(task.task_index for task in ids)
+    fact = user_facts.build_bulk_command_fact(
+        ledger, submission, indices, command, writer=harness.core.writer, key=key, now_ms=harness.wall
+    )
+    harness.core.write_facts(slot, [fact], harness.now, harness.wall)
     harness.flush()
 
 
@@ -83,3 +102,101 @@ def test_the_schedule_of_a_paused_tenant_waits(harness: CoreHarness) -> None:
 
     pause_tenants(harness)
     assert finish_jobs(harness) == [task]
+
+
+def test_only_the_leased_tasks_of_a_paused_submission_get_facts(harness: CoreHarness) -> None:
+    tasks = harness.submit(*[make_spec()] * BACKLOG)
+    running = set(harness.jobs)
+    send_bulk_command(harness, tasks, Pause())
+    assert sorted(harness.stops) == [(key, True) for key in sorted(running)]
+    obey_stops(harness)
+    assert not harness.jobs
+    assert count_states(harness, tasks) == {"paused": BACKLOG}
+    assert len(harness.locate_task(tasks[0])[0].tasks) == len(running)
+
+    harness.send_command(tasks[-1], "resume")
+    assert finish_jobs(harness) == [tasks[-1]]
+    harness.send_command(tasks[-2], "pause")
+    send_bulk_command(harness, tasks, Resume())
+    assert sorted(finish_jobs(harness)) == tasks[:-1]
+
+
+def test_a_cancelled_submission_ends_and_a_task_of_it_can_run_again(harness: CoreHarness) -> None:
+    tasks = harness.submit(*[make_spec()] * BACKLOG)
+    slot, name, _ = harness.get_reader(tasks[0]).id
+    harness.end_job(next(iter(harness.jobs.values())))
+    harness.advance()
+    send_bulk_command(harness, tasks, Cancel())
+    send_bulk_command(harness, tasks[-10:], Delete())
+    obey_stops(harness)
+
+    states = {"succeeded": 1, "cancelled": BACKLOG - 11}
+    assert count_states(harness, tasks) == states
+    end = find_submission_end(harness.core, slot, name)
+    assert end is not None
+    assert end.states == states
+    history = SubmissionHistory(slot, name, harness.core.replicator.ledgers[slot].iter_facts())
+    assert (history.count_tasks(), history.list_unfinished_tasks()) == (BACKLOG - 10, [])
+
+    harness.send_command(tasks[-11], "retry", run="20231114T221500Z-000002-retry-a")
+    assert finish_jobs(harness) == [tasks[-11]]
+
+
+def test_waiting_tasks_move_to_their_new_priority(harness: CoreHarness) -> None:
+    tasks = harness.submit(*[make_spec()] * BACKLOG)
+    before = len(harness.started)
+    send_bulk_command(harness, tasks[-20:], SetPriority(priority=9))
+    send_bulk_command(harness, tasks[-10:], SetPriority(priority=0))
+    assert not harness.core.scheduler.tasks
+
+    finish_jobs(harness)
+    order = [job.key.task for job in harness.started[before:]]
+    assert (order[:10], order[-10:]) == (tasks[-20:-10], tasks[-10:])
+    assert harness.get_reader(tasks[-11]).describe_task().priority == 9
+
+
+def test_a_new_steward_honours_the_commands() -> None:
+    mesh = [CoreHarness(name) for name in "ab"]
+    for harness in mesh:
+        harness.set_members(make_member("a"), make_member("b"))
+        pause_tenants(harness, "t")
+    tasks = mesh[0].submit(*[make_spec()] * 30)
+    send_bulk_command(mesh[0], tasks[:10], Pause())
+    send_bulk_command(mesh[0], tasks[10:20], Cancel())
+    advance_all(mesh, 2.0)
+
+    steward = mesh[0].core.find_task_steward(tasks[0])
+    assert steward is not None
+    (survivor,) = (harness for harness in mesh if harness.name != steward)
+    survivor.set_members(make_member(survivor.name), make_member(steward, state=MemberState.DEAD, since=survivor.now))
+    pause_tenants(survivor)
+    survivor.advance(30, pace=0.5)
+    assert sorted(finish_jobs(survivor)) == tasks[20:]
+    assert count_states(survivor, tasks) == {"paused": 10, "cancelled": 10, "succeeded": 10}
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_mixed_commands_run_exactly_the_tasks_that_a_model_leaves(harness: CoreHarness, seed: int) -> None:
+    rng = random.Random(seed)
+    tasks = harness.submit(*[make_spec(priority=number % 2) for number in range(120)])
+    paused = set[str]()
+    cancelled = set[str]()
+    for _ in range(12):
+        command = rng.choice([Pause(), Pause(), Resume(), Resume(), Cancel(), Delete(), SetPriority(priority=7)])
+        chosen = rng.sample(tasks, rng.choice([1, 5, 25]))
+        if len(chosen) == 1:
+            harness.send_command(chosen[0], command.kind, priority=7)
+        else:
+            send_bulk_command(harness, chosen, command)
+        match command:
+            case Pause():
+                paused.update(chosen)
+            case Resume():
+                paused.difference_update(chosen)
+            case Cancel() | Delete():
+                cancelled.update(chosen)
+        obey_stops(harness)
+        count_states(harness, tasks)
+
+    assert sorted(finish_jobs(harness)) == sorted(set(tasks) - paused - cancelled)
+    assert count_states(harness, tasks).get("paused", 0) == len(paused - cancelled)
