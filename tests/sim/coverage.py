@@ -241,8 +241,8 @@ def _patch_stewardship(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe i
 
 def _patch_bulk(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe is a nested function
     def take(real: Callable[..., Any]) -> Callable[..., Any]:
-        def call(self: BulkGroup, count: int, node: Any, now: float) -> Any:
-            taken = real(self, count, node, now)
+        def call(self: BulkGroup, count: int, lease: Any) -> Any:
+            taken = real(self, count, lease)
             hits["leased in bulk"] += len(taken)
             return taken
 
