@@ -183,10 +183,10 @@ class TaskReader:
         if self.id in scheduler.tasks or scheduler.find_bulk_group(self.id) is not None:
             return None
         # Searching the pending indices of each group would make a list of tasks take quadratic time.
-        spec = self.effective.spec
+        wanted = self.effective.priority, self.effective.spec.limits.rate_key
         for group in scheduler.bulk.get((self.id.slot, self.id.submission), ()):
             queue = rate_queues.find_queue(group)
-            if queue is not None and (group.priority, queue.key.name) == (spec.priority, spec.limits.rate_key):
+            if queue is not None and (group.priority, queue.key.name) == wanted:
                 return queue.explain_wait()
         return None
 

@@ -316,7 +316,7 @@ class BulkGroup:
 
     @property
     def pending_count(self) -> int:
-        return len(self.pending)
+        return 0 if self.is_paused else len(self.pending)
 
     @property
     def admission_limits(self) -> Limits | None:

@@ -10,6 +10,7 @@ from gossip.member import MemberState
 from node.core import user_facts
 from node.core.counts import count_tasks, find_submission_end
 from node.core.history import SubmissionHistory
+from node.spec.effective import decode_spec
 from state.commands import Cancel, Command, Delete, Pause, Resume, SetPriority
 from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
 
@@ -143,7 +144,7 @@ def test_a_cancelled_submission_ends_and_a_task_of_it_can_run_again(harness: Cor
 
 
 def test_waiting_tasks_move_to_their_new_priority(harness: CoreHarness) -> None:
-    tasks = harness.submit(*[make_spec()] * BACKLOG)
+    tasks = harness.submit(*[make_spec(limits={"rate_key": "api"})] * BACKLOG)
     before = len(harness.started)
     send_bulk_command(harness, tasks[-20:], SetPriority(priority=9))
     send_bulk_command(harness, tasks[-10:], SetPriority(priority=0))
@@ -153,6 +154,7 @@ def test_waiting_tasks_move_to_their_new_priority(harness: CoreHarness) -> None:
     order = [job.key.task for job in harness.started[before:]]
     assert (order[:10], order[-10:]) == (tasks[-20:-10], tasks[-10:])
     assert harness.get_reader(tasks[-11]).describe_task().priority == 9
+    assert decode_spec(harness.started[before].spec).priority == 9, "its rate key serves it first too"
 
 
 def test_a_new_steward_honours_the_commands() -> None:
