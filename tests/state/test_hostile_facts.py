@@ -46,6 +46,7 @@ def make_part(**changes: Any) -> SubmitPart:
         ("b|p|0|b.1", make_part(start=-1)),
         ("b|p|0|b.1", make_part(created_ms=1 << 62)),
         ("w|p|1|b.1", CommandFact(1, "pause", 1, [-1])),
+        ("w|p|1|b.1", CommandFact(1, "pause", 1, [], bits=b"no bitmap")),
         ("w|p|1|b.1", CommandFact(1, "pause", 1, [1 << 32])),
         ("w|p|1|b.1", CommandFact(1 << 63, "pause", 1, [0])),
         ("w|p|1|b.1", CommandFact(1, "replace", 1, [0], arguments={"spec": b"x"})),

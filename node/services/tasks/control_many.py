@@ -11,7 +11,7 @@ from collect_node.schema.cluster import MatchCount
 from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import Task, TaskPage, choose_states, explain_ended_schedule, is_selected
 from node.api.context import Caller, record_change
-from node.api.request import Confirmed, IdempotencyKey, Nothing, PriorityBody, RetryBody, RunBody
+from node.api.request import Confirmed, IdempotencyKey, NameParam, Nothing, PriorityBody, RetryBody, RunBody
 from node.api.response import Reply
 from node.api.route import post
 from node.api.signature import Param
@@ -91,7 +91,7 @@ class BulkControls:
 
     @post("/v1/tenants/{tenant}/{action:pause|resume}", name="{action}_tenant", body=Nothing, **CHANGE_WITH_BODY)
     async def pause_tenant(
-        self, request: web.Request, tenant: str, action: str, key: IdempotencyKey, caller: Caller
+        self, request: web.Request, tenant: NameParam, action: str, key: IdempotencyKey, caller: Caller
     ) -> Reply[MatchCount]:
         """Ask a tenant to {action}. Its pause holds back later tasks too, and leaves each task's own pause as it is."""
         options = await read_control_options(request, action, confirmed=False)

@@ -528,6 +528,10 @@ def test_tasks_are_controlled_by_filter(capsys: Capture) -> None:
     run_cli(capsys, "submit", *(write_task(name, tenant="filter", **YEARLY) for name in ("filter-a", "filter-b")))
     assert "applied to 1 task\n" in run_cli(capsys, "task", "retry", "--state", "failed", "--name", "bad", "--yes")[0]
     assert "no task matches" in run_cli(capsys, "task", "retry", "--state", "paused", *tenant_flags)[0]
+    assert "applied to 2 tasks" in run_cli(capsys, "task", "prioritize", "9", *tenant_flags, "--yes")[0]
+    assert "applied to 0 tasks" in run_cli(capsys, "task", "cancel", "--batch", "unknown", "--yes")[0]
+    assert "filter: paused, with 2 tasks" in run_cli(capsys, "tenant", "pause", "filter")[0]
+    assert "filter: resumed, with 2 tasks" in run_cli(capsys, "tenant", "resume", "filter")[0]
     assert "applied to 2 tasks" in run_cli(capsys, "task", "pause", *tenant_flags, "--yes")[0]
     run_cli(capsys, "task", "wait", "bad", "--until", "failed")
     run_cli(capsys, "submit", write_task("filter-other", **YEARLY))

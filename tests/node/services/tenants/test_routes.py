@@ -101,6 +101,8 @@ async def test_no_operation_shows_or_changes_anything_of_another_tenant(
             assert response.status == 404
         elif route.method == "GET" and "{" not in route.path:
             assert response.status == 200
+    if route.name == "pause_tenant":  # later tests run tasks of this tenant
+        await owner.control_tenant("curious", "resume")
     assert [(await owner.get_task(task)).revision for task in ids] == [task.revision for task in both.tasks]
 
 
