@@ -8,7 +8,7 @@ from pyroaring import BitMap
 
 from gossip.member import MemberState
 from node.core import user_facts
-from node.core.counts import count_tasks, find_submission_end
+from node.core.counts import find_submission_end, split_bulk_tasks
 from node.core.history import SubmissionHistory
 from node.spec.effective import decode_spec
 from state.commands import Cancel, Command, Delete, Pause, Resume, SetPriority
@@ -62,12 +62,16 @@ def finish_jobs(harness: CoreHarness) -> list[str]:
 
 
 def count_states(harness: CoreHarness, tasks: list[str]) -> dict[str, int]:
-    """Count all tasks by bitmap, and check that against reading each one."""
-    counts = Counter[tuple[str, str]]()
-    list(count_tasks(harness.core, {}, counts))
-    readers = [reader for reader in map(harness.get_reader, tasks) if not reader.desired.deleted]
-    assert +counts == Counter((reader.submission.tenant, reader.get_state()[0]) for reader in readers)
-    return dict(Counter(reader.get_state()[0] for reader in readers))
+    """Count the tasks by reading each one, and check that the bitmaps agree about those without facts."""
+    states = Counter[str]()
+    for reader in map(harness.get_reader, tasks):
+        slot, name, index = reader.id
+        shown = [] if reader.desired.deleted else [reader.get_state()[0]]
+        states.update(shown)
+        if index not in reader.submission.tasks and reader.id not in harness.core.scheduler.tasks:
+            split = split_bulk_tasks(harness.core, slot, name, reader.submission, BitMap([index]))
+            assert [state for state, indices in split.items() if indices] == shown
+    return dict(states)
 
 
 @pytest.mark.core
