@@ -760,7 +760,7 @@ class AsyncClient(Connection):
         called with each warning, for example about a replication slot that could not be dropped.
         """
         query: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run, "all": all}
-        query |= {"batch": batch, "error": error}
+        query = {**query, "batch": batch, "error": error}
         answer = await self.request(
             "POST", f"/v1/tasks:{action}", MatchCount, json=arguments or {}, query={**query, "yes": yes}
         )
