@@ -158,7 +158,11 @@ class Client:
     check_removed_sinks = _wrap_call(AsyncClient.check_removed_sinks)
     submit_task = _wrap_call(AsyncClient.submit_task)
     submit_with_sinks = _wrap_call(AsyncClient.submit_with_sinks)
-    submit_batch = _wrap_call(AsyncClient.submit_batch)
+    submit_bulk = _wrap_call(AsyncClient.submit_bulk)
+    submit_batch = submit_bulk
+    list_batches = _wrap_call(AsyncClient.list_batches)
+    get_batch = _wrap_call(AsyncClient.get_batch)
+    wait_for_batch = _wrap_call(AsyncClient.wait_for_batch)
     plan_task = _wrap_call(AsyncClient.plan_task)
     try_task = _wrap_call(AsyncClient.try_task)
     list_tasks = _wrap_call(AsyncClient.list_tasks)

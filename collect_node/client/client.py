@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pathlib import Path
 from time import monotonic
@@ -33,6 +34,7 @@ from collect_node.schema.access import (
 )
 from collect_node.schema.alerts import AlertStatus, ReceiverTest, Severity, Silence
 from collect_node.schema.backup import BackupStatus, ImportRequest, ImportResult, SettingsBackup, TaskHistory
+from collect_node.schema.batches import BatchList, BatchStatus
 from collect_node.schema.cluster import (
     Allocation,
     Cluster,
@@ -78,6 +80,8 @@ from collect_node.schema.tasks import (
 )
 
 SHARDS_PER_PAGE = 1000
+BATCH_WAIT_SECONDS = 5
+"""For one request of `wait_for_batch`. It stays below the time after which a node counts as silent."""
 Duration = str | float
 """A number of seconds, or text such as "10m" or "30d"."""
 
@@ -332,10 +336,11 @@ class AsyncClient(Connection):
         query: Query = {"durability": durability, "force": force, "yes": yes}
         return await self.request("POST", "/v1/tasks", list[Task], json=spec, query=query, key=key)
 
-    async def submit_batch(
+    async def submit_bulk(
         self,
         body: bytes,
         *,
+        batch: str | None = None,
         durability: int | None = None,
         force: bool = False,
         yes: bool = False,
@@ -343,12 +348,15 @@ class AsyncClient(Connection):
     ) -> BulkSubmitResult:
         """Create many tasks in one request. `body` has one JSON spec on each line, and at most 16 MiB.
 
-        An invalid line is reported in the result and does not block the others. See `submit_task` for the options.
+        An invalid line is reported in the result and does not block the others. The tasks join `batch`, or else a new
+        batch, which the result names. See `submit_task` for the other options.
         """
-        query: Query = {"durability": durability, "force": force, "yes": yes}
-        return await self.request(
-            "POST", "/v1/tasks/batch", BulkSubmitResult, body=body, media=NDJSON, query=query, key=key
-        )
+        query: Query = {"batch": batch, "durability": durability, "force": force, "yes": yes}
+        path = "/v1/tasks/batch"  # the former name of /v1/tasks/bulk, which nodes of version 3.2.0 know too
+        return await self.request("POST", path, BulkSubmitResult, body=body, media=NDJSON, query=query, key=key)
+
+    submit_batch = submit_bulk
+    """The former name of `submit_bulk`."""
 
     async def plan_task(self, spec: Any, *, force: bool = False) -> list[SubmitPlan]:
         """Report what submitting the spec would do. A spec with `sinks` gets one plan for each sink."""
@@ -392,6 +400,44 @@ class AsyncClient(Connection):
             for task in page.items
             if task.name is not None and task.name.partition(".")[2] not in spec["sinks"]
         ]
+
+    # ---- batches
+
+    async def list_batches(self, *, tenant: str | None = None, limit: int | None = None) -> BatchList:
+        """Return up to `limit` batches, by default 50: the unfinished ones first, and then the newest."""
+        return await self._get(BatchList, "batches", tenant=tenant, limit=limit)
+
+    async def get_batch(self, name: str, *, tenant: str | None = None) -> BatchStatus:
+        """Return the progress of a batch: its tasks by state, its expected end, and its failures by cause."""
+        return await self._get(BatchStatus, "batches", name, tenant=tenant)
+
+    async def wait_for_batch(
+        self,
+        name: str,
+        *,
+        timeout: float | None = None,
+        tenant: str | None = None,
+        on_progress: Callable[[BatchStatus], object] | None = None,
+    ) -> BatchStatus:
+        """Wait until all tasks of a batch have ended, whether they have succeeded or not, and return its status.
+
+        After `timeout` seconds it returns too, with a `state` other than "finished". `on_progress` is called with the
+        status about once a second. The wait outlasts a failover or a restart.
+        """
+        deadline = monotonic() + (math.inf if timeout is None else timeout)
+
+        async def wait_at_node() -> BatchStatus:
+            seconds = min(1 if on_progress else BATCH_WAIT_SECONDS, max(0.0, deadline - monotonic()))
+            return await self._get(BatchStatus, "batches", name, "wait", tenant=tenant, timeout=math.ceil(seconds))
+
+        status = await self.get_batch(name, tenant=tenant)
+        async with contextlib.aclosing(runs.poll_mesh(wait_at_node, status)) as answers:
+            while True:
+                if on_progress is not None:
+                    on_progress(status)
+                if status.state == "finished" or monotonic() >= deadline:
+                    return status
+                status, _ = await anext(answers)
 
     # ---- reading tasks
 

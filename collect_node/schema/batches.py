@@ -1,10 +1,23 @@
 """Batches: named sets of one-off tasks, which an application watches and steers as a whole."""
 
+import hashlib
+import re
 from typing import Literal
 
 import msgspec
 
 BatchState = Literal["running", "paused", "finished"]
+_GENERATED_NAME = re.compile(r"bulk-[0-9a-f]{12}")
+
+
+def derive_batch_name(key: str) -> str:
+    """Name the batch of a bulk submit that states none. `key`: its Idempotency-Key."""
+    return f"bulk-{hashlib.blake2b(key.encode(), digest_size=6).hexdigest()}"
+
+
+def is_generated_batch(name: str) -> bool:
+    """Check whether `derive_batch_name` has made the name. Such a batch refuses no task, but may leave it out."""
+    return _GENERATED_NAME.fullmatch(name) is not None
 
 
 class BatchFailure(msgspec.Struct, kw_only=True):

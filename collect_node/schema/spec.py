@@ -483,6 +483,9 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     project: Annotated[
         Name | None, about("The project whose `collect task apply --prune` may delete the task.", "shop")
     ] = None
+    batch: Annotated[
+        Name | None, about("The batch in which the task is counted and steered. It must run only once.", "import-7")
+    ] = None
 
     @property
     def has_only_steps(self) -> bool:

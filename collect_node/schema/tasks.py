@@ -300,6 +300,7 @@ class Task(msgspec.Struct, kw_only=True):
     - `hosts`: the names of the nodes that run it now, or have run it last.
     - `lost_edits`: the changes that lost against concurrent edits. The next replacement of the spec clears the list.
     - `superseded_by`: the id of the task that keeps the name, if this one was paused because both have it.
+    - `batch`: the name of the batch that it belongs to.
     """
 
     id: str
@@ -344,6 +345,7 @@ class Task(msgspec.Struct, kw_only=True):
     targets: TargetSummary | None = None
     hosts: list[str] = []
     avoided_hosts: list[AvoidedHost] = []
+    batch: str | None = None
 
     @property
     def has_only_steps(self) -> bool:
@@ -521,6 +523,10 @@ class BulkSubmitResult(msgspec.Struct, kw_only=True):
 
     `ids` has the id of each line's task, or null if it was refused. `durability` is the number of disks that hold them.
     `warnings` say on which hosts their local paths are, and whether each has a `limits.rate` for itself.
+
+    `batch` is the batch of the tasks, if they are all in one, not counting those in `unbatched`. `batches` lists all of
+    their batches by tenant. `unbatched` has the ids of the tasks that have joined none, because they recur or existed
+    before, each with the id of the run that the request has started, if any.
     """
 
     accepted: int
@@ -528,6 +534,9 @@ class BulkSubmitResult(msgspec.Struct, kw_only=True):
     rejected: list[RejectedLine]
     durability: int
     warnings: list[str] = []
+    batch: str | None = None
+    batches: dict[str, list[str]] = {}
+    unbatched: dict[str, str | None] = {}
 
 
 class ErrorEntry(msgspec.Struct, kw_only=True):

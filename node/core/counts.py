@@ -15,6 +15,7 @@ from node.spec.companions import is_companion_name
 from sharding.ids import TaskId
 from state import merge
 from state.entries import SubmissionFacts
+from state.facts import FIRST_RUN
 
 
 def count_tasks(
@@ -83,15 +84,40 @@ def _count_submission_tasks(
     return len(individual)
 
 
+def iter_bulk_ends(submission: SubmissionFacts, indices: BitMap) -> Iterator[tuple[int, int, int]]:
+    """Yield `(ended_ms, tasks, rows written)` for those of these tasks that have a bulk outcome, each task once."""
+    uncounted = indices & submission.done
+    for outcome in submission.outcomes:
+        if not uncounted:
+            return
+        if tasks := uncounted.intersection_cardinality(outcome.bits):
+            uncounted -= outcome.bits
+            yield outcome.at_ms, tasks, tasks * outcome.group.written
+
+
+def find_last_end(submission: SubmissionFacts, index: int) -> tuple[int, int]:
+    """Return `(ended_ms, rows written)` of the last run of a task that has ended; zeros if none has."""
+    runs = submission.tasks[index].runs if index in submission.tasks else {}
+    outcome = submission.find_outcome(index)
+    for name in sorted(runs, reverse=True):
+        fact = merge.pick_run_fact(runs[name].facts)
+        has_bulk_outcome = name == FIRST_RUN and outcome is not None
+        if fact is not None and fact.state in merge.TERMINAL and not has_bulk_outcome:
+            return fact.finished_ms, fact.totals.written
+    return (outcome.at_ms, outcome.group.written) if outcome else (0, 0)
+
+
 class SubmissionEnd(NamedTuple):
     """A submission whose tasks have all ended. `lasting`: it holds a named task, which never expires. `states`: number
     of tasks by state. The key "partial" is present, possibly with 0, if a task still has dead letters. So alerts find
-    such a submission in the archive without opening the others. A companion counts as 0.
+    such a submission in the archive without opening the others. A companion counts as 0. `records`: the rows that its
+    tasks have written, if they belong to a batch.
     """
 
     ended_ms: int
     lasting: bool
     states: dict[str, int]
+    records: int = 0
 
 
 def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | None:
@@ -117,6 +143,7 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
         states["cancelled"] = states.get("cancelled", 0) + count
     ended = [submission.created_ms, *(outcome.at_ms for outcome in submission.outcomes)]
     ended += [command.fact.at_ms for command in submission.bulk_commands]
+    records = sum(rows for _, _, rows in iter_bulk_ends(submission, bulk - deleted)) if submission.batch else 0
     has_undeleted_task = False
     for index in individual & submission.present:
         if (slot, name, index) in core.scheduler.tasks:
@@ -134,8 +161,10 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
         if not is_companion_name(submission.name):
             states[state] += 1
         has_undeleted_task = True
+        if submission.batch:
+            records += find_last_end(submission, index)[1]
         if merge.collect_letter_ids(reader.facts):
             states.setdefault("partial", 0)
 
     lasting = submission.name is not None and (has_undeleted_task or bool(bulk))
-    return SubmissionEnd(max(ended), lasting, states)
+    return SubmissionEnd(max(ended), lasting, states, records)

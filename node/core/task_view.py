@@ -550,6 +550,7 @@ class TaskReader:
             id=str(self.id),
             name=self.submission.name,
             tenant=self.submission.tenant,
+            batch=self.submission.batch or None,
             region=self.id.region,
             mode=spec.mode,
             priority=self.effective.priority,

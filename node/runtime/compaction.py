@@ -19,13 +19,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.clock import read_boottime
-from node.core.counts import find_submission_end
+from node.core.counts import SubmissionEnd, find_submission_end
 from node.core.machine import Core
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.storage import Storage
 from node.spec.effective import validate_fact
 from state import snapshot
+from state.entries import SubmissionFacts
 from state.envelope import Writer
 from state.ledger import Ledger
 from state.storage.archive import REMEDY, ArchiveRow, CorruptData, compress_facts, decompress_facts
@@ -224,15 +225,14 @@ class Compactor:
         expired_ms = now_ms - int(self.policy.retention * 1000)
         # A `lasting` submission has a named task, which never expires.
         expired = [name for name, end in ended.items() if not end.lasting and end.ended_ms < expired_ms]
-        owners = {name: (ledger.submissions[name].tenant, ledger.submissions[name].name) for name in ended}
+        submissions = {name: ledger.submissions[name] for name in ended}
         to_archive = [name for name in ended if name not in expired]
         facts_by_submission = self.core.replicator.compact_slot(
             slot, to_archive, [*expired, *self._pop_expired_orphans(slot)]
         )
 
         for name, facts in facts_by_submission.items():
-            end = ended[name]
-            row = ArchiveRow(name, end.ended_ms, end.lasting, *owners[name], end.states, compress_facts(facts))
+            row = _build_row(name, submissions[name], ended[name], compress_facts(facts))
             if len(row.data) <= MAX_ROW_BYTES:
                 self.submissions.put(slot, row)
             else:
@@ -366,6 +366,14 @@ class Compactor:
         for submission_key in old:
             del self._orphaned_since[submission_key]
         return [name for _, name in old if name in submissions and not submissions[name].parts]
+
+
+def _build_row(name: str, submission: SubmissionFacts, end: SubmissionEnd, data: bytes) -> ArchiveRow:
+    created_ms = submission.created_ms if submission.batch else 0
+    return ArchiveRow(
+        name, end.ended_ms, end.lasting, submission.tenant, submission.name, end.states, data,
+        submission.batch, created_ms, end.records,
+    )  # fmt: skip
 
 
 def row_to_ledger(slot: int, row: ArchiveRow) -> Ledger:

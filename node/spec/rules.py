@@ -33,6 +33,8 @@ _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskS
 
 MAX_SCHEDULE_LENGTH = 1000
 """Characters. Nodes parse a schedule again for each run. One that lists every value has about 400."""
+NEVER_ENDS = "the task would never end, and neither would its batch"
+LEAVE_BATCH_REMEDY = "remove this key, or submit the task without a batch"
 MIN_PAUSE_REPLICAS = 3
 """Replicas that `on_partition = "pause"` needs. With two, no side of a partition has a majority."""
 
@@ -45,6 +47,8 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
         _check_schedule(spec, problems)
     if spec.data_timezone is not None:
         _check_data_timezone(spec.data_timezone, context(), problems)
+    if spec.batch is not None:
+        _check_batch(spec, context(), problems)
     _check_mode(spec, problems)
     _check_deletes(spec, context, problems)
 
@@ -77,6 +81,23 @@ def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, prob
     """
     if names := ", ".join(sorted(context.outdated_nodes)):
         problems.add(pointer, f"{feature} needs this version on all nodes", remedy=f"upgrade {names}")
+
+
+def find_recurring_key(spec: TaskSpec) -> str | None:
+    """Return the pointer of a key because of which the task never ends; None if it runs once."""
+    if spec.schedule is not None:
+        return "/schedule"
+    if spec.after:
+        return "/after"
+    if spec.sites is not None:
+        return "/sites"
+    return "/source/idle_timeout" if spec.source.get("idle_timeout") == "never" else None
+
+
+def _check_batch(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
+    require_upgraded_mesh("a batch", "/batch", context, problems)
+    if pointer := find_recurring_key(spec):
+        problems.add(pointer, NEVER_ENDS, remedy=LEAVE_BATCH_REMEDY)
 
 
 def _check_deletes(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:

@@ -45,11 +45,13 @@ ROW_COLUMNS = "batch, ended_ms, lasting, tenant, name, states, data, sum from ar
 
 
 class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
-    """A finished submission. In the table `archived`, its id is the column `batch`.
+    """A finished submission. In the table `archived`, its id is the column `batch`; see also `_BatchedStates`.
 
     states: number of its tasks in each state.
     lasting: the row never expires.
     data: the facts, see `compress_facts`.
+    batch: the batch of its tasks; "" if none.
+    created_ms, records: when it was submitted, and the rows that its tasks have written. Set only with `batch`.
     """
 
     submission: str
@@ -59,6 +61,22 @@ class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
     name: str | None
     states: dict[str, int]
     data: bytes
+    batch: str = ""
+    created_ms: int = 0
+    records: int = 0
+
+
+class _BatchedStates(msgspec.Struct, array_like=True):
+    """The column `states` of a row with a batch.
+
+    The table has no columns for these fields, so that version 3.2.0 can still write to it. That version never sees
+    such a row, because batches begin only when all nodes are upgraded.
+    """
+
+    states: dict[str, int]
+    batch: str
+    created_ms: int
+    records: int
 
 
 class CorruptData(ValueError):
@@ -66,7 +84,7 @@ class CorruptData(ValueError):
 
 
 _facts_decoder = msgspec.msgpack.Decoder(list[StoredFact])
-_states_decoder = msgspec.msgpack.Decoder(dict[str, int])
+_states_decoder = msgspec.msgpack.Decoder(dict[str, int] | _BatchedStates)
 
 
 def compress_facts(facts: Sequence[StoredFact]) -> bytes:
@@ -91,7 +109,10 @@ def checksum_snapshot(slot: int, data: bytes) -> bytes:
 
 
 def checksum_row(slot: int, row: ArchiveRow) -> bytes:
-    return xxh3_64_digest(msgspec.msgpack.encode((slot, row)))
+    if row.batch:
+        return xxh3_64_digest(msgspec.msgpack.encode((slot, row)))
+    fields_of_3_2 = (row.submission, row.ended_ms, row.lasting, row.tenant, row.name, row.states, row.data)
+    return xxh3_64_digest(msgspec.msgpack.encode((slot, fields_of_3_2)))
 
 
 def verify_checksum(checksum: bytes, computed: bytes) -> None:
@@ -137,7 +158,7 @@ class Archive:
                 self._writer = self._connect(on_error)
                 self._init_schema()
                 for slot, tenant, states in self._reader.execute("select slot, tenant, states from archived"):
-                    self._add_counts(slot, tenant, _states_decoder.decode(states), 1)
+                    self._add_counts(slot, tenant, _decode_states(states).states, 1)
                 on_error.pop_all()
         except sqlite3.OperationalError as error:
             raise UnreadableStorage(f"{path}: {error}") from None
@@ -216,7 +237,8 @@ class Archive:
         )
 
     def _put_row(self, slot: int, row: ArchiveRow) -> None:
-        states = msgspec.msgpack.encode(row.states)
+        batched = _BatchedStates(row.states, row.batch, row.created_ms, row.records)
+        states = msgspec.msgpack.encode(batched if row.batch else row.states)
         columns = (slot, row.submission, row.ended_ms, int(row.lasting), row.tenant, row.name, states, row.data)
         self._writer.execute(
             "insert or replace into archived values (?, ?, ?, ?, ?, ?, ?, ?, ?)", (*columns, checksum_row(slot, row))
@@ -344,12 +366,19 @@ class Archive:
         self._writer.close()
 
 
+def _decode_states(column: bytes) -> _BatchedStates:
+    decoded: dict[str, int] | _BatchedStates = _states_decoder.decode(column)
+    return _BatchedStates(decoded, "", 0, 0) if isinstance(decoded, dict) else decoded
+
+
 def columns_to_row(columns: Sequence[Any]) -> ArchiveRow:
     """Build a row from the columns `batch` to `data`. Raises CorruptData."""
     submission, ended_ms, lasting, tenant, name, states, data = columns
     try:
+        header = _decode_states(states)
         return ArchiveRow(
-            submission, ended_ms, bool(lasting), tenant, name, _states_decoder.decode(states), bytes(data)
-        )
+            submission, ended_ms, bool(lasting), tenant, name, header.states, bytes(data),
+            header.batch, header.created_ms, header.records,
+        )  # fmt: skip
     except (msgspec.DecodeError, UnicodeDecodeError, TypeError) as error:
         raise CorruptData(f"not a row of the archive: {error}") from None

@@ -20,4 +20,5 @@ class NewFeature(NamedTuple):
 NEW_FEATURES = [
     NewFeature("/data_timezone", {"data_timezone": "Asia/Shanghai"}),
     NewFeature("/expect/hold_deletes_percent", {"expect": {"hold_deletes_percent": 90}}),
+    NewFeature("/batch", {"batch": "nightly"}),
 ]

@@ -1,7 +1,10 @@
-"""/v1/tasks/batch: many tasks in one request, one JSON object per line.
+"""/v1/tasks/bulk: many tasks in one request, one JSON object per line.
 
 Lines are checked while the body is still arriving, and go to the mesh in groups of 500. A group's key is the request's
 key plus the group's number, so resending the same body through any node yields the same tasks.
+
+The tasks join the batch that the request states, or one that is named after its key. A stated batch refuses the lines
+that cannot join it. A generated one leaves them out, because their sender has not asked for a batch.
 """
 
 import asyncio
@@ -12,22 +15,28 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Iterable
 from dataclasses import dataclass
+from typing import Annotated, Any
 
 import msgspec
 from aiohttp import web
 
-from collect_node.schema.tasks import BulkSubmitResult, Problem, RejectedLine
+from collect_node.schema.batches import derive_batch_name, is_generated_batch
+from collect_node.schema.spec import Name
+from collect_node.schema.tasks import BulkSubmitResult, Problem, ProblemItem, RejectedLine
 from node.api.connections import CONNECTIONS
 from node.api.context import Caller
 from node.api.request import BODY_TIMEOUT, Confirmed, IdempotencyKey
 from node.api.response import NDJSON, Reply
 from node.api.route import post
+from node.api.signature import Param
+from node.core.machine import Core
 from node.problems import Refused, build_refusal, build_validation_error
 from node.services.tasks.roots import may_have_paths
 from node.services.tasks.submit import Durability, Force, TaskSubmits
 from node.spec.check import CheckedSpec
 from node.spec.effective import get_placement
 from node.spec.problems import InvalidSpec
+from node.spec.rules import LEAVE_BATCH_REMEDY, NEVER_ENDS, find_recurring_key
 from node.spec.templates import TemplateChecker
 
 GROUP_SIZE = 500
@@ -55,13 +64,30 @@ UNSHARED_RATE_WARNING = (
     'whose source counts its requests, as http does, give them the same limits.rate_key, such as "shop"'
 )
 
+_BULK_ROUTE: dict[str, Any] = {
+    "role": "operator", "scope": "tenant", "body": str, "media": (NDJSON,), "problems": (409, 415, 429, 503, 507),
+    "destroys": True,
+}  # fmt: skip
+
 
 class BulkSubmit:
     """The lines of one request, and the outcome of each."""
 
     def __init__(
-        self, tasks: TaskSubmits, key: str, *, durability: int | None, force: bool, confirmed: bool, own: str | None
+        self,
+        tasks: TaskSubmits,
+        key: str,
+        *,
+        durability: int | None,
+        force: bool,
+        confirmed: bool,
+        own: str | None,
+        batch: str,
     ) -> None:
+        self._batch = batch
+        self._is_batch_stated = bool(batch) and not is_generated_batch(batch)
+        self._batches = defaultdict[str, set[str]](set)
+        self._unbatched: dict[str, str | None] = {}
         self._tasks = tasks
         self._checker = TemplateChecker(tasks.build_checker(own))
         self._queue = tasks.check_queues[own]
@@ -97,13 +123,34 @@ class BulkSubmit:
                     self._reject_line(index, build_validation_error(error.items).problem)
                 await asyncio.sleep(0)  # the full check takes as long as many lines of a template
 
-        for suffix, specs in split_group(checked):
-            key = f"{self._key}/{start // GROUP_SIZE}{suffix}"
-            self._pending.add(asyncio.create_task(self._submit_group(specs, key)))
-            while len(self._pending) >= MAX_CONCURRENT_SUBMITS:
-                await self._await_pending_submits(asyncio.FIRST_COMPLETED)
+        for batch, members in self._split_by_batch(checked).items():
+            batch_suffix = "" if batch == self._batch else f"/in-{batch}"
+            for suffix, specs in split_group(members):
+                key = f"{self._key}/{start // GROUP_SIZE}{suffix}{batch_suffix}"
+                self._pending.add(asyncio.create_task(self._submit_group(specs, key, batch)))
+                while len(self._pending) >= MAX_CONCURRENT_SUBMITS:
+                    await self._await_pending_submits(asyncio.FIRST_COMPLETED)
         while len(self._pending) > MAX_GROUPS_IN_FLIGHT:
             await self._await_pending_submits(asyncio.FIRST_COMPLETED)
+
+    def _split_by_batch(self, checked: list[tuple[int, CheckedSpec]]) -> dict[str, list[tuple[int, CheckedSpec]]]:
+        """Group lines by their batch, "" for none. Rejects those that cannot join a stated batch."""
+        by_batch = defaultdict[str, list[tuple[int, CheckedSpec]]](list)
+        for line in checked:
+            spec = line[1].spec
+            recurring_key = find_recurring_key(spec)
+            batch = "" if recurring_key else spec.batch or self._batch
+            if batch == self._batch or not self._is_batch_stated:
+                by_batch[batch].append(line)
+                continue
+
+            if recurring_key:
+                error = ProblemItem(pointer=recurring_key, message=NEVER_ENDS, remedy=LEAVE_BATCH_REMEDY)
+            else:
+                message = f"the request states the batch {self._batch} for all lines"
+                error = ProblemItem(pointer="/batch", message=message, value=batch, remedy="remove one of them")
+            self._reject_line(line[0], build_validation_error([error]).problem)
+        return by_batch
 
     async def collect_results(self) -> BulkSubmitResult:
         """Return the outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
@@ -113,12 +160,16 @@ class BulkSubmit:
         if self._refused is not None:
             details = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
             raise Refused(details, retry_after=self._refused.retry_after)
+        names = set[str]().union(*self._batches.values())
         return BulkSubmitResult(
             accepted=accepted,
             ids=self._ids,
             rejected=sorted(self._rejected, key=lambda rejected: rejected.line),
             durability=min(self._achieved, default=0),
             warnings=sorted(self._warnings),
+            batch=names.pop() if len(names) == 1 else None,
+            batches={tenant: sorted(batches) for tenant, batches in self._batches.items()},
+            unbatched=self._unbatched,
         )
 
     async def finish_pending_submits(self) -> None:
@@ -130,7 +181,7 @@ class BulkSubmit:
         for task in done:
             task.result()
 
-    async def _submit_group(self, specs: list[tuple[int, CheckedSpec]], key: str) -> None:
+    async def _submit_group(self, specs: list[tuple[int, CheckedSpec]], key: str, batch: str) -> None:
         try:
             submitted = await self._tasks.submit_tasks(
                 [spec for _, spec in specs],
@@ -138,6 +189,7 @@ class BulkSubmit:
                 durability=self._durability,
                 force=self._force,
                 confirmed=self._confirmed,
+                batch=batch,
             )
         except Refused as refused:
             if refused.problem.status in TRANSIENT_STATUSES:
@@ -150,6 +202,12 @@ class BulkSubmit:
         self._achieved.append(submitted.durability)
         for (index, _), task in zip(specs, submitted.ids, strict=True):
             self._ids[index] = task
+
+        if batch and submitted.batch == batch:
+            self._batches[specs[0][1].tenant].add(batch)
+        else:
+            self._unbatched |= dict.fromkeys(submitted.ids)
+            self._unbatched |= {task.id: task.started_run for task in submitted.tasks}
 
     def _warn_of_unshared_rate(self, checked: CheckedSpec) -> None:
         limits = checked.spec.limits
@@ -180,22 +238,17 @@ class BulkSubmits:
     tag = "tasks"
 
     submits: TaskSubmits
+    core: Core
 
-    @post(
-        "/v1/tasks/batch",
-        role="operator",
-        scope="tenant",
-        body=str,
-        media=(NDJSON,),
-        problems=(415, 429, 503, 507),
-        destroys=True,
-    )
+    @post("/v1/tasks/batch", name="create_tasks_by_former_route", **_BULK_ROUTE)
+    @post("/v1/tasks/bulk", **_BULK_ROUTE)
     async def create_tasks(
         self,
         request: web.Request,
         caller: Caller,
         *,
         key: IdempotencyKey,
+        batch: Annotated[Name | None, Param("The batch of all lines. By default a name is generated.")] = None,
         durability: Durability = None,
         force: Force = False,
         confirmed: Confirmed = False,
@@ -203,19 +256,31 @@ class BulkSubmits:
         """Create many tasks, one JSON object per line. An invalid line does not block the others.
 
         The answer is 200, with an id for each accepted line and a problem for each refused one.
+        `/v1/tasks/batch` is the former name of `/v1/tasks/bulk`.
         """
         if request.content_type != NDJSON:
-            raise build_refusal(415, "media-type", f"a batch needs Content-Type: {NDJSON}")
-        batch = BulkSubmit(
-            self.submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant
-        )
+            raise build_refusal(415, "media-type", f"a bulk submit needs Content-Type: {NDJSON}")
+        submit = BulkSubmit(
+            self.submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant,
+            batch=self._choose_batch(batch, key),
+        )  # fmt: skip
         try:
             async with contextlib.aclosing(read_line_groups(request)) as groups:
                 async for lines in groups:
-                    await batch.add_lines(lines)
-            return Reply(await batch.collect_results(), {"Idempotency-Key": key})
+                    await submit.add_lines(lines)
+            return Reply(await submit.collect_results(), {"Idempotency-Key": key})
         finally:
-            await batch.finish_pending_submits()
+            await submit.finish_pending_submits()
+
+    def _choose_batch(self, stated: str | None, key: str) -> str:
+        """Return the batch of a request; "" while a node of version 3.2.0 would drop it. Raises Refused."""
+        scheduler = self.core.scheduler
+        if not scheduler.outdated_nodes:
+            return stated or derive_batch_name(key)
+        if stated and not is_generated_batch(stated):
+            names = ", ".join(sorted(scheduler.outdated_nodes))
+            raise build_refusal(409, "outdated", f"a batch needs this version on all nodes; upgrade {names}")
+        return ""
 
 
 async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:
@@ -264,7 +329,7 @@ async def _read_chunk(request: web.Request, left: float) -> bytes:
 def _check_bulk_size(size: int, line_count: int, partial_line: bytes) -> None:
     if size > MAX_BATCH_BYTES or line_count > MAX_LINES:
         raise build_refusal(
-            413, "too-large", f"a batch is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests"
+            413, "too-large", f"a request is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests"
         )
     if len(partial_line) > MAX_LINE_BYTES:
         raise build_refusal(413, "too-large", f"a line is at most {MAX_LINE_BYTES} bytes")

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET
 
 from collect_node.plugin import Source, ordering
+from collect_node.schema.batches import is_generated_batch
 from collect_node.schema.spec import TaskSpec
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
@@ -17,13 +18,14 @@ from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.control_runs import captures_changes, require_reloadable, restart_open_run
 from node.services.tasks.losses import should_keep_rows
 from node.services.tasks.store import name_run
-from node.services.tasks.submit import refuse_invalid_spec
+from node.services.tasks.submit import build_other_batch_error, refuse_invalid_spec
 from node.spec.check import limit_effort
 from node.spec.connections import strip_connection_url
 from node.spec.effective import decode_spec, drop_operational_options
 from node.spec.functions import list_function_offers
 from node.spec.leftovers import KEPT_TYPES, list_retyped_columns
 from node.spec.masks import hides_values
+from node.spec.rules import find_recurring_key
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.streams import (
     extract_destinations,
@@ -73,6 +75,7 @@ def replace_spec(
     if spec.name != reader.submission.name or spec.tenant != reader.submission.tenant:
         raise build_refusal(409, "identity", FIXED_NAME_AND_TENANT)
     require_same_kind(before, spec)
+    _check_batch_is_kept(reader, spec)
     if spec == reader.effective.current and not moves:  # an edit without a change still dismisses the conflicts
         return [ReplaceSpec(canonical, edited=True)] if reader.effective.lost or reader.desired.duplicates else []
 
@@ -102,6 +105,16 @@ def replace_spec(
     if moves or captures_changes(reader, registry) or not list_function_offers(before) <= list_function_offers(spec):
         commands += restart_open_run(reader, StartRun(name_run("run", reader, run_key)))
     return commands
+
+
+def _check_batch_is_kept(reader: TaskReader, spec: TaskSpec) -> None:
+    """Refuse an edit that names another batch, or that would keep a stated batch from ending."""
+    batch = reader.submission.batch
+    if spec.batch not in (None, batch):
+        raise build_other_batch_error(reader.submission.name or str(reader.id), batch)
+    if batch and not is_generated_batch(batch) and (pointer := find_recurring_key(spec)):
+        detail = f"with {pointer}, the task would never end, and neither would its batch {batch}"
+        raise build_refusal(409, "identity", f"{detail}; submit another task instead")
 
 
 def should_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) -> bool:

@@ -33,17 +33,20 @@ class SubmitTerms(NamedTuple):
     durability: int | None
     force: bool
     confirmed: bool = False
+    batch: str = ""
 
 
 class StoredTasks(msgspec.Struct):
     """The result of storing a submission of tasks.
 
     `created`: False if the tasks existed already. `level`: the number of disks that have them.
+    `batch`: the batch that they have. That of an existing task may differ from a generated one in the request.
     """
 
     created: bool
     level: int
     tasks: list[Task]
+    batch: str = ""
 
 
 class _Group(NamedTuple):
@@ -86,7 +89,7 @@ class GroupCommitter:
         index = len(group.specs)
         group.specs.append(spec)
         answer = await asyncio.shield(group.written)
-        return f"{group.key}-{index}", StoredTasks(answer.created, answer.level, [answer.tasks[index]])
+        return f"{group.key}-{index}", StoredTasks(answer.created, answer.level, [answer.tasks[index]], answer.batch)
 
     async def _write_group(self, terms: SubmitTerms, key: str, specs: list[bytes]) -> StoredTasks:
         self._open.pop(terms, None)

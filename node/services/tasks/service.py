@@ -106,7 +106,7 @@ class TaskService(Service):
             LogReads(host, replicas, store, self.reads),
             self._log_expiry,
             self.lists,
-            BulkSubmits(self.submits),
+            BulkSubmits(self.submits, host.core),
             TaskPreviews(host, replicas, self.submits),
             TaskTexts(),
             RunReports(host.core, replicas),

@@ -1,6 +1,7 @@
 """Creates tasks. `TaskSubmits` checks and places them on any node, and `TaskCreator` writes them on a replica."""
 
 import contextlib
+import functools
 import itertools
 import uuid
 from collections import defaultdict
@@ -10,6 +11,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from aiohttp import web
 
+from collect_node.schema.batches import is_generated_batch
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, MANUAL, TaskFile, TaskSpec
 from collect_node.schema.tasks import TERMINAL, ProblemItem, Task
@@ -75,6 +77,7 @@ class CreateTasks(Call[StoredTasks], name="submit", kw_only=True):
     force: bool
     each: bool = False
     confirmed: bool = False
+    batch: str = ""
 
 
 class FindGroupMember(Call[StoredTasks], name="submitted"):
@@ -104,6 +107,7 @@ class Submitted(msgspec.Struct, kw_only=True):
 
     `ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
     or of `sinks`. `key`: the key for resending the request. `path_warnings`: on which hosts the local paths are.
+    `batch`: as in `StoredTasks`.
     """
 
     key: str
@@ -112,6 +116,7 @@ class Submitted(msgspec.Struct, kw_only=True):
     durability: int
     tasks: list[Task] = []
     path_warnings: list[str] = []
+    batch: str = ""
 
 
 @contextlib.contextmanager
@@ -265,22 +270,32 @@ class TaskSubmits:
         durability: int | None,
         force: bool = False,
         confirmed: bool = False,
+        batch: str = "",
     ) -> Submitted:
         """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
-        GROUP_LINES without a name. `key`: None if the client has sent none.
+        GROUP_LINES without a name. `key`: None if the client has sent none. `batch`: for specs that name none.
+        All specs must name the same batch, or none.
         """
+        create_tasks = functools.partial(
+            self._create_tasks, specs, key=key, durability=durability, force=force, confirmed=confirmed, batch=batch
+        )
         if not specs[0].spec.after:
-            return await self._create_tasks(specs, key=key, durability=durability, force=force, confirmed=confirmed)
+            return await create_tasks()
         async with self.upstream.check_dependencies(specs) as warnings:
-            submitted = await self._create_tasks(
-                specs, key=key, durability=durability, force=force, confirmed=confirmed
-            )
+            submitted = await create_tasks()
         for task in submitted.tasks:
             task.warnings += warnings.values()
         return submitted
 
     async def _create_tasks(
-        self, specs: Sequence[CheckedSpec], *, key: str | None, durability: int | None, force: bool, confirmed: bool
+        self,
+        specs: Sequence[CheckedSpec],
+        *,
+        key: str | None,
+        durability: int | None,
+        force: bool,
+        confirmed: bool,
+        batch: str,
     ) -> Submitted:
         samples = pick_samples(specs)
         self.require_sent_code(samples)
@@ -296,8 +311,9 @@ class TaskSubmits:
         if durability is None and self._host.config.state.durability == 1:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
         terms = SubmitTerms(
-            specs[0].tenant, region, tuple(roots.items()), choice.home.node, durability, force, confirmed
-        )
+            specs[0].tenant, region, tuple(roots.items()), choice.home.node, durability, force, confirmed,
+            batch=specs[0].spec.batch or batch,
+        )  # fmt: skip
         submitted = await self._store_tasks(terms, key, specs, canonical)
         if choice.users:
             await self._add_path_warnings(submitted, specs, choice)
@@ -358,7 +374,7 @@ class TaskSubmits:
         """Have a replica create the tasks. The quotas get `reserved` tasks back if none was created."""
         call = CreateTasks(
             submissions=groups, tenant=terms.tenant, key=key, origin=terms.origin, roots=dict(terms.roots),
-            durability=terms.durability, force=terms.force, each=each, confirmed=terms.confirmed,
+            durability=terms.durability, force=terms.force, each=each, confirmed=terms.confirmed, batch=terms.batch,
         )  # fmt: skip
         try:
             answer = await self._replicas.write(groups[0].slot, call)
@@ -398,8 +414,9 @@ class TaskSubmits:
         for task, checked in zip(tasks, specs, strict=False):
             task.warnings += [*self.roots.list_warnings(checked.spec), *checked.hints]
         return Submitted(
-            key=key, ids=ids or [tasks[0].id], created=answer.created, durability=answer.level, tasks=tasks
-        )
+            key=key, ids=ids or [tasks[0].id], created=answer.created, durability=answer.level, tasks=tasks,
+            batch=answer.batch,
+        )  # fmt: skip
 
     def _warn_of_single_disk(self, task: Task) -> None:
         """Warn if the task has a second replica, which has not confirmed it in time."""
@@ -442,6 +459,7 @@ class TaskCreator:
         facts = list[FactWrite]()
         new = list[Submission]()
         revived = False
+        batch = call.batch
         for submission in call.submissions:
             self._store.driver.compactor.restore_submission(slot, submission.id)
             ledger = self._core.replicator.ensure_ledger(slot)
@@ -450,6 +468,8 @@ class TaskCreator:
             if entry is not None and entry.parts:
                 if self._store.is_of_deleted_tenant(entry):
                     raise _build_predecessor_error(submission)
+                _require_same_batch(entry, submission, call.batch)
+                batch = entry.batch
                 commands = self._plan_resubmit(entry, submission, call)
                 revived = revived or Undelete() in commands
                 facts += self._store.build_facts(TaskId(slot, submission.id, 0), commands, call.key)
@@ -472,7 +492,7 @@ class TaskCreator:
         for submission in call.submissions:
             if submission.name and b'"diff":' in submission.specs[0]:  # a scheduled comparison is a companion task
                 await update_companions(self._store, submission.ids[0], call.key)
-        return StoredTasks(revived or bool(new), level, self._describe_created_tasks(call))
+        return StoredTasks(revived or bool(new), level, self._describe_created_tasks(call), batch)
 
     def _build_creation_facts(self, submission: Submission, call: CreateTasks) -> Sequence[FactWrite]:
         needs_key = submission.name or may_hide_values(b"".join(submission.specs))
@@ -482,6 +502,7 @@ class TaskCreator:
             roots=call.roots,
             checkpoint_key=self._ring.current.derive_checkpoint_key(submission.id) if needs_key else "",
             slots=self._core.config.slots,
+            batch=call.batch,
         )
         now_ms = self._store.read_creation_time(call.tenant)
         return user_facts.build_submit_facts(submission, origin, tenant=call.tenant, key=call.key, now_ms=now_ms)
@@ -502,7 +523,7 @@ class TaskCreator:
             raise _build_key_reused_error()
         task = reader.describe_task()
         level = await self._count_disks(reader.id.slot, [call.id], call.durability)
-        return StoredTasks(created=False, level=level, tasks=[task])
+        return StoredTasks(created=False, level=level, tasks=[task], batch=reader.submission.batch)
 
     @handles
     async def _list_undelete_losses(self, call: ListUndeleteLosses) -> list[Loss]:
@@ -633,6 +654,22 @@ def _can_continue(reader: TaskReader, submitted: TaskSpec, registry: Registry) -
     return is_same_copy and not TaskLosses(reader, registry).explain_reload_obstacle(submitted)
 
 
+def _require_same_batch(entry: SubmissionFacts, submission: Submission, batch: str) -> None:
+    """Refuse to submit existing tasks in another batch. A generated batch just leaves them out."""
+    if not batch or batch == entry.batch or is_generated_batch(batch):
+        return
+    if submission.name is None:
+        raise _build_key_reused_error()
+    raise build_other_batch_error(submission.name, entry.batch)
+
+
+def build_other_batch_error(task: str, batch: str) -> Refused:
+    """Refuse to move a task to another batch. `batch`: the one that it has."""
+    belongs = f"belongs to the batch {batch}" if batch else "exists without a batch"
+    remedy = "leave out the batch, or submit a new task with another name or none"
+    return build_refusal(409, "other-batch", f"task {task} {belongs}, and that cannot change; {remedy}")
+
+
 def _refuse_conflict(submission: Submission) -> Refused:
     """Refuse a submit whose key or name another request took. If two replicas accept one each at the same moment, each
     learns of the other while it waits for the second disk. If it learns of it later, the task's `warnings` say so.
@@ -681,6 +718,7 @@ def strip_range(spec: TaskSpec) -> dict[str, Any]:
     """Return the spec for comparison: the same name with another range or project is the same task."""
     fields: dict[str, Any] = msgspec.to_builtins(spec)
     fields.pop("project", None)
+    fields.pop("batch", None)  # see `_require_same_batch`
     fields["retry"] = {"attempts": DEFAULT_ATTEMPTS} | fields.get("retry", {})  # a stored task may lack this default
     if spec.range is not None:
         fields["range"] = spec.range.field
