@@ -140,6 +140,8 @@ class Core:
         self.name_conflicts = NameConflicts(self.scheduler, self.find_steward)
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
+        self.removal_listeners: list[Callable[[int, list[str]], None]] = []
+        """Called with the submissions that have left the memory of a slot."""
         self._read_archived = load_archived
         self.orphan_submissions: set[tuple[int, str]] = set()
         """(slot, submission) for each submission that has facts here, but neither specs nor a row in the archive."""
@@ -430,6 +432,8 @@ class Core:
 
     def _on_submissions_removed(self, slot: int, submissions: list[str]) -> None:
         self.steward.forget_submissions(slot, submissions)
+        for listener in self.removal_listeners:
+            listener(slot, submissions)
 
     def flush(self) -> list[Effect]:
         """Return all effects since the last flush, in order. Call it after each event or small group of events."""

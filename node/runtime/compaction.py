@@ -222,7 +222,7 @@ class Compactor:
             self._recompact_at[slot] = self._clock() + min(max(early) / 1000, MAX_RECHECK_DELAY)
         ended = {name: end for name, end in ended.items() if end.ended_ms <= horizon}
 
-        expired_ms = now_ms - int(self.policy.retention * 1000)
+        expired_ms = now_ms - self.retention_ms
         # A `lasting` submission has a named task, which never expires.
         expired = [name for name, end in ended.items() if not end.lasting and end.ended_ms < expired_ms]
         submissions = {name: ledger.submissions[name] for name in ended}
@@ -283,12 +283,20 @@ class Compactor:
 
     def _delete_expired_submissions(self) -> None:
         """Delete submissions whose retention is over."""
-        before = int(self.core.scheduler.wall_ms - self.policy.retention * 1000)
+        before = self.core.scheduler.wall_ms - self.retention_ms
         if expired := self.submissions.forget_expired_submissions(before):
             self.storage.run_on_log_thread(lambda: self.submissions.archive.delete_expired_rows(before), lambda: None)
             log.info("finished tasks were deleted after their retention", batches=expired)
 
     # ---- archived submissions
+
+    @property
+    def retention_ms(self) -> int:
+        return int(self.policy.retention * 1000)
+
+    def list_row_headers(self, slot: int) -> list[ArchiveRow]:
+        """Return the slot's rows without their data, even those that are live again. Raises CorruptData, OSError."""
+        return self.submissions.list_row_headers(slot) if slot in self.submissions.archive.counts else []
 
     def find_archived_row(self, slot: int, submission_id: str) -> ArchiveRow | None:
         """Return the row of an archived submission; None if the submission is alive or unknown. Raises CorruptData."""

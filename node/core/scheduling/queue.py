@@ -125,6 +125,7 @@ class Backlog:
         """Tenant with a limit -> its items that may have leased jobs."""
         self.newly_queued: dict[BacklogItem, None] = {}
         """The queued items that `Flows` has not seen yet, oldest first."""
+        self.lease_listeners: list[Callable[[BacklogItem], None]] = []
         self.newly_leased: dict[BacklogItem, None] = {}
         """Likewise, the items that have got a lease."""
 
@@ -166,6 +167,8 @@ class Backlog:
     def track_leases(self, item: BacklogItem) -> None:
         """Count the item's leased jobs against the limit of its tenant, and the share of its flow."""
         self.newly_leased[item] = None
+        for listener in self.lease_listeners:
+            listener(item)
         if item.tenant in self._served:
             self._served[item.tenant].add(item)
 

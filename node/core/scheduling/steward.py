@@ -135,6 +135,10 @@ class Steward:
                 else:  # a fact of one task, whose index follows the submission in the key
                     self._dirty_tasks.add((slot, submission, int(rest.split("|")[1])))
 
+    def is_task_stale(self, task: TaskKey) -> bool:
+        """Check whether the task has facts that this steward has not acted on yet."""
+        return task in self._dirty_tasks
+
     def on_log_appended(self, write: int) -> None:
         """Start the work that waited for this log write to be durable."""
         saved: dict[int, set[str]] = {}

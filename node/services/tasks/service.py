@@ -13,6 +13,7 @@ from node.problems import build_refusal
 from node.replication_slots import SourceReleases
 from node.service import Metric, Service, ServiceHost
 from node.services.tasks.assigned import AssignedTaskCalls
+from node.services.tasks.batches import BatchReads
 from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.code_usage import CodeUsage
 from node.services.tasks.control import TaskControls
@@ -107,6 +108,7 @@ class TaskService(Service):
             self._log_expiry,
             self.lists,
             BulkSubmits(self.submits, host.core),
+            BatchReads(host),
             TaskPreviews(host, replicas, self.submits),
             TaskTexts(),
             RunReports(host.core, replicas),

@@ -1,0 +1,421 @@
+"""Counts the batches in all slots that this node stores, whether it stewards them or not.
+
+Nothing of it is stored. The first reading counts everything. A later one counts only the submissions that have changed
+or have leased jobs, and of those only the tasks that have changed. An archived submission is counted by the header of
+its row, and is opened only for the errors of its failed tasks.
+
+Counting yields wherever other work may run. Run only one of these generators at a time.
+"""
+
+import heapq
+import math
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol
+
+from pyroaring import BitMap
+
+from node.core.batches import (
+    RATE_WINDOW,
+    BatchHeader,
+    BatchKey,
+    BatchReport,
+    SlotMark,
+    Tally,
+    encode_marks,
+    hash_submission_id,
+)
+from node.core.counts import find_last_end, iter_bulk_ends, split_bulk_tasks
+from node.core.machine import Core
+from node.core.scheduling.queue import BacklogItem, BulkGroup
+from node.core.scheduling.task import LiveTask
+from node.core.task_view import TaskReader
+from sharding.ids import TaskId
+from state.entries import SubmissionFacts
+from state.envelope import Writer
+from state.facts import Outcomes
+from state.index import list_affected_indexes
+from state.ledger import FactChange, Ledger
+from state.merge import TERMINAL
+from state.snapshot import parse_submission_id
+from state.storage.archive import ArchiveRow
+
+_TASK_FACT_KINDS = frozenset("rpzqdlxs")
+"""The kinds of facts that concern one task; see `state.facts`."""
+
+
+class BatchArchive(Protocol):
+    """The archived submissions of this node."""
+
+    on_restore: list[Callable[[int, ArchiveRow], None]]
+
+    @property
+    def retention_ms(self) -> int: ...
+
+    def list_row_headers(self, slot: int) -> list[ArchiveRow]: ...
+
+    def read_archived(self, slot: int, submission: str) -> Ledger | None: ...
+
+
+class _TaskResult(NamedTuple):
+    state: str
+    ended_ms: int = 0
+    records: int = 0
+    error: str = ""
+
+
+class _CountedSubmission(NamedTuple):
+    """A submission in memory. `tasks`: those that were read one by one; None for a deleted one."""
+
+    key: BatchKey
+    tally: Tally
+    tasks: dict[int, _TaskResult | None]
+
+
+@dataclass(slots=True)
+class _SlotCounts:
+    """The batches of one slot. A submission counts in `submissions` or in `archived`, never in both."""
+
+    submissions: dict[str, _CountedSubmission] = field(default_factory=dict)
+    archived: dict[BatchKey, Tally] = field(default_factory=dict)
+    failures: dict[tuple[str, int], Tally] = field(default_factory=dict)
+    """One of `Tally.failed_rows` -> its failures."""
+    oldest_end_ms: float = math.inf
+    """Of the rows that can expire."""
+    changed_batches: set[BatchKey] = field(default_factory=set)
+    """Those whose tally of this slot is out of date."""
+
+
+class BatchIndex:
+    """The counts of each batch by slot. It follows the core from its creation on."""
+
+    def __init__(self, core: Core, archive: BatchArchive) -> None:
+        self.on_change: Callable[[BatchKey], None] = lambda _key: None
+        """Called for each new fact about a batch."""
+        self._core = core
+        self._archive = archive
+        self._slots: dict[int, _SlotCounts] = {}
+        self._tallies: dict[BatchKey, dict[int, Tally]] = {}
+        self._headers: dict[BatchKey, BatchHeader] = {}
+        self._reports: dict[BatchKey, tuple[dict[int, bool], BatchReport]] = {}
+        """The last report of a batch that has not changed since, with the `_select_slots` of that time."""
+        self._changed_batches: set[BatchKey] = set()
+        """Those whose header and report are older than their tallies."""
+        self._oldest_end_ms = math.inf
+
+        ledgers = core.replicator.ledgers
+        self._stale_archives = set(ledgers)
+        self._changed: dict[int, dict[str, set[int] | None]] = {}
+        """Slot -> submission -> its tasks that must be read again; None for all."""
+        self._unscanned_slots = set(ledgers)
+
+        core.listeners.append(self._on_facts_changed)
+        core.removal_listeners.append(self._on_submissions_removed)
+        core.scheduler.backlog.lease_listeners.append(self._on_jobs_leased)
+        archive.on_restore.append(lambda slot, _row: self._stale_archives.add(slot))
+
+    # ---- what has changed
+
+    def _on_facts_changed(self, slot: int, changes: list[FactChange], _author: Writer) -> None:
+        submissions = self._core.replicator.ledgers[slot].submissions
+        for key, fact in changes:
+            name = parse_submission_id(key)
+            if name is None or not self._has_batch(slot, name):
+                continue
+            is_about_runs = key[0] in _TASK_FACT_KINDS or isinstance(fact, Outcomes)
+            self._mark_changed(slot, name, list_affected_indexes(key, fact) if is_about_runs else None)
+            self.on_change((submissions[name].tenant, submissions[name].batch))
+
+    def _on_jobs_leased(self, item: BacklogItem) -> None:
+        if isinstance(item, BulkGroup) and self._has_batch(item.slot, item.submission):
+            self._mark_changed(item.slot, item.submission, ())
+        elif isinstance(item, LiveTask) and item.submission.batch:
+            self._mark_changed(item.id.slot, item.id.submission, [item.id.task_index])
+
+    def _on_submissions_removed(self, slot: int, names: list[str]) -> None:
+        self._stale_archives.add(slot)
+        counted = self._slots[slot].submissions if slot in self._slots else {}
+        for name in names:
+            if name not in counted:  # or else the marks would pile up while nobody reads
+                self._changed.get(slot, {}).pop(name, None)
+        self._unscanned_slots.add(slot)  # a submission that is too large for the archive comes back without an event
+
+    def _has_batch(self, slot: int, name: str) -> bool:
+        """Check whether a submission has a batch, or had one before an earlier submit of its name arrived."""
+        submission = self._core.replicator.ledgers[slot].submissions.get(name)
+        if submission is None:
+            return False
+        return bool(submission.batch) or (slot in self._slots and name in self._slots[slot].submissions)
+
+    def _mark_changed(self, slot: int, name: str, indices: Iterable[int] | None) -> None:
+        changed = self._changed.setdefault(slot, {})
+        if indices is None:
+            changed[name] = None
+        elif (known := changed.setdefault(name, set())) is not None:
+            known.update(indices)
+
+    # ---- counting
+
+    def refresh(self) -> Iterator[None]:
+        """Count all that has changed before this call. Raises OSError and CorruptData if the archive is unreadable."""
+        self._mark_expired_archives()
+        while self._unscanned_slots:
+            slot = self._unscanned_slots.pop()
+            counted = self._slots[slot].submissions if slot in self._slots else {}
+            for name, submission in self._core.replicator.ledgers[slot].submissions.items():
+                if submission.batch and name not in counted:
+                    self._mark_changed(slot, name, None)
+            yield
+
+        for slot in sorted(self._changed.keys() | self._stale_archives):
+            yield from self._refresh_slot(slot)
+            yield
+        while self._changed_batches:
+            key = self._changed_batches.pop()
+            self._reports.pop(key, None)
+            self._update_header(key)
+            yield
+
+    def _mark_expired_archives(self) -> None:
+        """Each node deletes expired rows at its own time. They stop counting at once, so that the replicas agree."""
+        if self._oldest_end_ms < (expiry_ms := self._compute_expiry()):
+            self._oldest_end_ms = math.inf
+            for slot, counts in self._slots.items():
+                if counts.oldest_end_ms < expiry_ms:
+                    self._stale_archives.add(slot)
+                else:
+                    self._oldest_end_ms = min(self._oldest_end_ms, counts.oldest_end_ms)
+
+    def _compute_expiry(self) -> int:
+        return self._core.scheduler.wall_ms - self._archive.retention_ms
+
+    def _refresh_slot(self, slot: int) -> Iterator[None]:
+        """Count the changes of a slot. If this is cancelled or fails, the slot stays marked for the next call."""
+        counts = self._slots.setdefault(slot, _SlotCounts())
+        in_memory = self._core.replicator.ensure_ledger(slot).submissions
+        for name in list(self._changed.get(slot, ())):
+            indices = self._changed[slot].pop(name, None)
+            before = counts.submissions.pop(name, None)
+            if before is not None:
+                counts.changed_batches.add(before.key)
+            if name in in_memory and in_memory[name].batch:
+                known = before.tasks if before is not None and indices is not None else {}
+                counted = self._count_submission(slot, name, in_memory[name], known, indices or ())
+                counts.submissions[name] = counted
+                counts.changed_batches.add(counted.key)
+                if before is None and counted.key in counts.archived:  # it may have come back from the archive
+                    self._stale_archives.add(slot)
+            yield
+
+        if slot in self._stale_archives:
+            counts.changed_batches |= self._count_archive(slot, counts)
+            self._stale_archives.remove(slot)
+        self._update_tallies(slot, counts)
+        if not self._changed.get(slot):
+            self._changed.pop(slot, None)
+
+    def _count_submission(
+        self,
+        slot: int,
+        name: str,
+        submission: SubmissionFacts,
+        tasks: dict[int, _TaskResult | None],
+        changed: Iterable[int],
+    ) -> _CountedSubmission:
+        """Count a submission in memory. `tasks`: the earlier results, of which those in `changed` are out of date."""
+        scheduler = self._core.scheduler
+        live = BitMap(key[2] for key in scheduler.tasks.list_slot_keys(slot) if key[1] == name)
+        individual = (BitMap(submission.tasks) | live) & submission.present
+        valid = (individual & BitMap(tasks)) - BitMap(changed)
+        tasks = {index: tasks[index] if index in valid else self._read_task(slot, name, index) for index in individual}
+
+        tally = Tally(submissions=1, digest=hash_submission_id(name), newest_ms=submission.created_ms)
+        recent_ms = scheduler.wall_ms - RATE_WINDOW * 1000
+        bulk = submission.present - individual
+        states = split_bulk_tasks(self._core, slot, name, submission, bulk)
+        for state, indices in states.items():
+            tally.add_tasks(state, len(indices))
+        tally.add_tasks("pending", submission.count - len(submission.present))  # their specs have yet to arrive
+        for ended_ms, count, records in iter_bulk_ends(submission, states["succeeded"]):
+            tally.add_ends(ended_ms, count, records, is_recent=ended_ms > recent_ms)
+
+        for index, result in tasks.items():
+            if result is None:
+                continue
+            tally.add_tasks(result.state, 1)
+            if result.state in TERMINAL:
+                tally.add_ends(result.ended_ms, 1, result.records, is_recent=result.ended_ms > recent_ms)
+            if result.state == "failed":
+                tally.add_failure(str(TaskId(slot, name, index)), result.error)
+        if tally.states:
+            tally.created_ms = submission.created_ms
+
+        # A lease can end without a fact.
+        if any(group.leased for group in scheduler.bulk.get((slot, name), ())):
+            self._mark_changed(slot, name, ())
+        return _CountedSubmission((submission.tenant, submission.batch), tally, tasks)
+
+    def _read_task(self, slot: int, name: str, index: int) -> _TaskResult | None:
+        core = self._core
+        reader = TaskReader(core, TaskId(slot, name, index), core.scheduler.wall_ms)
+        # Its state may change without a fact: when a lease ends, or when the steward acts on the last fact.
+        if reader.live_task.leased_count or core.steward.is_task_stale(reader.id):
+            self._mark_changed(slot, name, [index])
+        if reader.desired.deleted:
+            return None
+
+        state, reason, _ = reader.get_state()
+        if state not in TERMINAL:
+            return _TaskResult(state)
+        ended_ms, records = find_last_end(reader.submission, index)
+        return _TaskResult(state, ended_ms or reader.desired.updated_ms, records, reason or "")
+
+    def _count_archive(self, slot: int, counts: _SlotCounts) -> set[BatchKey]:
+        """Count the rows of a slot anew, in place of the submissions that have left memory. Returns their batches."""
+        rows = self._list_rows(slot)
+        in_memory = self._core.replicator.ledgers[slot].submissions
+        keys = {counts.submissions.pop(name).key for name in counts.submissions.keys() - in_memory.keys()}
+
+        before = counts.archived
+        counts.archived = {}
+        for row in rows:
+            if row.submission not in counts.submissions:
+                counts.archived.setdefault((row.tenant, row.batch), Tally()).add(_count_row(row))
+        failed = {row for tally in counts.archived.values() for row in tally.failed_rows}
+        counts.failures = {row: failures for row, failures in counts.failures.items() if row in failed}
+        counts.oldest_end_ms = min((row.ended_ms for row in rows if not row.lasting), default=math.inf)
+        self._oldest_end_ms = min(self._oldest_end_ms, counts.oldest_end_ms)
+        return keys | {key for key in (*before, *counts.archived) if before.get(key) != counts.archived.get(key)}
+
+    def _list_rows(self, slot: int) -> list[ArchiveRow]:
+        expiry_ms = self._compute_expiry()
+        rows = self._archive.list_row_headers(slot)
+        return [row for row in rows if row.batch and (row.lasting or row.ended_ms >= expiry_ms)]
+
+    def _update_tallies(self, slot: int, counts: _SlotCounts) -> None:
+        tallies = {key: Tally() for key in counts.changed_batches}
+        self._changed_batches |= counts.changed_batches
+        counts.changed_batches.clear()
+        for counted in counts.submissions.values():
+            if counted.key in tallies:
+                tallies[counted.key].add(counted.tally)
+
+        for key, tally in tallies.items():
+            if key in counts.archived:
+                tally.add(counts.archived[key])
+            if tally.submissions:
+                self._tallies.setdefault(key, {})[slot] = tally
+            else:
+                self._tallies.get(key, {}).pop(slot, None)
+
+    def _update_header(self, key: BatchKey) -> None:
+        tallies = [tally for tally in self._tallies.get(key, {}).values() if tally.states]
+        if tallies:
+            has_ended = all(tally.has_ended for tally in tallies)
+            self._headers[key] = BatchHeader(*key, has_ended, min(tally.created_ms for tally in tallies))
+        else:
+            self._headers.pop(key, None)
+        if not self._tallies.get(key):
+            self._tallies.pop(key, None)
+
+    # ---- reading, after `refresh`
+
+    def has_ended(self, key: BatchKey) -> bool:
+        """Check whether all tasks of the batch that this node stores have ended."""
+        return key not in self._headers or self._headers[key].has_ended
+
+    def list_headers(self, tenant: str | None, limit: int) -> list[BatchHeader]:
+        """Return the first batches of the list that have tasks here. `tenant`: None for all tenants."""
+        headers = (header for header in self._headers.values() if tenant in (None, header.tenant))
+        return heapq.nsmallest(limit, headers, key=BatchHeader.rank)
+
+    def report_batches(
+        self, keys: Iterable[BatchKey], before_ms: int | None, into: list[BatchReport]
+    ) -> Iterator[None]:
+        """Add a report to `into` for each batch that is known here. `before_ms`: leave out later submissions."""
+        copies = self._core.copies
+        unsafe = set(copies.list_unsafe_slots() if copies.draining or copies.stopping else ())
+        for key in keys:
+            if key not in self._tallies:
+                continue
+            slots = self._select_slots(key, unsafe)
+            is_whole = before_ms is None or all(tally.newest_ms <= before_ms for tally in self._tallies[key].values())
+            cached_slots, report = self._reports.get(key, (None, None))
+            if report is None or cached_slots != slots or not is_whole:
+                report = BatchReport(*key, Tally())
+                yield from self._fill_report(report, slots, before_ms)
+                if is_whole:
+                    self._reports[key] = slots, report
+            into.append(report)
+            yield
+
+    def _select_slots(self, key: BatchKey, unsafe: set[int]) -> dict[int, bool]:
+        """Return the slots of a batch to report, each with whether this node stewards it.
+
+        A drained node gets no news of the slots that it has handed over, so its copies would never end.
+        """
+        core = self._core
+        current = (slot for slot in self._tallies[key] if core.copies.should_fetch_slot(slot) or slot in unsafe)
+        return {slot: core.find_steward(slot) == core.me for slot in current}
+
+    def _fill_report(self, report: BatchReport, slots: dict[int, bool], before_ms: int | None) -> Iterator[None]:
+        key = report.tenant, report.name
+        marks: dict[int, SlotMark] = {}
+        for slot, is_stewarded in slots.items():
+            tally = self._tallies[key][slot]
+            if before_ms is not None and tally.newest_ms > before_ms:
+                tally = self._count_earlier_submissions(slot, key, before_ms)
+            if not tally.submissions:
+                continue
+
+            marks[slot] = SlotMark(tally.submissions, tally.digest, is_stewarded)
+            report.has_ended = report.has_ended and tally.has_ended
+            if is_stewarded:
+                report.tally.add(tally)
+                for row in tally.failed_rows:
+                    report.tally.add(self._read_archived_failures(slot, row))
+                    yield
+            yield
+        report.tally.failed_rows = ()
+        report.marks = encode_marks(marks)
+
+    def _count_earlier_submissions(self, slot: int, key: BatchKey, before_ms: int) -> Tally:
+        counts = self._slots[slot]
+        tallies = [counted.tally for counted in counts.submissions.values() if counted.key == key]
+        if key in counts.archived:
+            rows = (row for row in self._list_rows(slot) if (row.tenant, row.batch) == key)
+            tallies += [_count_row(row) for row in rows if row.submission not in counts.submissions]
+
+        earlier = Tally()
+        for tally in tallies:
+            if tally.newest_ms <= before_ms:
+                earlier.add(tally)
+        return earlier
+
+    def _read_archived_failures(self, slot: int, row: tuple[str, int]) -> Tally:
+        """Return a tally that has only the `failures` of an archived submission."""
+        known = self._slots[slot].failures
+        if row not in known:
+            name, _ = row
+            failures = Tally()
+            ledger = self._archive.read_archived(slot, name) or self._core.replicator.ledgers[slot]
+            if (submission := ledger.submissions.get(name)) is not None:
+                for index in BitMap(submission.tasks) & submission.present:
+                    reader = TaskReader(self._core, TaskId(slot, name, index), self._core.scheduler.wall_ms, ledger)
+                    state, reason, _ = reader.get_state()
+                    if state == "failed" and not reader.desired.deleted:
+                        failures.add_failure(str(reader.id), reason or "")
+            known[row] = failures
+        return known[row]
+
+
+def _count_row(row: ArchiveRow) -> Tally:
+    tally = Tally(submissions=1, digest=hash_submission_id(row.submission), newest_ms=row.created_ms)
+    for state, count in row.states.items():
+        tally.add_tasks(state, count)
+    if tally.states:
+        tally.created_ms = row.created_ms
+        tally.add_ends(row.ended_ms, 0, row.records, is_recent=False)
+    if "failed" in tally.states:
+        tally.failed_rows = ((row.submission, row.ended_ms),)
+    return tally

@@ -1,0 +1,244 @@
+"""Merges what the nodes report about a batch, and decides whether it is finished.
+
+Every live node reports on every copy of a slot that it stores. The counts are those of the stewards. The other copies
+only have to agree, because a submit or a retry may have been acknowledged by replicas other than the steward.
+
+Invariant (I30): if a batch is called finished, all its tasks have ended, as far as their submit or retry was
+acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of a region may
+be missing, so such a request is on a node that has answered. That node reports its tasks as open until they have ended.
+"""
+
+import functools
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+import xxhash
+
+from collect_node.schema.batches import BatchFailure, BatchState, BatchStatus
+from gossip.identity import NodeId
+from gossip.member import MemberState
+from node.core.machine import Core
+from node.core.task_view import format_timestamp
+from node.error_summary import normalize_error
+from state.merge import TERMINAL
+
+RATE_WINDOW = 30
+"""Seconds over which the rate is measured. Tasks that have ended so recently are usually still in memory."""
+MAX_CAUSES = 20
+"""Causes of failures in the status of a batch."""
+MAX_SUMMARY_LENGTH = 500
+NEVER = 1 << 62
+
+BatchKey = tuple[str, str]
+"""Tenant and name."""
+
+
+class Tally(msgspec.Struct):
+    """The sums over some submissions of one batch.
+
+    Attributes:
+        submissions: Their number.
+        digest: The `hash_submission_id` of all of them, combined by XOR.
+        newest_ms: When the last one was created.
+        created_ms: When the first one was created that still has tasks.
+        ended_ms: When a task has last ended.
+        recent_ends: Unix second -> tasks that have ended in it. Those before `RATE_WINDOW` may be missing.
+        failures: By cause.
+        failed_rows: (submission, ended_ms) of archived submissions whose failed tasks are not in `failures` yet.
+
+    """
+
+    submissions: int = 0
+    digest: int = 0
+    newest_ms: int = 0
+    created_ms: int = NEVER
+    ended_ms: int = 0
+    records: int = 0
+    states: dict[str, int] = {}
+    recent_ends: dict[int, int] = {}
+    failures: dict[str, BatchFailure] = {}
+    failed_rows: tuple[tuple[str, int], ...] = ()
+
+    @property
+    def has_ended(self) -> bool:
+        return self.states.keys() <= TERMINAL
+
+    def add_tasks(self, state: str, count: int) -> None:
+        if count > 0:
+            self.states[state] = self.states.get(state, 0) + count
+
+    def add_ends(self, ended_ms: int, tasks: int, records: int, *, is_recent: bool) -> None:
+        self.ended_ms = max(self.ended_ms, ended_ms)
+        self.records += records
+        if is_recent:
+            second = ended_ms // 1000
+            self.recent_ends[second] = self.recent_ends.get(second, 0) + tasks
+
+    def add_failure(self, task: str, error: str) -> None:
+        self._add_failures(BatchFailure(cause=_find_cause(error), tasks=1, example=task, summary=error))
+
+    def add(self, other: "Tally") -> None:
+        self.submissions += other.submissions
+        self.digest ^= other.digest
+        self.newest_ms = max(self.newest_ms, other.newest_ms)
+        self.created_ms = min(self.created_ms, other.created_ms)
+        self.ended_ms = max(self.ended_ms, other.ended_ms)
+        self.records += other.records
+        self.failed_rows += other.failed_rows
+
+        for state, count in other.states.items():
+            self.states[state] = self.states.get(state, 0) + count
+        for second, count in other.recent_ends.items():
+            self.recent_ends[second] = self.recent_ends.get(second, 0) + count
+        for failure in other.failures.values():
+            self._add_failures(failure)
+
+    def _add_failures(self, failure: BatchFailure) -> None:
+        """Tallies share these structs, so none is changed. The example is the same in whatever order they are added."""
+        if (known := self.failures.get(failure.cause)) is not None:
+            example = known if known.example < failure.example else failure
+            failure = msgspec.structs.replace(example, tasks=known.tasks + failure.tasks)
+        self.failures[failure.cause] = failure
+
+
+_find_cause = functools.lru_cache(maxsize=1024)(normalize_error)
+
+
+def hash_submission_id(name: str) -> int:
+    return xxhash.xxh3_64_intdigest(name.encode())
+
+
+class SlotMark(NamedTuple):
+    """Which submissions of a batch a node has in a slot, as in `Tally`, and whether its report counts their tasks."""
+
+    submissions: int
+    digest: int
+    is_counted: bool
+
+
+encode_marks = msgspec.msgpack.Encoder().encode
+_decode_marks = msgspec.msgpack.Decoder(dict[int, SlotMark]).decode
+
+
+class BatchReport(msgspec.Struct):
+    """What one node knows of a batch.
+
+    `tally`: of the slots that it stewards. `has_ended`: in all its copies. `marks`: slot -> `SlotMark` for all its
+    copies. They stay encoded, because they may be thousands, and are mostly the same as in the last report.
+    """
+
+    tenant: str
+    name: str
+    tally: Tally
+    has_ended: bool = True
+    marks: bytes = b""
+
+
+class BatchHeader(msgspec.Struct, frozen=True):
+    """What a node needs to know of a batch to place it in the list."""
+
+    tenant: str
+    name: str
+    has_ended: bool
+    created_ms: int
+
+    def rank(self) -> tuple[bool, int, str, str]:
+        return self.has_ended, -self.created_ms, self.tenant, self.name
+
+
+def choose_listed_batches(headers: Iterable[BatchHeader], limit: int) -> list[BatchKey]:
+    """Return the first batches of the list. `headers`: those of all nodes."""
+    ranked = sorted(headers, key=BatchHeader.rank)
+    return list(dict.fromkeys((header.tenant, header.name) for header in ranked))[:limit]
+
+
+def have_enough_nodes_answered(core: Core, answered: Collection[NodeId]) -> bool:
+    """Check that all live nodes have answered, and that no write on two disks can be on missing nodes alone."""
+    if not all(node in answered for node in core.ownership.get_live_nodes()):
+        return False
+
+    # After a restart, gossip does not list a node that it cannot reach, but the electorates do.
+    electorates = core.leases.electorates
+    voters = (voter for electorate in electorates.active for voter in electorate.candidates)
+    regions = {voter.id: voter.region for voter in voters if voter.id not in electorates.removed}
+    for node, member in core.ownership.members.items():
+        if member.state is MemberState.LEFT:
+            regions.pop(node, None)
+        else:
+            regions[node] = member.meta.region
+
+    sizes = Counter(regions.values())
+    missing = Counter(region for node, region in regions.items() if node not in answered)
+    return all(count < min(2, core.config.replicas, sizes[region]) for region, count in missing.items())
+
+
+def merge_reports(
+    key: BatchKey, reports: Sequence[BatchReport], *, has_enough_answers: bool, now_ms: int
+) -> BatchStatus | None:
+    """Return the status of a batch, or None if it surely has no task. See `have_enough_nodes_answered`."""
+    tally = Tally()
+    for report in reports:
+        tally.add(report.tally)
+
+    # If only another copy has open tasks, its steward lacks a request, or that copy lacks an end.
+    is_end_disputed = tally.has_ended and not all(report.has_ended for report in reports)
+    marks = tuple(report.marks for report in reports)
+    complete = has_enough_answers and not is_end_disputed and _do_copies_agree(marks, exactly=tally.has_ended)
+    if complete and not tally.states:
+        return None
+
+    open_states = {state: count for state, count in tally.states.items() if state not in TERMINAL}
+    state: BatchState = "running"
+    if complete and not open_states:
+        state = "finished"
+    elif open_states.keys() == {"paused"}:
+        state = "paused"
+
+    rate = _measure_rate(tally, now_ms) if state == "running" else None
+    waiting = sum(open_states.values())
+    failures = sorted(tally.failures.values(), key=lambda failure: (-failure.tasks, failure.cause))[:MAX_CAUSES]
+    tenant, name = key
+    return BatchStatus(
+        name=name,
+        tenant=tenant,
+        state=state,
+        tasks=dict(sorted(tally.states.items())),
+        total=sum(tally.states.values()),
+        complete=complete,
+        records=tally.records,
+        rate=round(rate, 2) if rate else None,
+        eta_s=round(waiting / rate, 1) if rate and waiting else None,
+        created_at=format_timestamp(tally.created_ms if tally.states else now_ms),
+        finished_at=format_timestamp(max(tally.ended_ms, tally.created_ms)) if state == "finished" else None,
+        failures=[msgspec.structs.replace(each, summary=each.summary[:MAX_SUMMARY_LENGTH]) for each in failures],
+    )
+
+
+@functools.lru_cache(maxsize=128)
+def _do_copies_agree(encoded_marks: tuple[bytes, ...], *, exactly: bool) -> bool:
+    """Check that each slot was counted once, with all submissions that its other copies have.
+
+    Unless they must agree `exactly`, a copy may have fewer. That is usual while tasks are being submitted.
+    """
+    marks = [mark for data in encoded_marks for mark in _decode_marks(data).items()]
+    counted = {slot: mark for slot, mark in marks if mark.is_counted}
+    if len(counted) < sum(mark.is_counted for _, mark in marks):  # two nodes take themselves for the steward
+        return False
+
+    for slot, mark in marks:
+        if slot not in counted:
+            return False
+        is_behind = mark.submissions < counted[slot].submissions
+        if mark.digest != counted[slot].digest and (exactly or not is_behind):
+            return False
+    return True
+
+
+def _measure_rate(tally: Tally, now_ms: int) -> float:
+    """Return the tasks that have recently ended per second."""
+    first_second = now_ms // 1000 - RATE_WINDOW + 1
+    ended = sum(count for second, count in tally.recent_ends.items() if second >= first_second)
+    seconds = (now_ms - max(first_second * 1000, tally.created_ms)) / 1000
+    return ended / max(1.0, seconds)
