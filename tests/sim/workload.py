@@ -24,6 +24,7 @@ from node.runtime.calls import SlotRouter
 from state.commands import COMMAND_TYPES, Command
 from state.merge import TERMINAL, pick_run_fact
 from state.summaries import is_run_pruned
+from tests.sim.batches import choose_batch
 from tests.sim.disk import RecordId
 from tests.sim.model import NOTHING, RECORDS_PER_COMMIT, make_spec
 from tests.sim.node import SimNode
@@ -47,6 +48,7 @@ class SubmittedTask:
     index: int
     raw: bytes
     tenant: str
+    batch: str = ""
     names: list[RecordId] = field(default_factory=list)
     acked: int = 0
     excused: bool = False
@@ -153,7 +155,7 @@ class Workload:
     ) -> list[SubmittedTask]:
         (submission,) = split_submit(raws, tenant=tenant, key=key, region=region, name=name, slots=self.world.slots)
         tasks = [
-            SubmittedTask(task, submission.slot, submission.id, i, raw, tenant)
+            SubmittedTask(task, submission.slot, submission.id, i, raw, tenant, choose_batch(self.world.seed, key))
             for i, (task, raw) in enumerate(zip(submission.ids, submission.specs, strict=True))
         ]
         self.owners.update(dict.fromkeys(submission.ids, tenant))
@@ -207,7 +209,7 @@ class Workload:
             assert known.tenant == tenant, f"I22: {key} of {tenant} is taken for that of {known.tenant}"
             self.world.hits["repeat recognised"] += 1
             return True
-        origin = SubmitOrigin(node=node.name, writer=node.core.writer, slots=self.world.slots)
+        origin = SubmitOrigin(node=node.name, writer=node.core.writer, slots=self.world.slots, batch=tasks[0].batch)
         facts = build_submit_facts(submission, origin, tenant=tenant, key=key, now_ms=node.wall)
 
         def answer(names: list[RecordId], level: int) -> None:

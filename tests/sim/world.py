@@ -24,6 +24,7 @@ from sharding.ownership import OwnershipConfig
 from sharding.slots import DEFAULT_REGION, make_slot
 from state import merge
 from tests.sim import checkers, coverage, faults, secrecy, tenants
+from tests.sim.batches import Batches
 from tests.sim.clock import Clock
 from tests.sim.disk import RecordId
 from tests.sim.edits import Edits
@@ -91,6 +92,7 @@ class World:
         self.sessions = Sessions(self, self.seed)
         self.schedules = Schedules(self)
         self.edits = Edits(self)
+        self.batches = Batches(self)
         self.commons = SimSharedRecords(self)
         self.injector = faults.Faults(self, self.faults)
 
@@ -156,6 +158,7 @@ class World:
         self.schedules.step()
         self.edits.step()
         self.commons.step()
+        self.batches.step()
         if self.rng.random() < 0.2:
             self.injector.inject_random()
         if self.rng.random() < 0.1:
@@ -226,6 +229,7 @@ class World:
         self.wait_until(30.0, checkers.replicas_agree)
         self.members[0].core.leases.forget_nodes(frozenset(self.gone))
         self.wait_until(30.0, checkers.voters_agree)
+        self.wait_until(10.0, self.batches.check_counts)
         checkers.log_is_the_state(self, self.rng.choice(self.members))
 
     def _check_pause_and_cancel(self) -> None:
