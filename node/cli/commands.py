@@ -18,6 +18,7 @@ OVERVIEW = {
     },
     "Manage tasks": {
         "task": "Change, pause, retry, wait for, export or delete tasks.",
+        "batch": "Show the progress of batches of tasks, or wait for one.",
         "state": "Show, set or reset the cursor of an incremental task.",
         "secrets": "List, set and delete the passwords and keys that tasks use.",
         "plugins": "List sources, sinks and transforms, their maturity and options.",
@@ -74,6 +75,7 @@ COMMANDS = {
     "task export": "tasks.move:export_records",
     "task erase": "cluster.retention:erase_records",
     "task move": "tasks.move:move_task",
+    "batch": "tasks.batches:show_batches",
     "state get": "tasks.state:show_state",
     "state set": "tasks.state:set_cursor",
     "state reset": "tasks.state:reset_state",
@@ -154,7 +156,7 @@ EFFECTS = {
         "connectors show", "connectors list", "alert list", "alert show", "alert silences", "cluster",
         "cluster compare", "sites", "sites list", "sites show", "doctor", "config list", "config get", "config history",
         "resources", "backup status", "access list", "access audit", "token api", "token list", "token revoked",
-        "tenant list", "tenant show",
+        "tenant list", "tenant show", "batch",
     ),
     "changes": (
         "connections remove", "open", "task set", "task pause", "task resume", "task prioritize",

@@ -1,17 +1,21 @@
 """`collect submit`: submits task files or many tasks from one file, or shows what a submit would do."""
 
 import sys
+import uuid
 from collections.abc import Iterator
-from contextlib import nullcontext
+from contextlib import nullcontext, redirect_stdout
 from functools import partial
 from itertools import chain
 from pathlib import Path
+from time import monotonic
 from typing import Annotated, Any
 
 from cyclopts import Parameter
+from msgspec.structs import replace
 
 from collect_node import AsyncClient
 from collect_node.plurals import format_count
+from collect_node.schema.batches import derive_batch_name
 from collect_node.schema.losses import describe_losses
 from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
 from node.cli.session import (
@@ -26,12 +30,13 @@ from node.cli.session import (
     report_refusals,
     send_confirmed,
 )
+from node.cli.tasks.batches import follow_batch, judge_batch
 from node.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec
 from node.cli.tasks.code import pin_code, send_bundles
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
-from node.terminal.failures import OK, PARTLY, UsageError, build_refusal_error, sanitize_text
+from node.terminal.failures import FAILED, OK, PARTLY, UsageError, build_refusal_error, choose_exit_code, sanitize_text
 from node.terminal.inputs import ask_confirmation
 from node.terminal.output import format_changes, format_pairs, print_items, print_result, print_warning
 from node.terminal.spec_files import Specs, assign_tenant, read_spec_files
@@ -52,6 +57,7 @@ OUTCOME_TEXTS = {
 def submit_tasks(
     *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
     bulk: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
+    batch: str | None = None,
     force: Flag = False,
     yes: Yes = False,
     durability: int | None = None,
@@ -68,11 +74,12 @@ def submit_tasks(
 
         collect submit weather.toml --wait
         collect submit weather.toml --plan
-        collect submit --bulk tasks.jsonl
+        collect submit --bulk tasks.jsonl --batch import-7 --wait
 
     Args:
         files: Task files, or folders of them. Use - for standard input.
         bulk: A file with one JSON task per line, sent in large requests. Use - for standard input.
+        batch: With --bulk: the batch of the tasks. By default a name is generated.
         force: Collect everything again: a range that was already collected, or an incremental task from its start.
         durability: Disks that must hold the task before the node answers, 1 or 2. Without it, the node waits
             as its setting says, and accepts one disk after a second.
@@ -81,9 +88,7 @@ def submit_tasks(
         timeout: With --wait: the longest wait, such as 90s or 2h. The run continues afterwards.
         plan: Show what would happen, and change nothing.
     """
-    for name in files:
-        if name.startswith("-") and name != "-":
-            raise UsageError(f"unknown option: {name}; for a file with this name, write ./{name}")
+    _refuse_unknown_options(files)
     limit = parse_timeout(timeout, wait=wait)
     if durability not in (None, 1, 2):
         raise UsageError("--durability must be 1 or 2")
@@ -91,9 +96,13 @@ def submit_tasks(
         raise UsageError("--plan cannot be combined with --bulk or --wait")
 
     if bulk is not None:
-        if files or wait:
-            raise UsageError("--bulk cannot be combined with task files or --wait")
-        return _submit_bulk_file(bulk, durability, output, endpoint, force=force, yes=yes)
+        if files:
+            raise UsageError("--bulk cannot be combined with task files")
+        answer = _send_bulk_file(bulk, batch, durability, endpoint, force=force, yes=yes)
+        code = _report_bulk_result(bulk, answer, output)
+        return _combine_codes(code, _follow_bulk_tasks(answer, output, endpoint, timeout=limit) if wait else OK)
+    if batch is not None:
+        raise UsageError('--batch needs --bulk; in a task file, write batch = "NAME"')
 
     specs = read_spec_files(files, "submit")
     if any(spec.get("after") for _, spec in specs):  # only the order of the files depends on their tenants
@@ -116,8 +125,18 @@ def submit_tasks(
 
     code = report_refusals(refused, len(specs))
     ended = follow_runs(endpoint, tasks, output, timeout=limit) if wait and tasks else OK
-    # PARTLY: some files were refused. That outranks the outcome of the runs of the others.
-    return code if ended == OK or code == PARTLY else ended
+    return _combine_codes(code, ended)
+
+
+def _refuse_unknown_options(files: tuple[str, ...]) -> None:
+    for name in files:
+        if name.startswith("-") and name != "-":
+            raise UsageError(f"unknown option: {name}; for a file with this name, write ./{name}")
+
+
+def _combine_codes(submitted: int, ended: int) -> int:
+    """Return the exit code of a submit and its wait. If some tasks were refused, that outranks how the others ended."""
+    return submitted if ended == OK or submitted == PARTLY else ended
 
 
 def _require_local_runs(specs: Specs) -> None:
@@ -165,10 +184,10 @@ async def _find_duplicating_tasks(client: AsyncClient, specs: Specs) -> list[str
     return names
 
 
-def _submit_bulk_file(
-    path: Path, durability: int | None, output: Output, endpoint: Endpoint, *, force: bool, yes: bool
-) -> int:
-    """Submit the lines in large requests. Refused lines are reported with their number."""
+def _send_bulk_file(
+    path: Path, batch: str | None, durability: int | None, endpoint: Endpoint, *, force: bool, yes: bool
+) -> BulkSubmitResult:
+    """Submit the lines in large requests, all to one batch. The result numbers them as the file does."""
     if force and not yes:
         ask_confirmation(
             f"{path}: existing tasks collect everything again, and a sink without a key gets duplicates.",
@@ -177,8 +196,13 @@ def _submit_bulk_file(
 
     async def send_chunks(client: AsyncClient) -> BulkSubmitResult:
         total = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
+        name = batch
         for first, lines in _read_line_chunks(path):
-            answer = await client.submit_batch(b"\n".join([*lines, b""]), durability=durability, force=force, yes=yes)
+            key = uuid.uuid4().hex
+            body = b"\n".join([*lines, b""])
+            answer = await client.submit_bulk(body, batch=name, durability=durability, force=force, yes=yes, key=key)
+            if name is None and answer.batches:  # a node of version 3.2.0 would refuse the parameter
+                name = derive_batch_name(key)
             for line in answer.rejected:
                 line.line += first
             total.accepted += answer.accepted
@@ -186,14 +210,27 @@ def _submit_bulk_file(
             total.warnings = sorted({*total.warnings, *answer.warnings})
             total.rejected += answer.rejected
             total.durability = min(total.durability, answer.durability)
+            total.unbatched |= answer.unbatched
+            for tenant, names in answer.batches.items():
+                total.batches[tenant] = sorted({*total.batches.get(tenant, ()), *names})
+
+        all_names = set(chain.from_iterable(total.batches.values()))
+        total.batch = all_names.pop() if len(all_names) == 1 else None
         return total
 
-    answer = call_mesh(endpoint, send_chunks)
+    return call_mesh(endpoint, send_chunks)
+
+
+def _report_bulk_result(path: Path, answer: BulkSubmitResult, output: Output) -> int:
+    """Print the result, and each refused line with its number. Returns the exit code."""
     if output == "table":
         print(
             f"{answer.accepted:,} accepted, {len(answer.rejected):,} refused, stored on "
             f"{format_count(answer.durability, 'disk')}"
         )
+        if answer.batch:
+            outside = f", without {format_count(len(answer.unbatched), 'task')}" if answer.unbatched else ""
+            print(f"batch {answer.batch}{outside}")
     else:
         print_result(answer, [{"line": i, "id": ref} for i, ref in enumerate(answer.ids, 1)], output)
 
@@ -201,6 +238,24 @@ def _submit_bulk_file(
         print_warning(warning)
     refused = [build_refusal_error(f"{path} line {line.line}", line.problem) for line in answer.rejected]
     return report_refusals(refused, answer.accepted + len(refused))
+
+
+def _follow_bulk_tasks(answer: BulkSubmitResult, output: Output, endpoint: Endpoint, *, timeout: float) -> int:
+    """Wait for the batches of a bulk submit, and then for each task that is in none. Returns the exit code."""
+    deadline = monotonic() + timeout
+    codes = []
+    for tenant, names in answer.batches.items():
+        for name in names:
+            codes.append(judge_batch(follow_batch(endpoint, name, tenant, output, timeout=deadline - monotonic())))
+
+    async def read_unbatched_tasks(client: AsyncClient) -> list[Task]:
+        return [replace(await client.get_task(task), started_run=run) for task, run in answer.unbatched.items()]
+
+    if answer.unbatched:
+        tasks = call_mesh(endpoint, read_unbatched_tasks)
+        with nullcontext() if output == "table" else redirect_stdout(sys.stderr):  # a program has got the ids
+            codes.append(follow_runs(endpoint, tasks, "table", timeout=max(0.0, deadline - monotonic())))
+    return choose_exit_code(failed=FAILED in codes, partly=PARTLY in codes)
 
 
 def _read_line_chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:

@@ -259,6 +259,32 @@ def test_apply_warns_of_a_plain_credential(mesh: RunningNode, capsys: Capture) -
 
 
 @pytest.mark.costly
+def test_bulk_waits_for_its_batch(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.cli.tasks.submit.MAX_BULK_LINES", 2)
+    good = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
+    failing = {**good, "expect": {"records": 11}}
+
+    def write_lines(*specs: dict[str, Any]) -> str:
+        return write_file("lines.ndjson", "\n".join(map(json.dumps, specs)))
+
+    answer = json.loads(run_cli(capsys, "submit", "--bulk", write_lines(*[good] * 5), "--wait", "-o", "json")[0])
+    assert "5: 5 succeeded" in run_cli(capsys, "batch", answer["batch"])[0], "three requests, and one batch"
+
+    out, _ = run_cli(capsys, "submit", "--bulk", write_lines(good, failing), "--batch", "mixed", "--wait", code=1)
+    assert "mixed  finished  2/2  1 failed" in out
+    assert "expect.records" in out
+    assert "mixed" in run_cli(capsys, "batch")[0]
+    run_cli(capsys, "batch", "mixed", "--wait", code=1)
+    assert "there is no batch" in run_cli(capsys, "batch", "unknown", code=1)[1]
+
+    # On the second night, the named task is not in the new batch. Its failure still counts.
+    nightly = write_lines(good, {**failing, "name": "bulk-nightly"})
+    run_cli(capsys, "submit", "--bulk", nightly, "--wait", code=1)
+    assert "without 1 task" in run_cli(capsys, "submit", "--bulk", nightly, "--wait", code=1)[0]
+    run_cli(capsys, "task", "delete", "bulk-nightly", "--yes")
+
+
+@pytest.mark.costly
 def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cli.tasks.submit.MAX_BULK_LINES", 2)  # the first request ends with the empty line
     first, two = (json.dumps(make_spec(name)) for name in ("bulk-1", "bulk-2"))

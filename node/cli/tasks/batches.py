@@ -1,0 +1,201 @@
+"""`collect batch`: lists batches, shows one, or follows it until it has ended."""
+
+import sys
+from contextlib import closing, nullcontext, redirect_stdout
+from datetime import timedelta
+from time import monotonic
+from typing import Annotated, Any
+
+from cyclopts import Parameter
+
+from collect_node.plurals import format_count
+from collect_node.schema.batches import BatchStatus
+from collect_node.schema.tasks import TASK_STATES, TERMINAL
+from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
+from node.cli.tasks.watch import REPRINT_INTERVAL, can_draw_bars, parse_timeout, start_progress
+from node.terminal.failures import OK, CommandError, UsageError, choose_exit_code, sanitize_text
+from node.terminal.output import OutputFormat, format_pairs, format_table, print_item, print_result, print_warning
+
+INCOMPLETE_WARNING = "the counts may be incomplete: nodes have not answered, or do not agree yet; see `collect cluster`"
+
+
+def show_batches(
+    name: str | None = None,
+    /,
+    *,
+    wait: Flag = False,
+    timeout: str | None = None,
+    limit: Annotated[int, Parameter(help="The most batches to list.")] = 50,
+    tenant: str | None = None,
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> int:
+    """List batches, or show one with its progress and its failures by cause.
+
+    For example:
+
+        collect batch
+        collect batch import-7 --wait
+
+    Args:
+        name: The batch to show.
+        wait: Follow the batch until it has ended. Exit codes: 0 all tasks succeeded, 1 a task failed or was cancelled
+            or the time is up, 3 a task has dead letters.
+        timeout: With --wait: the longest wait, such as 90s or 2h.
+        tenant: The tenant that owns the batches.
+    """
+    seconds = parse_timeout(timeout, wait=wait)
+    if name is None:
+        if wait:
+            raise UsageError("--wait needs the name of a batch, such as: collect batch import-7 --wait")
+        _list_batches(tenant, limit, output, endpoint)
+        return OK
+
+    if wait:
+        status = follow_batch(endpoint, name, tenant, output, timeout=seconds)
+    else:
+        status = call_mesh(endpoint, lambda client: client.get_batch(name, tenant=tenant))
+    if output != "table":
+        print_item(status, _build_row, output)
+    elif not wait:
+        print(_describe_batch(status))
+        _print_failures(status)
+    if not status.complete:
+        print_warning(INCOMPLETE_WARNING)
+    return judge_batch(status) if wait else OK
+
+
+def _list_batches(tenant: str | None, limit: int, output: OutputFormat, endpoint: Endpoint) -> None:
+    batches = call_mesh(endpoint, lambda client: client.list_batches(tenant=tenant, limit=limit))
+    if output == "table" and not batches.items:
+        print("no batches; `collect submit --bulk FILE` creates one")
+    else:
+        print_result(batches.items, [_build_row(status) for status in batches.items], output)
+    if not batches.complete:
+        print_warning(INCOMPLETE_WARNING)
+
+
+def follow_batch(
+    endpoint: Endpoint, name: str, tenant: str | None, output: OutputFormat, *, timeout: float
+) -> BatchStatus:
+    """Show the progress of a batch until it has ended or the time is up, and then its failures.
+
+    If `output` is for a program, all of this goes to stderr.
+    """
+    with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
+        with closing(_BatchBar(name) if can_draw_bars() else _BatchLines()) as display:
+            status = call_mesh(
+                endpoint,
+                lambda client: client.wait_for_batch(name, timeout=timeout, tenant=tenant, on_progress=display.update),
+            )
+        _print_failures(status)
+    return status
+
+
+def judge_batch(status: BatchStatus) -> int:
+    """Return the exit code after a wait. Raises CommandError if the batch has not ended."""
+    if status.state != "finished":
+        raise CommandError(
+            f"the time is up, and the batch {status.name} is {status.state}; nothing was cancelled, and "
+            f"`collect batch {status.name}{_format_tenant_option(status)} --wait` waits again"
+        )
+    has_failed = "failed" in status.tasks or "cancelled" in status.tasks
+    return choose_exit_code(failed=has_failed, partly="partial" in status.tasks)
+
+
+def _format_tenant_option(status: BatchStatus) -> str:
+    return "" if status.tenant == "default" else f" --tenant {status.tenant}"
+
+
+def _count_ended(status: BatchStatus) -> int:
+    return sum(count for state, count in status.tasks.items() if state in TERMINAL)
+
+
+def _format_states(status: BatchStatus) -> str:
+    return ", ".join(f"{status.tasks[state]:,} {state}" for state in TASK_STATES if state in status.tasks)
+
+
+def _format_eta(status: BatchStatus) -> str | None:
+    return None if status.eta_s is None else str(timedelta(seconds=round(status.eta_s)))
+
+
+def _build_row(status: BatchStatus) -> dict[str, Any]:
+    return {
+        "name": status.name,
+        "tenant": status.tenant,
+        "state": status.state,
+        "tasks": status.total,
+        "ended": _count_ended(status),
+        "failed": status.tasks.get("failed", 0),
+        "records": status.records,
+        "eta": _format_eta(status),
+    }
+
+
+def _describe_batch(status: BatchStatus) -> str:
+    facts = {
+        "batch": status.name,
+        "tenant": status.tenant,
+        "state": status.state,
+        "tasks": f"{status.total:,}: {_format_states(status)}" if status.total else "0",
+        "rows": f"{status.records:,}",
+        "rate": status.rate and f"{status.rate:,g} tasks/s",
+        "eta": _format_eta(status),
+        "created": status.created_at,
+        "finished": status.finished_at,
+    }
+    return format_pairs({key: value for key, value in facts.items() if value})
+
+
+def _print_failures(status: BatchStatus) -> None:
+    rows = [{"failed": each.tasks, "example": each.example, "error": each.summary} for each in status.failures]
+    if rows:
+        print(f"\n{format_table(rows)}")
+
+
+def _format_progress(status: BatchStatus) -> str:
+    parts = [status.state, f"{_count_ended(status):,}/{status.total:,}"]
+    parts += [
+        f"{status.tasks[state]:,} {state}" for state in ("failed", "cancelled", "partial") if state in status.tasks
+    ]
+    parts.append(format_count(status.records, "row"))
+    if status.rate:
+        parts.append(f"{status.rate:,g}/s")
+    if eta := _format_eta(status):
+        parts.append(f"eta {eta}")
+    if not status.complete:
+        parts.append("(incomplete)")
+    return sanitize_text("  ".join(parts))
+
+
+class _BatchLines:
+    """Without a terminal: prints a line when the state changes, and every `REPRINT_INTERVAL` seconds."""
+
+    def __init__(self) -> None:
+        self._state = ""
+        self._printed_at = 0.0
+
+    def update(self, status: BatchStatus) -> None:
+        if status.state != self._state or monotonic() - self._printed_at >= REPRINT_INTERVAL:
+            self._state = status.state
+            self._printed_at = monotonic()
+            print(f"{status.name}  {_format_progress(status)}", flush=True)
+
+    def close(self) -> None:
+        """Nothing to do."""
+
+
+class _BatchBar:
+    """On a terminal: a progress bar."""
+
+    def __init__(self, name: str) -> None:
+        self._progress = start_progress()
+        self._row = self._progress.add_task(sanitize_text(name), total=None, figures="")
+
+    def update(self, status: BatchStatus) -> None:
+        self._progress.update(
+            self._row, total=status.total or None, completed=_count_ended(status), figures=_format_progress(status)
+        )
+
+    def close(self) -> None:
+        self._progress.stop()
