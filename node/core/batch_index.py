@@ -52,9 +52,9 @@ class BatchArchive(Protocol):
     @property
     def retention_ms(self) -> int: ...
 
-    def list_row_headers(self, slot: int) -> list[ArchiveRow]: ...
+    def list_row_headers(self, slot: int, /) -> list[ArchiveRow]: ...
 
-    def read_archived(self, slot: int, submission: str) -> Ledger | None: ...
+    def read_archived(self, slot: int, submission: str, /) -> Ledger | None: ...
 
 
 class _TaskResult(NamedTuple):
@@ -250,8 +250,9 @@ class BatchIndex:
         if tally.states:
             tally.created_ms = submission.created_ms
 
-        # A lease can end without a fact.
-        if any(group.leased for group in scheduler.bulk.get((slot, name), ())):
+        # Without a further fact, a lease can end, and the steward takes up a submission once it is on its disk.
+        has_leases = any(group.leased for group in scheduler.bulk.get((slot, name), ()))
+        if has_leases or (slot, name) in scheduler.unsaved:
             self._mark_changed(slot, name, ())
         return _CountedSubmission((submission.tenant, submission.batch), tally, tasks)
 

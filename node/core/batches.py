@@ -3,7 +3,7 @@
 Every live node reports on every copy of a slot that it stores. The counts are those of the stewards. The other copies
 only have to agree, because a submit or a retry may have been acknowledged by replicas other than the steward.
 
-Invariant (I30): if a batch is called finished, all its tasks have ended, as far as their submit or retry was
+Invariant (I27): if a batch is called finished, all its tasks have ended, as far as their submit or retry was
 acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of a region may
 be missing, so such a request is on a node that has answered. That node reports its tasks as open until they have ended.
 """
@@ -164,7 +164,7 @@ def have_enough_nodes_answered(core: Core, answered: Collection[NodeId]) -> bool
     voters = (voter for electorate in electorates.active for voter in electorate.candidates)
     regions = {voter.id: voter.region for voter in voters if voter.id not in electorates.removed}
     for node, member in core.ownership.members.items():
-        if member.state is MemberState.LEFT:
+        if member.state is MemberState.LEFT or node in electorates.forgotten:
             regions.pop(node, None)
         else:
             regions[node] = member.meta.region

@@ -153,9 +153,11 @@ class CoreHarness:
 
     # ---- users
 
-    def submit(self, *specs: bytes, key: str = "", tenant: str = "t", name: str | None = None) -> list[str]:
+    def submit(
+        self, *specs: bytes, key: str = "", tenant: str = "t", name: str | None = None, batch: str = ""
+    ) -> list[str]:
         key = key or f"{self.name}{next(self._keys)}"
-        origin = SubmitOrigin(node=self.name, writer=self.core.writer)
+        origin = SubmitOrigin(node=self.name, writer=self.core.writer, batch=batch)
         ids: list[str] = []
         for part in user_facts.split_submit(list(specs), tenant=tenant, key=key, region="local", name=name, slots=8):
             facts = user_facts.build_submit_facts(part, origin, tenant=tenant, key=key, now_ms=self.wall)

@@ -1,0 +1,246 @@
+"""Batches on real nodes: who joins one, what is counted, and when it is finished."""
+
+import asyncio
+import json
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+from collect_node import AsyncClient, ProblemError
+from collect_node.client.connection import NDJSON
+from collect_node.schema.backup import ImportRequest, ImportResult, TaskHistory
+from collect_node.schema.batches import BatchStatus
+from collect_node.schema.tasks import BulkSubmitResult
+from node.app import NodeApp
+from node.calls import ReadBatch
+from node.clock import read_wall_ms
+from node.services.tasks import batches
+from sharding.ids import parse_task_id
+from state.replication.replicator import Replicator
+from tests.integration.test_waits import hold_back_jobs
+from tests.node.running import get_join_token, make_local_config, wait_until_ready
+from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
+
+pytestmark = pytest.mark.slow
+
+SPEC = {"source": {"plugin": "bench", "records": 3}, "sink": {"plugin": "discard"}}
+YEARLY = {**SPEC, "schedule": "0 0 1 1 *"}
+
+
+def make_failing(number: int) -> dict[str, Any]:
+    return {**SPEC, "source": {"plugin": "bench", "records": number + 2}, "expect": {"records": 10}}
+
+
+def encode_lines(*specs: dict[str, Any]) -> bytes:
+    return "\n".join(map(json.dumps, specs)).encode()
+
+
+@asynccontextmanager
+async def start_mesh(folder: Path, size: int) -> AsyncIterator[list[NodeApp]]:
+    async with AsyncExitStack() as stack:
+        apps: list[NodeApp] = []
+        for number in range(size):
+            config = make_local_config(folder, f"node{number}")
+            apps.append(NodeApp(config, join=get_join_token(apps[0]) if apps else None))
+            await apps[-1].start()
+            stack.push_async_callback(apps[-1].stop, leave=False)
+        await wait_until_ready(*apps)
+        yield apps
+
+
+@pytest.fixture
+async def app(tmp_path: Path) -> AsyncIterator[NodeApp]:
+    async with start_mesh(tmp_path, 1) as (app,):
+        yield app
+
+
+@pytest.fixture
+async def client(app: NodeApp) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(app.url) as client:
+        yield client
+
+
+async def finish(client: AsyncClient, name: str | None) -> BatchStatus:
+    assert name is not None
+    status = await client.wait_for_batch(name, timeout=HANG_TIMEOUT)
+    assert (status.state, status.complete) == ("finished", True)
+    return status
+
+
+def archive_everything(app: NodeApp) -> None:
+    compactor = app.driver.compactor
+    compactor.policy = compactor.policy._replace(settled=-1.0)
+    for slot in list(app.core.replicator.ledgers):
+        compactor.compact_slot(slot)
+    compactor.commit_staged_rows()
+    assert not any(ledger.submissions for ledger in app.core.replicator.ledgers.values())
+
+
+async def test_counts_equal_the_tasks_in_memory_in_the_archive_and_after_a_restart(tmp_path: Path) -> None:
+    async with start_mesh(tmp_path, 1) as (app,), AsyncClient(app.url) as client:
+        answer = await client.submit_bulk(encode_lines(*[SPEC] * 520, *map(make_failing, range(3))), batch="one")
+        assert (answer.batch, answer.rejected) == ("one", [])
+        singles = [{**SPEC, "batch": name} for name in ("one", "two") * 4]
+        await asyncio.gather(*(client.submit_task(spec) for spec in [*singles, SPEC]))
+        status = await finish(client, "one")
+        await finish(client, "two")
+
+        tasks = [task async for task in client.iter_tasks() if task.batch == "one"]
+        assert status.tasks == Counter(task.state for task in tasks) == {"succeeded": 524, "failed": 3}
+        assert status.records == sum(task.run.records.written for task in tasks if task.run) >= 524 * 3
+        (failure,) = status.failures
+        assert (failure.tasks, failure.summary) == (3, (await client.get_task(failure.example)).reason)
+
+        await client.wait([task async for task in client.iter_tasks() if task.batch is None])
+        archive_everything(app)
+        assert (await client.get_batch("one")).tasks == status.tasks
+
+    async with start_mesh(tmp_path, 1) as (app,), AsyncClient(app.url) as client:
+        archived = await client.get_batch("one")
+        assert (archived.tasks, archived.records, archived.failures) == (status.tasks, status.records, status.failures)
+        assert archived.created_at == status.created_at
+        assert [each.name for each in (await client.list_batches()).items] == ["two", "one"]
+
+        await client.delete_task(failure.example)  # its submission returns to memory
+        assert (await client.get_batch("one")).tasks == {"succeeded": 524, "failed": 2}
+        archive_everything(app)
+        app.driver.compactor.policy = app.driver.compactor.policy._replace(retention=-10.0)
+        assert (await client.list_batches()).items == []
+
+
+@pytest.mark.core
+async def test_a_generated_batch_leaves_out_what_a_stated_one_refuses(client: AsyncClient) -> None:
+    body = encode_lines(SPEC, YEARLY, {**SPEC, "name": "nightly"}, {**SPEC, "batch": "own"})
+    first = await client.request("POST", "/v1/tasks/bulk", BulkSubmitResult, body=body, media=NDJSON, key="k")
+    generated, own = first.batches["default"]
+    assert (first.accepted, own, list(first.unbatched)) == (4, "own", [first.ids[1]])
+    assert await client.submit_batch(body, key="k") == first
+    assert (await finish(client, generated)).total == 2
+
+    second = await client.submit_bulk(body)
+    assert second.accepted == 4
+    assert second.unbatched[first.ids[2] or ""], "the named task stays in its batch, and the answer names its new run"
+
+    stated = await client.submit_bulk(body, batch="stated")
+    assert [(line.line, line.problem.status) for line in stated.rejected] == [(2, 422), (3, 409), (4, 422)]
+    assert (await finish(client, stated.batch)).total == 1
+
+
+async def test_a_task_of_a_batch_cannot_recur_or_move(client: AsyncClient) -> None:
+    for recurring in ({"schedule": "manual"}, {"name": "next", "after": ["member"]}):
+        with pytest.raises(ProblemError, match="would never end"):
+            await client.submit_task({**SPEC, **recurring, "batch": "one"})
+
+    member = {**SPEC, "name": "member"}
+    task = await client.submit_task({**member, "batch": "one"})
+    with pytest.raises(ProblemError, match="belongs to the batch one"):
+        await client.replace_task(task.id, {**member, "batch": "two"})
+    with pytest.raises(ProblemError, match="would never end"):
+        await client.replace_task(task.id, {**member, "schedule": "manual"})
+    assert (await client.submit_task(member)).batch == "one"
+
+
+async def test_an_imported_task_keeps_its_batch(tmp_path: Path, client: AsyncClient) -> None:
+    """A backup and a move both restore a task by this import."""
+    task = await client.submit_task({**SPEC, "batch": "one"})
+    status = await finish(client, "one")
+    history = await client.request("GET", f"/v1/tasks/{task.id}/history", TaskHistory)
+
+    (tmp_path / "other").mkdir()
+    async with start_mesh(tmp_path / "other", 1) as (other,), AsyncClient(other.url) as target:
+        await target.request("POST", "/v1/imports", list[ImportResult], json=ImportRequest(histories=[history]))
+        assert await finish(target, "one") == status
+
+
+async def test_batches_wait_until_all_nodes_are_upgraded(
+    app: NodeApp, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(app.health, "_list_outdated_nodes", lambda _now: ["old"])
+    app.core.scheduler.outdated_nodes = ["old"]
+    answer = await client.submit_bulk(encode_lines(SPEC))
+    assert (answer.batch, list(answer.unbatched)) == (None, answer.ids)
+    with pytest.raises(ProblemError, match="upgrade old"):
+        await client.submit_bulk(encode_lines(SPEC), batch="one")
+    with pytest.raises(ProblemError, match="needs this version"):
+        await client.submit_task({**SPEC, "batch": "one"})
+
+
+async def test_a_tenant_sees_only_its_own_batches(app: NodeApp, client: AsyncClient) -> None:
+    await client.create_tenant("sales", {})
+    token = (await client.create_access_token("app", role="operator", tenant="sales")).token
+    await client.submit_bulk(encode_lines(SPEC, SPEC), batch="same")
+    await client.submit_bulk(encode_lines(SPEC), batch="private")
+
+    async with AsyncClient(app.url, token=token) as sales:
+        await sales.submit_bulk(encode_lines(SPEC), batch="same")
+        assert (await finish(sales, "same")).total == 1
+        assert [(each.tenant, each.name) for each in (await sales.list_batches()).items] == [("sales", "same")]
+        for tenant in (None, "default"):
+            with pytest.raises(ProblemError) as refused:
+                await sales.get_batch("private", tenant=tenant)
+            assert refused.value.problem.status in (403, 404)
+    assert len((await client.list_batches()).items) == 3
+
+
+async def test_a_wait_ends_by_an_event_and_later_submits_can_be_left_out(
+    app: NodeApp, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "REREAD_INTERVAL", NEVER)
+    await client.submit_bulk(encode_lines(SPEC), batch="one")
+    await finish(client, "one")
+    archive_everything(app)
+    before_ms = read_wall_ms()
+    await wait_until(lambda: read_wall_ms() > before_ms, "the clock advances")
+
+    gate = hold_back_jobs([app], monkeypatch)
+    await client.submit_bulk(encode_lines(SPEC, SPEC), batch="one")
+    earlier = await app.driver.rpc.call_local(ReadBatch("default", "one", before_ms))
+    assert earlier is not None
+    assert (earlier.state, earlier.total) == ("finished", 1)
+    assert await app.driver.rpc.call_local(ReadBatch("default", "one", 0)) is None
+
+    async with aiohttp.ClientSession(app.url, headers=client._headers) as http:
+        async with http.get("/v1/batches/one/wait?timeout=0") as response:
+            assert (response.status, (await response.json())["total"]) == (202, 3)
+        waiting = asyncio.ensure_future(http.get(f"/v1/batches/one/wait?timeout={int(NEVER)}"))
+        await asyncio.wait([waiting], timeout=0.2)
+        assert not waiting.done()
+        gate.set_result(None)
+        async with asyncio.timeout(HANG_TIMEOUT), await waiting as response:
+            assert (response.status, (await response.json())["tasks"]) == (200, {"succeeded": 3})
+
+
+async def test_a_request_that_the_steward_lacks_keeps_the_batch_open(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with start_mesh(tmp_path, 3) as apps, AsyncClient(apps[0].url) as client:
+        task = await client.submit_task({**SPEC, "name": "member", "batch": "one"})
+        await finish(client, "one")
+        task_id = parse_task_id(task.id)
+        assert task_id is not None
+        steward = next(app for app in apps if app.core.me == app.core.find_steward(task_id.slot))
+        other = next(app for app in apps if app is not steward)
+
+        # Another replica accepts a second run, and no fact travels.
+        with monkeypatch.context() as patch:
+            patch.setattr(Replicator, "_apply_envelopes", lambda *_: None)
+            async with AsyncClient(other.url) as through_other, AsyncClient(steward.url) as through_steward:
+                await through_other.submit_task({**SPEC, "name": "member"}, durability=1)
+                status = await through_steward.get_batch("one")
+            assert (status.state, status.complete, status.tasks) == ("running", False, {"succeeded": 1})
+        await finish(client, "one")
+        assert len(await client.list_runs(task.id)) == 2
+
+        # A node is too busy to answer.
+        with monkeypatch.context() as patch:
+            patch.setattr(batches, "CALL_TIMEOUT", 0.2)
+            patch.setattr(apps[1].driver.rpc, "handle_message", lambda *_: None)
+            patch.setattr(apps[1].driver.rpc, "_send", lambda *_: False)
+            assert (await client.get_batch("one")).state == "running"
+            assert not (await client.get_batch("unknown")).complete
+            assert not (await client.list_batches()).complete
