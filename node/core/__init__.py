@@ -22,8 +22,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `conflict_view`: warnings about concurrent edits, and about tasks that share a name
 - `history`: a task with all its facts, on its way from a backup or another mesh
 - `counts`: counts tasks by state, and detects when a submission has ended
-- `batch_index`: counts the batches in this node's slots
-- `batches`: merges the counts of all nodes, and decides whether a batch is finished
+- `batches`: merges the counts of a batch from all nodes, and decides whether it is finished
 
 May import `gossip`, `sharding`, `state`, `plugins`, `collect_node.schema` and `node.spec`.
 """

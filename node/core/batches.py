@@ -1,7 +1,7 @@
 """Merges what the nodes report about a batch, and decides whether it is finished.
 
-Every live node reports on every copy of a slot that it stores. The counts are those of the stewards. The other copies
-only have to agree, because a submit or a retry may have been acknowledged by replicas other than the steward.
+Every live node reports on every copy of a slot that it stores; see `node.runtime.batch_index`. The counts are those
+of the stewards. The other copies have to agree, because they may have acknowledged a submit or a retry first.
 
 Invariant (I27): if a batch is called finished, all its tasks have ended, as far as their submit or retry was
 acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of a region may
@@ -9,12 +9,12 @@ be missing, so such a request is on a node that has answered. That node reports 
 """
 
 import functools
+import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 import msgspec
-import xxhash
 
 from collect_node.schema.batches import BatchFailure, BatchState, BatchStatus
 from gossip.identity import NodeId
@@ -107,7 +107,7 @@ _find_cause = functools.lru_cache(maxsize=1024)(normalize_error)
 
 
 def hash_submission_id(name: str) -> int:
-    return xxhash.xxh3_64_intdigest(name.encode())
+    return int.from_bytes(hashlib.blake2b(name.encode(), digest_size=8).digest())
 
 
 class SlotMark(NamedTuple):

@@ -5,9 +5,9 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from collect_node.schema.batches import BatchStatus
-from node.core.batch_index import BatchIndex
 from node.core.batches import BatchKey, BatchReport, have_enough_nodes_answered, merge_reports
 from node.core.task_view import TaskReader
+from node.runtime.batch_index import BatchIndex
 from sharding.ids import TaskId
 from state.facts import FIRST_RUN
 from state.merge import TERMINAL

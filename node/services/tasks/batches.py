@@ -18,7 +18,6 @@ from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, ReadBatch, handles
 from node.clock import read_wall_ms
-from node.core.batch_index import BatchIndex
 from node.core.batches import (
     BatchHeader,
     BatchKey,
@@ -28,6 +27,7 @@ from node.core.batches import (
     merge_reports,
 )
 from node.problems import Refused, build_not_found, build_refusal
+from node.runtime.batch_index import BatchIndex
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.tasks.replicas import CALL_TIMEOUT

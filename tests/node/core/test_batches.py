@@ -8,9 +8,9 @@ import pytest
 from collect_node.schema.batches import BatchStatus
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.core import batch_index
-from node.core.batch_index import BatchIndex
 from node.core.batches import BatchReport, have_enough_nodes_answered, merge_reports
+from node.runtime import batch_index
+from node.runtime.batch_index import BatchIndex
 from state.storage.archive import ArchiveRow
 from tests.node.core.harness import CoreHarness, make_member, make_spec
 
