@@ -108,6 +108,7 @@ class BatchIndex:
         self._changed: dict[int, dict[str, set[int] | None]] = {}
         """Slot -> submission -> its tasks that must be read again; None for all."""
         self._unscanned_slots = set(ledgers)
+        self._paused_tenants = set(core.scheduler.paused_tenants)
 
         core.listeners.append(self._on_facts_changed)
         core.removal_listeners.append(self._on_submissions_removed)
@@ -159,6 +160,7 @@ class BatchIndex:
     def refresh(self) -> Iterator[None]:
         """Count all that has changed before this call. Raises OSError and CorruptData if the archive is unreadable."""
         self._mark_expired_archives()
+        self._mark_paused_tenants()
         while self._unscanned_slots:
             slot = self._unscanned_slots.pop()
             counted = self._slots[slot].submissions if slot in self._slots else {}
@@ -175,6 +177,16 @@ class BatchIndex:
             self._reports.pop(key, None)
             self._update_header(key)
             yield
+
+    def _mark_paused_tenants(self) -> None:
+        """The pause of a tenant, and its end, change the states of tasks without a fact."""
+        paused = set(self._core.scheduler.paused_tenants)
+        if changed := paused ^ self._paused_tenants:
+            self._paused_tenants = paused
+            for slot, counts in self._slots.items():
+                for name, counted in counts.submissions.items():
+                    if counted.key[0] in changed and not counted.tally.has_ended:
+                        self._mark_changed(slot, name, None)
 
     def _mark_expired_archives(self) -> None:
         """Each node deletes expired rows at its own time. They stop counting at once, so that the replicas agree."""
@@ -238,6 +250,8 @@ class BatchIndex:
         tally.add_tasks("pending", submission.count - len(submission.present))  # their specs have yet to arrive
         for ended_ms, count, records in iter_bulk_ends(submission, states["succeeded"]):
             tally.add_ends(ended_ms, count, records, is_recent=ended_ms > recent_ms)
+        if states["cancelled"]:
+            tally.add_ends(max(command.fact.at_ms for command in submission.bulk_commands), 0, 0, is_recent=False)
 
         for index, result in tasks.items():
             if result is None:

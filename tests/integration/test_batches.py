@@ -244,3 +244,33 @@ async def test_a_request_that_the_steward_lacks_keeps_the_batch_open(
             assert (await client.get_batch("one")).state == "running"
             assert not (await client.get_batch("unknown")).complete
             assert not (await client.list_batches()).complete
+
+
+async def test_counts_follow_commands_for_many_tasks(
+    app: NodeApp, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await client.submit_bulk(encode_lines(SPEC, SPEC), batch="one")
+    await finish(client, "one")
+    await client.control_tenant("default", "pause")
+    await client.submit_bulk(encode_lines(*[SPEC] * 600), batch="one")
+    status = await client.get_batch("one")
+    assert (status.state, status.tasks) == ("paused", {"paused": 600, "succeeded": 2})
+
+    gate = hold_back_jobs([app], monkeypatch)
+    await client.control_tenant("default", "resume")
+    status = await client.get_batch("one")
+    assert (status.state, "paused" in status.tasks) == ("running", False)
+
+    await client.control_tenant("default", "pause")
+    gate.set_result(None)
+    await client.control_tasks("cancel", batch="one", yes=True)
+    status = await finish(client, "one")
+    assert status.tasks == Counter([task.state async for task in client.iter_tasks()])
+    assert status.tasks["cancelled"] > 0
+
+    await client.control_tasks("delete", batch="one", state=["succeeded"], yes=True)
+    left = await finish(client, "one")
+    assert (left.tasks, left.records) == ({"cancelled": status.tasks["cancelled"]}, 0)
+    archive_everything(app)
+    archived = await client.get_batch("one")
+    assert (archived.tasks, archived.records) == (left.tasks, 0)
