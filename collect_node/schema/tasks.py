@@ -275,6 +275,7 @@ class AvoidedHost(msgspec.Struct, kw_only=True):
 class Task(msgspec.Struct, kw_only=True):
     """A task and its latest run.
 
+    - `label`: what it fetches, in a few words and without credentials, such as "api.example.org/orders?page=7".
     - `state`, `reason`: its state, and an explanation of it. `TERMINAL` has the states in which a task has ended.
     - `reason_code`: the kind of the reason, for programs: "no-node", "quarantined", "stopping" (it is paused, but
       shards still commit), "retrying", "waiting", "last-run", or "" for any other.
@@ -346,6 +347,7 @@ class Task(msgspec.Struct, kw_only=True):
     hosts: list[str] = []
     avoided_hosts: list[AvoidedHost] = []
     batch: str | None = None
+    label: str = ""
 
     @property
     def has_only_steps(self) -> bool:

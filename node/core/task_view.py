@@ -52,6 +52,7 @@ from node.core.status_view import choose_task_status
 from node.spec.companions import is_companion
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec
+from node.spec.endpoints import build_label
 from node.spec.masks import conceal_cursor, conceal_position
 from node.spec.streams import list_all_transforms
 from sharding.ids import TaskId
@@ -549,6 +550,7 @@ class TaskReader:
         task = Task(
             id=str(self.id),
             name=self.submission.name,
+            label=build_label(spec),
             tenant=self.submission.tenant,
             batch=self.submission.batch or None,
             region=self.id.region,

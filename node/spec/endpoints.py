@@ -1,13 +1,17 @@
 """Describes in a few words where a task reads and writes, for lists on the web page and in `collect top`."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
+from urllib.parse import parse_qsl
 
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import format_count
+from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Task, TaskEndpoint
+from node.spec.masks import hides_values
 from node.systems import load_systems
+from plugins.shared.options.credential_names import rate_credential
 from plugins.shared.tables.names import ALL_SCHEMAS
 from plugins.traits import TRAITS
 
@@ -16,13 +20,52 @@ _PLUGIN_TITLES = {
     "jsonl": "JSON Lines", "sql": "SQL", "sqlalchemy": "SQL", "sqlite": "SQLite", "xml": "XML",
 }  # fmt: skip
 """Plugins that stand for no single system, and whose usual spelling is more than a capital first letter."""
-_PLACE_OPTIONS = ("connection", "url", "urls", "path", "program", "function")
+_ADDRESS_OPTIONS = ("url", "urls", "path", "program", "function")
+_PLACE_OPTIONS = ("connection", *_ADDRESS_OPTIONS)
 _OBJECT_OPTIONS = (
     "table", "tables", "collection", "collections", "queue", "exchange", "routing_key", "hash", "list", "stream",
     "streams",
 )  # fmt: skip
 _MAX_NAMES = 3
 _URL = re.compile(r"(?P<scheme>[a-z0-9.-]+)[\w+]*://(?:[^/]*@)?(?P<place>[^?#]*)")
+_PLAIN_VALUE = re.compile(r"[\w.,: -]{1,15}")
+"""A value of a parameter that a label may show, such as an id or a date. A longer one may be a token."""
+MAX_LABEL_LENGTH = 200
+
+
+def build_label(spec: TaskSpec) -> str:
+    """Say in a few words what a task fetches, such as "api.example.org/orders?page=7". "" for a task of steps alone.
+
+    Logins and parameters that may be credentials are left out. If the task masks or drops fields, so are the path and
+    the query of a request, which may hold the value of such a field.
+    """
+    source = spec.source
+    place = _find_names(source, _ADDRESS_OPTIONS, "place")
+    address = str(source.get("url") or source.get("path"))
+    is_request = source["plugin"] in ("http", "crawl") or address.startswith(("http://", "https://"))
+    if is_request:
+        place = re.split(r"[?#]", place)[0] + _format_plain_parameters(source)  # a relative URL still has its query
+        if hides_values(spec):
+            place = re.split(r"[/?]", place)[0] if "://" in address else ""
+
+    parts = (_format_names(source.get("connection"), "place"), place, _find_names(source, _OBJECT_OPTIONS))
+    label = " ".join(filter(None, parts))
+    if not label and not spec.has_only_steps:
+        label = source["plugin"]
+    return "".join(filter(str.isprintable, label[:MAX_LABEL_LENGTH]))
+
+
+def _format_plain_parameters(source: Mapping[str, Any]) -> str:
+    """Format the parameters of a request that cannot be credentials, as the query of a URL."""
+    pairs: list[tuple[str, object]] = list(parse_qsl(str(source.get("url")).partition("#")[0].partition("?")[2]))
+    if isinstance(source.get("params"), dict):
+        pairs += source["params"].items()
+    query = "&".join(
+        f"{name}={value}"
+        for name, value in pairs
+        if _PLAIN_VALUE.fullmatch(str(value)) and not rate_credential(name, in_request=True)
+    )
+    return f"?{query}" if query else ""
 
 
 def add_endpoints(task: Task) -> None:
@@ -47,9 +90,9 @@ def describe_endpoint(table: Mapping[str, Any]) -> TaskEndpoint:
     plugin = table["plugin"]
     system = load_systems().find_by_plugin(plugin)
     object_options = (system.table_option, *_OBJECT_OPTIONS) if system else _OBJECT_OPTIONS
-    place = next((text for option in _PLACE_OPTIONS if (text := _format_names(table.get(option), "place"))), "")
+    place = _find_names(table, _PLACE_OPTIONS, "place")
 
-    objects = next((text for option in object_options if (text := _format_names(table.get(option), option))), "")
+    objects = _find_names(table, object_options)
     if not objects and "connection" in table:
         objects = _format_names(table.get("path"), "place").rpartition("/")[2]
     if objects == STREAM_PLACEHOLDER:
@@ -81,6 +124,12 @@ def _name_system(table: Mapping[str, Any]) -> str:
         system = systems.find_by_scheme(scheme)
         return system.scheme_titles.get(scheme, system.title) if system else scheme.capitalize()
     return _PLUGIN_TITLES.get(plugin) or (own_system.title if own_system else plugin.capitalize())
+
+
+def _find_names(table: Mapping[str, Any], options: Iterable[str], noun: str = "") -> str:
+    """Format the first of these options that has names. `noun`: what they are; by default the option's name."""
+    texts = (_format_names(table[option], noun or option) for option in options if option in table)
+    return next(filter(None, texts), "")
 
 
 def _format_names(value: object, noun: str) -> str:
