@@ -19,7 +19,15 @@ from msgspec.structs import replace
 from collect_node.client.errors import InvalidInput, ProblemError, Unreachable, WaitTimeout
 from collect_node.plugin.faults import split_remedy
 from collect_node.schema.results import RunResult, StreamResult
-from collect_node.schema.tasks import QUARANTINED, TERMINAL, Run, Task, explain_reload, is_same_run
+from collect_node.schema.tasks import (
+    QUARANTINED,
+    TERMINAL,
+    Run,
+    Task,
+    explain_reload,
+    has_recurring_schedule,
+    is_same_run,
+)
 
 T = TypeVar("T")
 POLL_INTERVAL = 0.5
@@ -123,7 +131,7 @@ def _describe_queued_run(task: Task, run_id: str) -> Task:
 
 def is_recurring(task: Task) -> bool:
     """Check whether a schedule, other tasks or sites start the runs of a task. A submit then starts none."""
-    return "schedule" in task.spec or "after" in task.spec or "sites" in task.spec
+    return has_recurring_schedule(task) or "after" in task.spec or "sites" in task.spec
 
 
 def has_run_ended(task: Task) -> bool:

@@ -54,6 +54,12 @@ MANUAL = "manual"
 """The `schedule` of a task that runs only when asked."""
 DISMISS_REJECTED = "rejected"
 """In `expect.dismiss`, it ends the warning about rows that earlier runs have rejected."""
+_DATE = re.compile(r"\d{4}-\d+-|\d{8}T")
+
+
+def is_instant(schedule: str | None) -> bool:
+    """Check whether a `schedule` is meant as the time of a single run. Such a task is a one-off task."""
+    return schedule is not None and _DATE.match(schedule) is not None
 
 
 class _AbsentTable(dict[str, Any]):
@@ -399,9 +405,13 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     )
     schedule: Annotated[
         str | None,
-        about("When to run: five-field cron, `every` and a duration, or `manual`. By default once, now.", "every 5m"),
+        about(
+            "When to run: five-field cron, `every` and a duration, `manual`, or once at an ISO 8601 time. "
+            "By default once, now.",
+            "every 5m",
+        ),
     ] = None
-    timezone: Annotated[str, about("The time zone of a cron schedule.", "Europe/Berlin")] = "UTC"
+    timezone: Annotated[str, about("The time zone of `schedule`.", "Europe/Berlin")] = "UTC"
     data_timezone: Annotated[
         str | None,
         about(
@@ -486,6 +496,21 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     batch: Annotated[
         Name | None, about("The batch in which the task is counted and steered. It must run only once.", "import-7")
     ] = None
+
+    @property
+    def is_periodic(self) -> bool:
+        """Whether `schedule` is cron or an interval."""
+        return self.schedule not in (None, MANUAL) and not is_instant(self.schedule)
+
+    @property
+    def is_recurring(self) -> bool:
+        """Whether a schedule, other tasks, sites or `collect run` start the runs. The submit then starts none."""
+        return self.is_periodic or self.schedule == MANUAL or bool(self.after) or self.sites is not None
+
+    @property
+    def is_deferred(self) -> bool:
+        """Whether it is a one-off task whose run has to wait for its start time."""
+        return is_instant(self.schedule)
 
     @property
     def has_only_steps(self) -> bool:

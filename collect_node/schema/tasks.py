@@ -9,6 +9,7 @@ from msgspec import Meta
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.notices import Notice
 from collect_node.schema.losses import Loss
+from collect_node.schema.spec import is_instant
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
 TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
@@ -370,10 +371,15 @@ def describe_steps(task: Task) -> str:
     return ", ".join(step.get("program") or f"SQL on {step.get('connection', 'the sink')}" for step in steps)
 
 
+def has_recurring_schedule(task: Task) -> bool:
+    """Check whether the task has a `schedule` other than one instant."""
+    return "schedule" in task.spec and not is_instant(task.spec["schedule"])
+
+
 def explain_ended_schedule(task: Task) -> str:
     """Say what a cancel of this task has ended, and how to undo that. "" if the task never runs by itself."""
     remedy = f"`collect run {(task.tenant == 'default' and task.name) or task.id}` starts it again"
-    if task.spec.get("schedule"):
+    if has_recurring_schedule(task):
         return f"the task is cancelled, which ends its schedule; {remedy}"
     if after := task.spec.get("after"):
         return f"the task is cancelled, so it no longer runs after {', '.join(after)}; {remedy}"

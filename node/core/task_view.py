@@ -154,6 +154,8 @@ class TaskReader:
             return "paused", *self._explain_pause()
         if request is not None and self.live_task.is_awaiting_command(request):
             return "running", _AWAITS_REQUEST, "waiting"
+        if request is not None and not started and (deferral := self._explain_deferral(request)):
+            return "pending", deferral, "waiting"
 
         if request is not None and (key_wait := self._explain_key_wait()):
             return "pending", key_wait, "waiting"
@@ -189,6 +191,12 @@ class TaskReader:
             queue = rate_queues.find_queue(group)
             if queue is not None and (group.priority, queue.key.name) == wanted:
                 return queue.explain_wait()
+        return None
+
+    def _explain_deferral(self, request: RunRequest) -> str | None:
+        """Say what the run of a deferred task waits for; None if it may start."""
+        if self.live_task.awaits_start_time(request, self.wall_ms):
+            return f"starts at {format_timestamp(self.live_task.start_ms)}"
         return None
 
     def _explain_pause(self) -> tuple[str, str]:
@@ -645,9 +653,13 @@ class TaskReader:
         return f"{request} was accepted {through}: this spec counts, but a run that has begun may use the other one"
 
     def _format_next_run(self) -> str | None:
-        if not self.live_task.scheduled or self.desired.paused:
+        task = self.live_task
+        if self.desired.paused:
             return None
-        return format_timestamp(self.live_task.next_run_ms(self.wall_ms))
+        if task.scheduled:
+            return format_timestamp(task.next_run_ms(self.wall_ms))
+        request = task.find_next_request() if task.start_ms else None
+        return format_timestamp(task.start_ms) if request and task.awaits_start_time(request, self.wall_ms) else None
 
     def list_shards(self, name: str | None, page: slice, *, by_state: bool = False) -> list[Shard]:
         """Return a page of a run's shards; of the current run if `name` is None. See `ShardReader.read_page`."""

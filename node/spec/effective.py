@@ -105,9 +105,8 @@ def derive_templates(specs: list[bytes]) -> list[bytes]:
 
 
 def can_queue_in_bulk(spec: TaskSpec) -> bool:
-    """Check whether the task has a single run, in which its steward has nothing to decide but where it runs."""
-    starts_itself = spec.schedule is not None or spec.after or spec.sites is not None
-    if starts_itself or spec.steps or spec.mode != "full" or spec.on_partition != "continue":
+    """Check whether the task has a single run, of which its steward only decides when and where it runs."""
+    if spec.is_recurring or spec.steps or spec.mode != "full" or spec.on_partition != "continue":
         return False
     if spec.expect != _NO_EXPECTATIONS or spec.errors.max != _DEFAULT_ERRORS.max:
         return False
@@ -182,7 +181,7 @@ class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def starts_itself(self) -> bool:
         """Whether `schedule`, `after` or the sites start the runs, instead of the submit."""
-        return self.spec.schedule is not None or bool(self.spec.after) or self.spec.sites is not None
+        return self.spec.is_recurring
 
     @property
     def is_continuous(self) -> bool:

@@ -20,12 +20,13 @@ from collect_node.schema.spec import (
     PluginTable,
     RangeSpec,
     TaskSpec,
+    is_instant,
 )
 from node.spec.companions import is_companion_name
 from node.spec.effective import deletes_rows
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
-from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone
+from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone, parse_instant
 from plugins.shared.options.texts import walk_texts
 
 T = TypeVar("T")
@@ -43,7 +44,9 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
     """Check everything except plugins."""
     if spec.schedule == MANUAL:
         _check_manual_schedule(spec, problems)
-    if spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
+    if is_instant(spec.schedule):
+        _check_start_time(spec, context(), problems)
+    elif spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
     if spec.data_timezone is not None:
         _check_data_timezone(spec.data_timezone, context(), problems)
@@ -85,7 +88,7 @@ def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, prob
 
 def find_recurring_key(spec: TaskSpec) -> str | None:
     """Return the pointer of a key because of which the task never ends; None if it runs once."""
-    if spec.schedule is not None:
+    if spec.schedule is not None and not is_instant(spec.schedule):
         return "/schedule"
     if spec.after:
         return "/after"
@@ -119,6 +122,20 @@ def _check_manual_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.after:
         remedy = "remove one of them; `collect run` also starts a task that has `after`"
         problems.add("/after", 'starts runs unasked, which schedule = "manual" forbids', remedy=remedy)
+
+
+def _check_start_time(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
+    """Check a task whose `schedule` is one instant."""
+    require_upgraded_mesh("a start at a stated time", "/schedule", context, problems)
+    if _parse_value_or_report(load_timezone, spec.timezone, "/timezone", problems):
+        _parse_value_or_report(lambda text: parse_instant(text, spec.timezone), spec.schedule, "/schedule", problems)
+
+    remedy = "remove it, or use cron or an interval as the schedule"
+    for name in ("spread", "overlap", "catch_up"):
+        if getattr(spec, name) != _DEFAULTS[name]:
+            problems.add(f"/{name}", "has no effect on a task that runs once", remedy=remedy)
+    if spec.after or spec.sites is not None:
+        problems.add("/after" if spec.after else "/sites", "cannot be combined with a single start time", remedy=remedy)
 
 
 def _check_diff(spec: TaskSpec, section: DiffSpec, problems: SpecProblems) -> None:

@@ -3,6 +3,8 @@
 The result depends on the arguments alone, so every node computes the same instants. Intervals count from the
 Unix epoch, not from the submit.
 
+A schedule that is one instant, such as "2027-03-01T06:00", defers the only run of a one-off task.
+
 Cron follows the wall clock. An instant that the change to summer time skips runs right after the gap. An
 instant that the change back repeats runs once. Minutes and hours given as patterns ("*/20") continue through
 both changes.
@@ -15,7 +17,7 @@ from zoneinfo import ZoneInfo
 
 from cronsim import CronSim, CronSimError
 
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import TaskSpec, is_instant
 from collect_node.schema.tasks import ForecastRange
 from node.spec.units import parse_duration
 
@@ -25,6 +27,7 @@ MIN_INTERVAL = 1.0
 """Seconds. A shorter interval would be less than a run takes."""
 MAX_INTERVAL = 366 * 86400.0
 """Seconds. Use cron beyond a year; the limit also keeps the arithmetic within datetime's range."""
+START_YEARS = range(1970, 3000)
 
 SAFETY_FACTOR = 1.5
 """Factor on a prediction's high end, which one run in ten exceeds. See `make bench ONLY=scheduling`."""
@@ -69,6 +72,25 @@ def load_timezone(name: str) -> ZoneInfo:
         raise ValueError(f"unknown time zone {name!r}") from None
 
 
+@functools.lru_cache(maxsize=1024)
+def parse_instant(schedule: str, timezone: str) -> int:
+    """Return an ISO 8601 time in Unix milliseconds. Without an offset it is in `timezone`. Raises ValueError."""
+    try:
+        instant = datetime.fromisoformat(schedule)
+    except ValueError:
+        raise ValueError('is not a valid time; write it as "2027-03-01T06:00" or "2027-03-01T06:00:00+01:00"') from None
+    if instant.year not in START_YEARS:
+        raise ValueError(f"is not between the years {START_YEARS[0]} and {START_YEARS[-1]}")
+    if instant.tzinfo is None:
+        instant = instant.replace(tzinfo=load_timezone(timezone))
+    return round(instant.timestamp() * 1000)
+
+
+def find_start_ms(spec: TaskSpec) -> int:
+    """Return the time before which a one-off task does not start, in Unix milliseconds; 0 if it states none."""
+    return parse_instant(spec.schedule, spec.timezone) if is_instant(spec.schedule) and spec.schedule else 0
+
+
 def find_next_instant(schedule: str, timezone: str, after: datetime) -> datetime:
     """Return the first instant of `schedule` after `after`, in UTC.
 
@@ -106,6 +128,8 @@ def compute_start_delay(spec: TaskSpec, task: object, seconds: ForecastRange | N
 def find_first_start(spec: TaskSpec, now: datetime) -> datetime:
     """Return when a task first runs if it is submitted now."""
     assert spec.schedule is not None
+    if is_instant(spec.schedule):
+        return max(now, datetime.fromtimestamp(find_start_ms(spec) / 1000, UTC))
     delay = timedelta(seconds=compute_start_delay(spec, None))
     return find_next_instant(spec.schedule, spec.timezone, now - delay) + delay
 

@@ -18,7 +18,6 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.faults import Fault
-from collect_node.schema.spec import MANUAL
 from node.core.protocol.jobs import (
     CONCURRENCY_HINT,
     DoneReport,
@@ -166,7 +165,7 @@ class TargetShard:
     def _measure_time_to_next_run(self) -> float:
         """Return seconds; infinity without a schedule."""
         spec = self._plugins.facts.spec
-        if not spec.schedule or spec.schedule == MANUAL:
+        if spec.schedule is None or not spec.is_periodic:
             return math.inf
         due = find_next_instant(spec.schedule, spec.timezone, datetime.fromtimestamp(self._job.load_ms / 1000, UTC))
         return due.timestamp() - self._plugins.process_host.clock()

@@ -21,4 +21,5 @@ NEW_FEATURES = [
     NewFeature("/data_timezone", {"data_timezone": "Asia/Shanghai"}),
     NewFeature("/expect/hold_deletes_percent", {"expect": {"hold_deletes_percent": 90}}),
     NewFeature("/batch", {"batch": "nightly"}),
+    NewFeature("/schedule", {"schedule": "2020-01-01T00:00Z"}),
 ]

@@ -6,7 +6,7 @@ from functools import partial
 from typing import NamedTuple
 
 from collect_node.plurals import format_count
-from collect_node.schema.spec import MANUAL, TaskSpec
+from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Anomaly, ForecastRange
 from node.core.forecast.baseline import Baseline, Season
 from node.core.forecast.prediction import MovingAverage
@@ -243,7 +243,7 @@ class PastRuns:
 
 def _has_seasons(spec: TaskSpec) -> bool:
     """Check whether the task runs at most once a minute and at least once a week."""
-    if spec.schedule is None or spec.schedule == MANUAL:
+    if spec.schedule is None or not spec.is_periodic:
         return False
     first = find_next_instant(spec.schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))
     return dt.timedelta(minutes=1) <= find_next_instant(spec.schedule, "UTC", first) - first <= dt.timedelta(days=7)

@@ -38,7 +38,7 @@ def may_have_begun_unrecorded(task: LiveTask, request: RunRequest, *, adopted_ms
     if request.run == FIRST_RUN:
         submitted = decode_spec(task.effective.submitted)
         # A task that was submitted with `schedule` or `after` did not start the run of its submit.
-        return submitted.schedule is None and not submitted.after
+        return not submitted.is_recurring
     if request.kind != "schedule":
         return request.revision < task.effective.revision
     edits = (fact for fact in task.facts.commands if fact.kind == ReplaceSpec.kind)

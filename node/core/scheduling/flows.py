@@ -127,4 +127,4 @@ class Flows:
         spec = needs.spec
         texts = [value for table in (spec.source, *spec.sink) for value in table.values() if isinstance(value, str)]
         servers = frozenset(match[0] for match in map(_SERVER.match, texts) if match)
-        return needs.plugins, needs.secrets, servers, repr(needs.placement), spec.schedule is None, item.is_urgent
+        return needs.plugins, needs.secrets, servers, repr(needs.placement), spec.is_periodic, item.is_urgent

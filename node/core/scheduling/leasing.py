@@ -113,8 +113,8 @@ class Leasing:
         """Return the run that can start now, or None.
 
         A run starts from the cursor or the coverage that all earlier runs have left. So this node must first have
-        caught up with the other replicas. A task that pauses starts only on the side of a partition that has the
-        majority.
+        caught up with the other replicas. A deferred run needs that too: another steward may have done it meanwhile.
+        A task that pauses starts only on the side of a partition that has the majority.
         """
         request = self.scheduler.find_next_run(task)
         if request is not None and not self._is_caught_up_for_task(task):
@@ -126,7 +126,8 @@ class Leasing:
     def _is_caught_up_for_task(self, task: LiveTask) -> bool:
         if task.needs_quorum and not self._can_start_in_slot(task.id.slot):
             return False
-        if task.effective.spec.mode == "full" and not task.effective.spec.after:
+        spec = task.effective.spec
+        if spec.mode == "full" and not (spec.after or spec.is_deferred):
             return True  # such a run does not start from anything that earlier runs have left
         owners = self.scheduler.ownership.placement.get_replicas(task.id.slot)
         others = self.scheduler.ownership.get_live_nodes().intersection(owners) - {self.scheduler.me}

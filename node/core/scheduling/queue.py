@@ -12,6 +12,7 @@ done. With the first unusual event (a user's request, a failure, a dead letter) 
 `task.LiveTask`.
 """
 
+import heapq
 import itertools
 import math
 from array import array
@@ -28,6 +29,7 @@ from gossip.identity import NodeId
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.rate_queues import KeyedItem, RateQueues
+from node.spec.schedule import find_start_ms
 from state.facts import BoundNames, Fields, FindingGroup, OutcomeGroup, Outcomes
 
 URGENT_LEVEL = 10
@@ -43,6 +45,7 @@ class BacklogItem(KeyedItem, Protocol):
         is_urgent: Whether it goes before the others of its tenant, even beyond the tenant's limit.
         leased_count: How many of its jobs are leased now.
         start_by: The Unix time at which it must start to meet its deadline; infinite without a deadline.
+        held_until_ms: The Unix time in milliseconds before which it is not queued, or 0.
 
     """
 
@@ -54,6 +57,8 @@ class BacklogItem(KeyedItem, Protocol):
     def is_urgent(self) -> bool: ...
     @property
     def start_by(self) -> float: ...
+    @property
+    def held_until_ms(self) -> int: ...
     @property
     def leased_count(self) -> int: ...
 
@@ -128,6 +133,12 @@ class Backlog:
         self.lease_listeners: list[Callable[[BacklogItem], None]] = []
         self.newly_leased: dict[BacklogItem, None] = {}
         """Likewise, the items that have got a lease."""
+        self.held: set[BacklogItem] = set()
+        """The items that were pushed before their `held_until_ms`. They do not count as `queued`."""
+        self._release_times: list[tuple[int, int, BacklogItem]] = []
+        """A heap with an entry for each held item, and for some that were removed."""
+        self._serials = itertools.count()
+        self._wall_ms = 0
 
     @property
     def has_waiting(self) -> bool:
@@ -183,8 +194,26 @@ class Backlog:
         """Check whether the item is queued and not parked, and the limit of its tenant allows a job."""
         return id(item) in self._positions and (item.is_urgent or self.get_capacity(item.tenant) > 0)
 
+    def release_held_items(self, wall_ms: int) -> None:
+        """Queue the items whose start time has come."""
+        self._wall_ms = wall_ms
+        while self._release_times and self._release_times[0][0] <= wall_ms:
+            _, _, item = heapq.heappop(self._release_times)
+            if item in self.held:
+                self.held.remove(item)
+                self.push(item)
+
+    def _hold_item(self, item: BacklogItem) -> None:
+        if item not in self.held:
+            self.held.add(item)
+            heapq.heappush(self._release_times, (item.held_until_ms, next(self._serials), item))
+
     def push(self, item: BacklogItem) -> None:
-        if not (item.queued or self.rate_queues.hold_item(item)):
+        if item.queued:
+            return
+        if item.held_until_ms > self._wall_ms:
+            self._hold_item(item)
+        elif not self.rate_queues.hold_item(item):
             self._add_to_lane(item)
 
     def _add_to_lane(self, item: BacklogItem) -> None:
@@ -216,6 +245,7 @@ class Backlog:
 
     def remove(self, item: BacklogItem) -> None:
         """Remove the item, wherever it waits. Push it again to queue it by its current priority."""
+        self.held.discard(item)
         if id(item) in self._positions:
             self._remove_from_lane(item)
         elif item.queued:
@@ -312,6 +342,10 @@ class BulkGroup:
         self._findings: dict[bytes, tuple[BitMap, Fields, BoundNames | None]] = {}
         """What the tasks in `outcomes` have found, by its encoding."""
         self.queued = False
+
+    @property
+    def held_until_ms(self) -> int:
+        return find_start_ms(self.spec)
 
     @property
     def leased_count(self) -> int:

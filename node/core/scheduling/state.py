@@ -165,7 +165,7 @@ class SchedulerState:
         if (task.id.slot, task.id.submission) in self.unsaved or task.run is not None or task.has_unrecorded_end:
             return None
         request = task.find_next_request() if self.can_run_in_region(task) else None
-        if request is None or task.is_awaiting_command(request):
+        if request is None or task.is_awaiting_command(request) or task.awaits_start_time(request, self.wall_ms):
             return None
         if task.desired.paused and not task.is_cancelled(request):
             return None

@@ -236,6 +236,7 @@ class Steward:
     def tick(self) -> None:
         scheduler = self.scheduler
         self._adopt_budget = MAX_ADOPTED_PER_TICK
+        scheduler.backlog.release_held_items(scheduler.wall_ms)
         if scheduler.now >= self._next_unpark:
             self._next_unpark = scheduler.now + UNPARK_INTERVAL
             self.leasing.update_slot_leases()
@@ -527,7 +528,8 @@ class Steward:
         self.results.finish_run_if_complete(task)
         self._renew_upstream(task)
 
-        if task.scheduled:  # even during a run: runs that fall due are skipped or queued
+        # The schedule is checked even during a run: runs that fall due are skipped or queued.
+        if task.scheduled or self.scheduler.wall_ms < task.start_ms:
             self.scheduler.schedule_wakeup(task, self.scheduler.now + task.seconds_until_check(self.scheduler.wall_ms))
         if task.run is not None:
             self._queue_task(task)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 
 from collect_node.plugin import ordering
-from collect_node.schema.spec import MANUAL, NO_SOURCE, Limits, TaskSpec
+from collect_node.schema.spec import NO_SOURCE, Limits, TaskSpec
 from gossip.identity import NodeId
 from node.core.forecast.past_runs import PastRuns
 from node.core.protocol.jobs import JobKey
@@ -28,7 +28,13 @@ from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute
 from node.spec.connections import list_connection_keys
 from node.spec.effective import EffectiveSpec, get_placement, get_program_name, has_placed_sides
 from node.spec.functions import list_function_offers
-from node.spec.schedule import compute_start_delay, find_next_instant, format_instant_after, format_run_instant
+from node.spec.schedule import (
+    compute_start_delay,
+    find_next_instant,
+    find_start_ms,
+    format_instant_after,
+    format_run_instant,
+)
 from node.spec.stream_sources import list_stream_options
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import MARK
@@ -68,6 +74,9 @@ _NO_FACTS = TaskFacts()
 @dataclass(slots=True, eq=False, repr=False)
 class LiveTask:
     """A task in the memory of its steward; a `BacklogItem`."""
+
+    held_until_ms = 0
+    """A live task is queued only after its run has started; see `awaits_start_time`."""
 
     id: TaskId
     submission: SubmissionFacts
@@ -168,7 +177,7 @@ class LiveTask:
 
     def get_node_speeds(self, shard: LiveShard) -> NodeSpeeds | None:
         """Return the speeds, or None if they do not decide where the shard runs: files and tables need all CPUs."""
-        if self.effective.spec.schedule is None or self.run is None or not (self.run.solo or shard.plan.affinity):
+        if not self.effective.starts_itself or self.run is None or not (self.run.solo or shard.plan.affinity):
             return None
         self._speeds = self._speeds or NodeSpeeds()
         return self._speeds
@@ -239,7 +248,7 @@ class LiveTask:
     def scheduled(self) -> bool:
         """Whether the schedule is in force in this mesh."""
         spec = self.effective.spec
-        return spec.schedule not in (None, MANUAL) and spec.sites is None and self.recurring
+        return spec.is_periodic and spec.sites is None and self.recurring
 
     @property
     def recurring(self) -> bool:
@@ -334,6 +343,8 @@ class LiveTask:
         is_outdated = self.desired.spec is not None and self.facts.runs and FIRST_RUN not in self.facts.runs
         first = [] if self.effective.starts_itself or is_outdated else [merge.build_first_request(self.submission)]
         requested = [*first, *self.desired.requests]
+        if start_ms := self.start_ms:  # a deadline counts from the time at which the run is due
+            requested = [replace(request, at_ms=max(request.at_ms, start_ms)) for request in requested]
         if not self.due_times and self.id.task_index not in self.submission.tasks:
             return requested  # the task has no facts and nothing is due
 
@@ -376,6 +387,18 @@ class LiveTask:
             command.at_ms > request.at_ms if command.kind in ("cancel", "delete") else command.run == request.run
             for command in self.facts.commands
         )
+
+    @property
+    def start_ms(self) -> int:
+        """The time before which no run starts, if `schedule` is one instant; otherwise 0."""
+        return find_start_ms(self.effective.spec)
+
+    def awaits_start_time(self, request: RunRequest, wall_ms: int) -> bool:
+        return wall_ms < self.start_ms and self._can_defer_run(request)
+
+    def _can_defer_run(self, request: RunRequest) -> bool:
+        """Check whether the run has not begun under any steward. A cancelled one is started only to record its end."""
+        return self.run is None and self._get_run_state(request.run) is None and not self.is_cancelled(request)
 
     def _derive_run_id(self, ms: int) -> str:
         """Return the id of the run for this instant. Run ids sort by age, and summaries rely on that.
@@ -563,7 +586,8 @@ class LiveTask:
 
     def seconds_until_check(self, wall_ms: int) -> float:
         """Return the seconds until the steward must look at the schedule again."""
-        return min(60.0, (self.find_next_start_time(wall_ms) - wall_ms) / 1000)
+        due_ms = self.start_ms or self.find_next_start_time(wall_ms)
+        return min(60.0, (due_ms - wall_ms) / 1000)
 
 
 def derive_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:

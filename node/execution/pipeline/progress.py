@@ -74,7 +74,7 @@ class ShardProgress:
         self._spent = dict.fromkeys(STAGES, 0.0)
 
         self._live = JobCounts()
-        self._recurring = bool(plugins.facts.spec.name or plugins.facts.spec.schedule)
+        self._recurring = bool(plugins.facts.spec.name or plugins.facts.spec.is_recurring)
         self._streams: dict[str, StreamProfile] = {}
         self.first_fields: list[str] = []
         """The fields of the first batch that had no value for the cursor."""

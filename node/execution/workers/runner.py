@@ -312,7 +312,7 @@ class Runner:
             else:
                 entry.pooled = True
                 self._pool.submit_job(job, timeout=_compute_hard_timeout(plugins.facts), scopes=scopes)
-                if plugins.facts.spec.schedule is not None:
+                if plugins.facts.spec.is_recurring:
                     self._pool.keep_warm_worker(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
             self._on_job_report(build_refusal_report(job, error))

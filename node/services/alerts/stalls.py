@@ -118,7 +118,7 @@ class StallDetector:
         elif group.leased:
             self._busy_at = now
 
-        if group.is_paused or not group.pending:
+        if group.is_paused or not group.pending or group in self._core.scheduler.backlog.held:
             return
         ledger = self._core.replicator.ensure_ledger(group.slot)
         first = group.pending[0]
@@ -138,6 +138,8 @@ class StallDetector:
         run = task.run
         if run is None and task.recurring and not task.due_times:
             return None  # its next run is not due yet
+        if run is None and self._core.scheduler.wall_ms < task.start_ms:
+            return None
         # `loaded`: the rows are in the sinks, and only the task's `steps` remain.
         if run is not None and run.loaded and run.list_leased_shards() and not run.step.error:
             return None  # each step has its own timeout

@@ -9,7 +9,7 @@ from msgspec import UNSET
 
 from collect_node.plugin import Source, ordering
 from collect_node.schema.batches import is_generated_batch
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import TaskSpec, is_instant
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
 from node.problems import build_refusal
@@ -104,6 +104,8 @@ def replace_spec(
     # After a move, it would continue at its positions in other files.
     if moves or captures_changes(reader, registry) or not list_function_offers(before) <= list_function_offers(spec):
         commands += restart_open_run(reader, StartRun(name_run("run", reader, run_key)))
+    if rescheduled and is_instant(spec.schedule) and commands == [edit] and _lacks_waiting_run(reader):
+        commands.append(StartRun(name_run("run", reader, run_key)))
     return commands
 
 
@@ -115,6 +117,13 @@ def _check_batch_is_kept(reader: TaskReader, spec: TaskSpec) -> None:
     if batch and not is_generated_batch(batch) and (pointer := find_recurring_key(spec)):
         detail = f"with {pointer}, the task would never end, and neither would its batch {batch}"
         raise build_refusal(409, "identity", f"{detail}; submit another task instead")
+
+
+def _lacks_waiting_run(reader: TaskReader) -> bool:
+    """Check whether a new start time needs a new run, because none would wait for it. A cancel stays in force."""
+    if reader.live_task.recurring:
+        return bool(reader.facts.runs)  # otherwise the run of the submit is still to do
+    return reader.get_state()[0] not in ("pending", "paused", "cancelled")
 
 
 def should_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) -> bool:

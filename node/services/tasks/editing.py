@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from collect_node.plugin import Source
-from collect_node.schema.spec import MANUAL, NewTask, TaskSpec
+from collect_node.schema.spec import NewTask, TaskSpec, is_instant
 from collect_node.schema.tasks import TERMINAL, EditPlan, Task
 from node.api.context import Caller
 from node.api.request import decode_task, read_body
@@ -34,6 +34,7 @@ from node.spec.credentials import list_credential_warnings
 from node.spec.effective import decode_spec
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.problems import diff_specs
+from node.spec.schedule import find_start_ms
 from node.spec.stream_patterns import is_stream_pattern
 from plugins.registry import Registry
 
@@ -125,15 +126,18 @@ class TaskEdits:
     def _describe_timing(self, task: Task, before: TaskSpec, after: TaskSpec) -> Iterator[str]:
         """Say when the change takes effect."""
         captures_changes = (self.registry.find_source(before.source["plugin"]) or Source).captures_changes
+        has_new_start = is_instant(after.schedule) and find_start_ms(after) != find_start_ms(before)
         if task.state == "paused":
             yield "the task is paused, and stays so until you resume it"
+        elif has_new_start and task.state != "cancelled":
+            yield f"the task runs once at {after.schedule}"
         elif task.state == "running" and captures_changes:
             yield "a new run begins at once, with the new definition"
         elif task.state == "running":
             yield "the run in progress continues with the old definition; the change applies from the next run"
-        elif task.state == "cancelled" or (task.state in TERMINAL and not (after.schedule or after.after)):
+        elif task.state == "cancelled" or (task.state in TERMINAL and not after.is_recurring):
             yield "the task does not run by itself; the change applies when you run it again"
         else:
             yield "the change applies from the next run"
-        if before.schedule not in (None, MANUAL) and after.schedule in (None, MANUAL):
+        if before.is_periodic and not after.is_periodic:
             yield "the task no longer runs on a schedule"

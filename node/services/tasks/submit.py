@@ -710,7 +710,12 @@ def build_name_taken_error(name: str, *, several: bool) -> Refused:
 
 
 def needs_no_run(spec: TaskSpec, state: str, *, force: bool) -> bool:
-    """Check whether a resubmitted task needs no new run, because it collects new data automatically."""
+    """Check whether a resubmitted task needs no new run, because it collects new data automatically.
+
+    Neither does a deferred task that still waits for its run.
+    """
+    if spec.is_deferred and state in ("pending", "paused") and not force:
+        return True
     return spec.mode == "incremental" and not force and state not in TERMINAL
 
 

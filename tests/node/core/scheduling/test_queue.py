@@ -12,6 +12,7 @@ from tests.node.core.harness import CoreHarness, make_spec
 
 
 class FakeWorkItem:
+    held_until_ms = 0
     start_by = float("inf")
     admission_limits = None
     pending_count = 1
