@@ -111,6 +111,7 @@ class SubmitTaskFile(Call[list[str]], name="create"):
 
     task: Any
     key: str | None
+    message_id: str = ""
 
 
 class ListAssignedTasks(Call[list[tuple[Task, ErrorEntry | None]]], name="assigned-list"):

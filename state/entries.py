@@ -124,6 +124,7 @@ class SubmissionFacts:
     roots: dict[str, str] = field(default_factory=dict)
     checkpoint_key: str = ""
     batch: str = ""
+    message_id: str = ""
     count: int = 0
     created_ms: int = 1 << 62
     duplicate_created_ms: tuple[int, ...] = ()
@@ -168,6 +169,7 @@ class SubmissionFacts:
             self.roots = part.roots
             self.content = part.content
             self.batch = part.batch
+            self.message_id = part.message_id
         if part.created_ms != known_ms:
             self.duplicate_created_ms = tuple(sorted({*self.duplicate_created_ms, max(known_ms, part.created_ms)}))
 

@@ -74,6 +74,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
         Tasks without a name or a transform, which may be millions, have none; see `ReplaceSpec`. Neither has a task
         of version 3.0.0.
     batch: the batch to which all tasks of the submission belong; "" if none.
+    message_id: that of the RabbitMQ message that has submitted the task.
     """
 
     tenant: str
@@ -88,6 +89,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     roots: dict[str, str] = {}
     checkpoint_key: str = ""
     batch: str = ""
+    message_id: str = ""
 
 
 class CommandFact(Fact, frozen=True, array_like=True):

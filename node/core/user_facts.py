@@ -30,7 +30,7 @@ TIMESTAMP_LENGTH = len("20130101T000000Z")
 class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """Where a submit is stored from. `node`, `roots`: the `Home` of its tasks. `writer`: that of the replica.
 
-    `checkpoint_key`, `batch`: see `SubmitPart`.
+    `checkpoint_key`, `batch`, `message_id`: see `SubmitPart`.
     """
 
     node: str
@@ -39,6 +39,7 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     slots: int = SLOTS
     checkpoint_key: str = ""
     batch: str = ""
+    message_id: str = ""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,6 +92,7 @@ def build_submit_facts(
             roots=dict(origin.roots),
             checkpoint_key=origin.checkpoint_key,
             batch=origin.batch,
+            message_id=origin.message_id,
         )
         facts.append((submission.id, model.make_fact_key("b", submission.id, start, origin.writer), part))
         start += len(specs)

@@ -6,12 +6,40 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from typing import Any
 
+from pyroaring import BitMap
+
+from sharding.ids import format_task_ids, parse_task_id
+
 MAX_BUFFERED_EVENTS = 10_000
 """Events kept for listeners that reconnect. Each costs about 300 bytes."""
 MAX_LISTENER_BACKLOG = 2_000
 """How many events a slow listener may lag behind. Beyond that it gets a reset, as after a gap."""
 
 StreamEvent = tuple[int, str, dict[str, Any]]
+_FIELDS_OF_MANY_TASKS = ("first", "tasks", "indices")
+
+
+def expand_task_ids(data: dict[str, Any]) -> dict[str, Any]:
+    """Return the data of an event as users get it. An event for many tasks has their `ids` in place of a bitmap.
+
+    They belong to one submission, so there are at most `GROUP_LINES`.
+    """
+    first = parse_task_id(data["first"]) if "indices" in data else None
+    if first is None:
+        return data
+    ids = format_task_ids(first.slot, first.submission, BitMap.deserialize(bytes.fromhex(data["indices"])))
+    return {name: value for name, value in data.items() if name != "indices"} | {"ids": ids}
+
+
+def _select_task_event(event: StreamEvent, task: str) -> StreamEvent | None:
+    """Return the event for a listener to one task; None if it concerns only other tasks."""
+    number, kind, data = event
+    if kind == "reset" or data.get("task") == task:
+        return event
+    if task not in expand_task_ids(data).get("ids", ()):
+        return None
+    shared = {name: value for name, value in data.items() if name not in _FIELDS_OF_MANY_TASKS}
+    return number, "task", {"task": task, **shared}
 
 
 class EventStream:
@@ -50,8 +78,10 @@ class EventStream:
             yield None
             while True:
                 event = missed.popleft() if missed else await queue.get()
-                if task is None or event[1] == "reset" or event[2].get("task") == task:
+                if task is None:
                     yield event
+                elif selected := _select_task_event(event, task):
+                    yield selected
         finally:
             self._listeners.discard(queue)
 

@@ -28,7 +28,7 @@ from node.api.signature import Param
 from node.calls import Call, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer, Rpc
-from node.runtime.events import EventStream, StreamEvent
+from node.runtime.events import EventStream, StreamEvent, expand_task_ids
 from node.service import Service, ServiceHost
 from plugins.shared.concurrency import cancel_and_wait
 
@@ -214,7 +214,7 @@ class EventService(Service):
         """Stream the changes of nodes and tasks as server-sent events.
 
         By default a node reports the tasks that it schedules (`steward` of a task). The kinds of events are `task` (its
-        `state`), `batch` (when more than 16 small tasks end together: their count and the first), `member`, `settings`,
+        `state`), `batch` (when 17 to 500 small tasks end together: their `ids` and `state`), `member`, `settings`,
         `settings-conflict` and `reset`.
 
         Args:
@@ -277,4 +277,4 @@ def _parse_event_id(epoch: str, event_id: str) -> int | None:
 
 
 def _encode_event(epoch: str, number: int, kind: str, data: dict[str, Any]) -> bytes:
-    return encode_event(f"{epoch}.{number}", kind, data)
+    return encode_event(f"{epoch}.{number}", kind, expand_task_ids(data))

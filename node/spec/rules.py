@@ -42,12 +42,7 @@ MIN_PAUSE_REPLICAS = 3
 
 def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
     """Check everything except plugins."""
-    if spec.schedule == MANUAL:
-        _check_manual_schedule(spec, problems)
-    if is_instant(spec.schedule):
-        _check_start_time(spec, context(), problems)
-    elif spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
-        _check_schedule(spec, problems)
+    _check_timing(spec, context, problems)
     if spec.data_timezone is not None:
         _check_data_timezone(spec.data_timezone, context(), problems)
     if spec.batch is not None:
@@ -116,6 +111,16 @@ def _check_deletes(spec: TaskSpec, context: Callable[[], SpecContext], problems:
         require_upgraded_mesh("a limit for deletes", pointer, context(), problems)  # version 3.2.0 cannot decode it
         if spec.sites is not None:
             problems.add(pointer, "has no effect on a task with 'sites', which compares no keys", remedy="remove it")
+
+
+def _check_timing(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
+    """Check the keys that say when the task runs."""
+    if spec.schedule == MANUAL:
+        _check_manual_schedule(spec, problems)
+    if is_instant(spec.schedule):
+        _check_start_time(spec, context(), problems)
+    elif spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
+        _check_schedule(spec, problems)
 
 
 def _check_manual_schedule(spec: TaskSpec, problems: SpecProblems) -> None:

@@ -711,7 +711,7 @@ class ResultRecorder:
                 continue
             del self._bulk_dirty[submission_key]
             for group in groups:
-                self.scheduler.emit_bulk_notice(group)
+                self.scheduler.emit_bulk_notice(slot, submission, group.collect_unrecorded_indices(), "succeeded")
                 self.counters.add_bulk(group)
                 if (outcomes := group.take_outcomes(self.scheduler.wall_ms)) is not None:
                     key = model.make_fact_key("o", submission, self.scheduler.writer, self.scheduler.next_serial())

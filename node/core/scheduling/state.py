@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count
 from types import MappingProxyType
 
+from pyroaring import BitMap
+
 from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
@@ -13,9 +15,10 @@ from node.core.protocol.effects import Effect, Notice
 from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask, LiveTaskIndex, TaskKey
-from sharding.ids import TaskId
+from sharding.ids import TaskId, format_task_ids
 from sharding.ownership import Ownership, Token, next_token
 from state import facts as model
+from state.entries import SubmissionFacts
 from state.facts import FIRST_RUN, CommandFact, Fact
 from state.merge import DesiredState, RunRequest, merge_commands
 from state.replication.lag import CatchUpTracker
@@ -26,7 +29,7 @@ KEEP_RUNS = 200
 MAX_DECODED_SUBMISSIONS = 64
 """Waiting submissions whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
 MAX_SINGLE_NOTICES = 16
-"""If more small tasks than this end together, one notice gives their number, instead of one notice for each."""
+"""If more small tasks than this end together, one notice lists them all, instead of one notice for each."""
 
 
 class SchedulerState:
@@ -258,28 +261,31 @@ class SchedulerState:
 
     def emit_notice(self, task: LiveTask, state: str, *, fault: Fault | None = None, **data: object) -> None:
         """Report a task's new state as an event. `fault`: of the error in `data`; the event names its host."""
-        fields = {"task": str(task.id), "tenant": task.tenant, "name": task.submission.name, "state": state, **data}
+        fields = {"task": str(task.id), **_identify_tasks(task.submission, data.get("run")), "state": state, **data}
         if fault and fault.host:
             fields["host"] = fault.host
         self.effects.append(Notice("task", fields))
 
-    def emit_bulk_notice(self, group: BulkGroup) -> None:
-        """Report the bulk tasks that have succeeded: a few one by one, many as a number."""
-        ended = group.collect_unrecorded_indices()
-        submission = self.replicator.ensure_ledger(group.slot).submissions.get(group.submission)
-        fields: dict[str, object] = {
-            "tenant": group.tenant,
-            "name": submission.name if submission else None,
-            "state": "succeeded",
-            "run": FIRST_RUN,
-        }
+    def emit_bulk_notice(self, slot: int, name: str, ended: BitMap, state: str) -> None:
+        """Report that these bulk tasks of a submission have ended: a few one by one, many in one event.
+
+        That event has their `indices` as a bitmap, which `expand_task_ids` turns into ids only if somebody listens.
+        """
+        submission = self.replicator.ensure_ledger(slot).submissions.get(name)
+        if submission is None or not ended:
+            return
+
+        fields = {**_identify_tasks(submission, FIRST_RUN), "state": state, "run": FIRST_RUN}
         if len(ended) <= MAX_SINGLE_NOTICES:
-            for index in ended:
-                task = str(TaskId(group.slot, group.submission, index))
+            for task in format_task_ids(slot, name, ended):
                 self.effects.append(Notice("task", {"task": task, **fields}))
         else:
-            first = str(TaskId(group.slot, group.submission, ended[0]))
-            self.effects.append(Notice("batch", {"first": first, "tasks": len(ended), **fields}))
+            tasks = {
+                "first": str(TaskId(slot, name, ended[0])),
+                "tasks": len(ended),
+                "indices": ended.serialize().hex(),
+            }
+            self.effects.append(Notice("batch", tasks | fields))
 
     def find_bulk_group(self, task: TaskId) -> BulkGroup | None:
         """Return the bulk group in which the task is leased, if any."""
@@ -287,3 +293,14 @@ class SchedulerState:
             if task.task_index in group.leased:
                 return group
         return None
+
+
+def _identify_tasks(submission: SubmissionFacts, run: object) -> dict[str, object]:
+    """Return the fields by which the receiver of an event recognises the tasks of a submission."""
+    fields: dict[str, object] = {"tenant": submission.tenant, "name": submission.name}
+    if submission.batch:
+        fields["batch"] = submission.batch
+    # Another message may have started a later run of a named task.
+    if submission.message_id and (submission.name is None or run == FIRST_RUN):
+        fields["message_id"] = submission.message_id
+    return fields

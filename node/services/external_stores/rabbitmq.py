@@ -24,7 +24,7 @@ from node.calls import SubmitTaskFile
 from node.config.stores import StoreConfig
 from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import run_concurrently
-from node.runtime.events import StreamEvent
+from node.runtime.events import StreamEvent, expand_task_ids
 from node.service import ServiceHost
 from node.spec.check import parse_json
 from node.spec.toml import parse_toml
@@ -88,8 +88,10 @@ class Broker:
         while True:
             message = await arrived.get()
             assert message.delivery_tag is not None
+            message_id = message.header.properties.message_id or ""
             try:
-                await self._host.rpc.call_local(SubmitTaskFile(_parse_task(message), _derive_idempotency_key(message)))
+                submit = SubmitTaskFile(_parse_task(message), _derive_idempotency_key(message_id), message_id)
+                await self._host.rpc.call_local(submit)
             except Refused as refused:
                 if _should_requeue_message(refused):
                     await asyncio.sleep(REQUEUE_DELAY)
@@ -112,7 +114,7 @@ class Broker:
         core = self._host.core
         name = f"{core.me}-{core.boot}-{number}"
         await channel.basic_publish(
-            msgspec.json.encode({"id": name, "kind": kind, "data": data}),
+            msgspec.json.encode({"id": name, "kind": kind, "data": expand_task_ids(data)}),
             exchange=EVENTS,
             routing_key=f"{kind}.{data['state']}" if "state" in data else kind,
             properties=Basic.Properties(content_type=JSON, delivery_mode=PERSISTENT, message_id=name),
@@ -157,9 +159,8 @@ def _parse_task(message: DeliveredMessage) -> Any:
         raise build_refusal(400, "malformed", f"the message is {error}") from None
 
 
-def _derive_idempotency_key(message: DeliveredMessage) -> str:
-    name = message.header.properties.message_id
-    return hashlib.blake2b(name.encode(), digest_size=16).hexdigest() if name else uuid.uuid4().hex
+def _derive_idempotency_key(message_id: str) -> str:
+    return hashlib.blake2b(message_id.encode(), digest_size=16).hexdigest() if message_id else uuid.uuid4().hex
 
 
 async def _publish_refusal(channel: AbstractChannel, message: DeliveredMessage, problem: Problem) -> None:

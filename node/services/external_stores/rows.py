@@ -18,6 +18,8 @@ COLUMNS = {
         **dict.fromkeys(("reason", "schedule"), "text"),
         **dict.fromkeys(("priority", "revision"), "integer"),
         **dict.fromkeys(("created_at", "updated_at"), "timestamp"),
+        "batch": "name",
+        "label": "text",
     },
     RUNS: {
         **_COMMON_COLUMNS,
@@ -36,7 +38,7 @@ COLUMNS = {
 }
 """Table -> column -> its kind, as in `plugins.sql.database.Database.types`."""
 COMPARED_COLUMNS = {
-    TASKS: ("state", "revision"),
+    TASKS: ("state", "revision", "batch", "label"),
     RUNS: ("state", "records_read", "records_written", "records_dead", "bytes"),
     LETTERS: ("attempts",),
 }
@@ -66,7 +68,7 @@ class MirrorStore(Protocol):
     tables: Sequence[str]
 
     async def open(self) -> None:
-        """Connect, and create the tables that are missing."""
+        """Connect, and create the tables and columns that are missing."""
 
     async def read(self, table: str, tasks: Sequence[str], columns: Sequence[str]) -> Sequence[Values]:
         """Read these columns of all rows of the tasks."""
@@ -94,6 +96,7 @@ def build_rows(reader: TaskReader, version: int, tables: Sequence[str]) -> Itera
         state="deleted" if reader.desired.deleted else task.state,
         source=task.spec.get("source", {}).get("plugin"),
         schedule=task.spec.get("schedule"),
+        label=task.label or None,
     )
     for run in reader.list_runs():
         counts = {f"records_{what}": getattr(run.records, what) for what in ("read", "written", "skipped", "dead")}
@@ -123,6 +126,6 @@ def describe_row_difference(row: MirrorRow, stored_row: Values | None) -> str:
         return AHEAD
     compared: Sequence[str] = COMPARED_COLUMNS[row.table]
     if row.values.get("state") in ACTIVE_STATES and stored_row["state"] in ACTIVE_STATES:
-        compared = ("revision",) if row.table == TASKS else ()
+        compared = [name for name in compared if name != "state"] if row.table == TASKS else ()
     unequal = (name for name in compared if stored_row[name] != row.values[name])
     return "; ".join(f"has {name} {stored_row[name]}, not {row.values[name]}" for name in unequal)

@@ -4,6 +4,7 @@
 from collections.abc import Sequence
 from typing import Any, cast
 
+from collect_node.plugin import CollectError, Permanent
 from node.config.stores import StoreConfig
 from node.services.external_stores.rows import COLUMNS, RUNS, TASKS, MirrorRow, Values
 from plugins.sql.database import PLACEHOLDER, TableSchema
@@ -28,7 +29,25 @@ class SqlStore:
                 columns = ", ".join(f"{db.quote_name(name)} {db.types[kind]}" for name, kind in COLUMNS[table].items())
                 keys = "PRIMARY KEY (id), UNIQUE (task, id)"
                 await db.execute(f"CREATE TABLE IF NOT EXISTS {table} ({columns}, {keys}){db.table_options}")
+            for column in COLUMNS[table]:
+                if column not in schema.columns:
+                    schema = await self._add_column(table, column)
             self._schemas[table] = schema
+
+    async def _add_column(self, table: str, column: str) -> TableSchema:
+        """Extend a table that an earlier version has created, and describe it again. Raises CollectError."""
+        db = self._db
+        statement = f"ALTER TABLE {table} ADD COLUMN {db.quote_name(column)} {db.types[COLUMNS[table][column]]}"
+        problem = "the column is still missing"
+        try:
+            await db.execute(statement)
+        except CollectError as error:  # another node may just have added it
+            problem = str(error)
+
+        schema = await db.catalog.describe_table(None, table)
+        if schema is None or column not in schema.columns:
+            raise Permanent(f"cannot add the column {column} to {table}: {problem}; have its owner run `{statement}`")
+        return schema
 
     async def read(self, table: str, tasks: Sequence[str], columns: Sequence[str]) -> Sequence[Values]:
         listed = ", ".join(map(self._db.quote_name, columns))

@@ -34,6 +34,7 @@ class SubmitTerms(NamedTuple):
     force: bool
     confirmed: bool = False
     batch: str = ""
+    message_id: str = ""
 
 
 class StoredTasks(msgspec.Struct):

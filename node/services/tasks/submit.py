@@ -78,6 +78,7 @@ class CreateTasks(Call[StoredTasks], name="submit", kw_only=True):
     each: bool = False
     confirmed: bool = False
     batch: str = ""
+    message_id: str = ""
 
 
 class FindGroupMember(Call[StoredTasks], name="submitted"):
@@ -178,7 +179,7 @@ class TaskSubmits:
     @handles
     async def _submit_task_file(self, call: SubmitTaskFile) -> list[str]:
         specs = await self.check_task_file(call.task)
-        return (await self.submit_tasks(specs, key=call.key, durability=None)).ids
+        return (await self.submit_tasks(specs, key=call.key, durability=None, message_id=call.message_id)).ids
 
     def build_checker(self, own_tenant: str | None = None) -> SpecChecker:
         """Build a checker for what this node and the mesh have now. `own_tenant`: that of the sender's token."""
@@ -271,14 +272,16 @@ class TaskSubmits:
         force: bool = False,
         confirmed: bool = False,
         batch: str = "",
+        message_id: str = "",
     ) -> Submitted:
         """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
         GROUP_LINES without a name. `key`: None if the client has sent none. `batch`: for specs that name none.
-        All specs must name the same batch, or none.
+        All specs must name the same batch, or none. `message_id`: see `SubmitPart`.
         """
         create_tasks = functools.partial(
-            self._create_tasks, specs, key=key, durability=durability, force=force, confirmed=confirmed, batch=batch
-        )
+            self._create_tasks, specs, key=key, durability=durability, force=force, confirmed=confirmed, batch=batch,
+            message_id=message_id,
+        )  # fmt: skip
         if not specs[0].spec.after:
             return await create_tasks()
         async with self.upstream.check_dependencies(specs) as warnings:
@@ -296,6 +299,7 @@ class TaskSubmits:
         force: bool,
         confirmed: bool,
         batch: str,
+        message_id: str,
     ) -> Submitted:
         samples = pick_samples(specs)
         self.require_sent_code(samples)
@@ -312,7 +316,7 @@ class TaskSubmits:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
         terms = SubmitTerms(
             specs[0].tenant, region, tuple(roots.items()), choice.home.node, durability, force, confirmed,
-            batch=specs[0].spec.batch or batch,
+            batch=specs[0].spec.batch or batch, message_id=message_id,
         )  # fmt: skip
         submitted = await self._store_tasks(terms, key, specs, canonical)
         if choice.users:
@@ -375,6 +379,7 @@ class TaskSubmits:
         call = CreateTasks(
             submissions=groups, tenant=terms.tenant, key=key, origin=terms.origin, roots=dict(terms.roots),
             durability=terms.durability, force=terms.force, each=each, confirmed=terms.confirmed, batch=terms.batch,
+            message_id=terms.message_id,
         )  # fmt: skip
         try:
             answer = await self._replicas.write(groups[0].slot, call)
@@ -503,6 +508,7 @@ class TaskCreator:
             checkpoint_key=self._ring.current.derive_checkpoint_key(submission.id) if needs_key else "",
             slots=self._core.config.slots,
             batch=call.batch,
+            message_id=call.message_id,
         )
         now_ms = self._store.read_creation_time(call.tenant)
         return user_facts.build_submit_facts(submission, origin, tenant=call.tenant, key=call.key, now_ms=now_ms)

@@ -1,8 +1,12 @@
 """Tasks whose source has only one shard."""
 
+import contextlib
+
 import pytest
 
 from node.core.scheduling.state import MAX_SINGLE_NOTICES
+from node.runtime.events import EventStream, expand_task_ids
+from state.facts import FIRST_RUN
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.core.scheduling.test_runs import RANGE, finish_run, plan_range_run
 
@@ -47,9 +51,26 @@ def test_bulk_tasks_end_with_one_event_each_or_one_batch_event(
         assert sorted(str(notice.data["task"]) for notice in harness.notices) == sorted(tasks)
     else:
         assert [(notice.data["first"], notice.data["tasks"]) for notice in harness.notices] == [(tasks[0], count)]
+        assert expand_task_ids(harness.notices[0].data)["ids"] == tasks
     harness.notices.clear()
     harness.advance(5.0)
     assert harness.notices == [], "once"
+
+
+async def test_a_listener_to_one_task_learns_that_it_has_ended_in_bulk(harness: CoreHarness) -> None:
+    events = EventStream()
+    for _ in range(2):
+        tasks = harness.submit(*[make_spec("solo")] * (MAX_SINGLE_NOTICES + 1))
+        while jobs := harness.find_jobs("solo"):
+            harness.end_job(jobs[0])
+        harness.advance()
+    for notice in harness.notices:
+        events.publish(notice.kind, notice.data)
+
+    async with contextlib.aclosing(events.listen(after=0, task=tasks[3])) as heard:
+        assert await anext(heard) is None
+        data = {"task": tasks[3], "tenant": "t", "name": None, "state": "succeeded", "run": FIRST_RUN}
+        assert await anext(heard) == (2, "task", data)
 
 
 def test_an_unsharded_source_is_planned_for_a_range_too(harness: CoreHarness) -> None:

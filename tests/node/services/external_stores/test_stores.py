@@ -138,6 +138,58 @@ async def test_a_mirror_catches_up_and_is_verified(store: str, request: pytest.F
         assert [run["records_written"] for run in base.read_table(RUNS)] == [7, 7, 7]
 
 
+@pytest.mark.parametrize("store", ["mysql", "postgresql", "mongodb"])
+async def test_an_older_mirror_gets_batch_and_label(store: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    server = request.getfixturevalue("mariadb" if store == "mysql" else store)
+    base = MongoDatabase(server) if store == "mongodb" else ScratchDatabase(server)
+    source = {"plugin": "http", "url": "https://example.org/größe?page=7"}
+    spec = {**SMALL_TASK, "source": source, "batch": "pages", "schedule": "2999-01-01"}
+
+    def has_both_columns() -> bool:
+        rows = [(row.get("batch"), row.get("label")) for row in base.read_table(TASKS)]
+        return rows == [("pages", "example.org/größe?page=7")]
+
+    async with Relay(base.url) as relay, run_node(tmp_path, "a", None, **{store: relay.url}) as (_, client):
+        assert await verify_stores(client) == []  # the tables exist from here on
+        await client.submit_task(spec)
+        await poll_in_thread(has_both_columns)
+
+        relay.cut()
+        if isinstance(base, ScratchDatabase):
+            await asyncio.to_thread(base.run, f"ALTER TABLE {TASKS} DROP COLUMN batch, DROP COLUMN label")
+        else:
+            set_column(base, TASKS, "label", 0)
+        await client.delete_task((await client.list_tasks()).items[0].id)  # the write notices the outage
+        await wait_for_store_warning(client)
+        relay.open = True
+        await poll_in_thread(has_both_columns)
+        assert await verify_stores(client) == []
+
+
+async def test_a_consumer_learns_each_end_with_its_message_id(rabbitmq: str, tmp_path: Path) -> None:
+    events = ScratchQueue(rabbitmq)
+
+    def list_ends() -> list[dict[str, Any]]:
+        ends = [event["data"] for event in events.peek_messages()]
+        return [end | {"task": task} for end in ends for task in end.get("ids") or [end["task"]]]
+
+    async with events.open_channel() as channel:
+        await channel.queue_declare("collect.tasks", durable=True, arguments={"x-max-length": 100})
+        await channel.exchange_declare("collect.events", exchange_type="topic", durable=True)
+        await channel.queue_bind(events.name, "collect.events", "*.succeeded")
+        async with run_node(tmp_path, "a", rabbitmq=rabbitmq) as (_, client):
+            bulk = await client.submit_bulk(f"{json.dumps(SMALL_TASK)}\n".encode() * 600, batch="bulk")
+            for number in range(20):
+                body = json.dumps({**SMALL_TASK, "batch": "queued", **({"name": "one"} if number == 0 else {})})
+                properties = Basic.Properties(message_id=f"m{number}")
+                await channel.basic_publish(body.encode(), routing_key="collect.tasks", properties=properties)
+            await poll_in_thread(lambda: len(list_ends()) >= 620)
+
+    ends = await asyncio.to_thread(list_ends)
+    assert sorted(end["task"] for end in ends if end["batch"] == "bulk") == sorted(map(str, bulk.ids))
+    assert sorted(end["message_id"] for end in ends if end["batch"] == "queued") == sorted(f"m{n}" for n in range(20))
+
+
 async def test_the_next_steward_writes_what_a_node_left_out(postgresql: str, tmp_path: Path) -> None:
     base = ScratchDatabase(postgresql)
     async with run_node(tmp_path, "a", postgresql=base.url) as (first, client):
