@@ -42,11 +42,17 @@ class Resume(Command, frozen=True):
 
 
 class Cancel(Command, frozen=True):
+    """Cancels a task. `whole_batch`: the request is for all tasks of its batch, so no task runs after that batch."""
+
     kind = "cancel"
+    whole_batch: bool = False
 
 
 class Delete(Command, frozen=True):
+    """Deletes a task. `whole_batch`: as in `Cancel`."""
+
     kind = "delete"
+    whole_batch: bool = False
 
 
 class Undelete(Command, frozen=True):

@@ -125,6 +125,8 @@ class SubmissionFacts:
     checkpoint_key: str = ""
     batch: str = ""
     message_id: str = ""
+    batch_cancelled_ms: int = 0
+    """The time of the last command with `whole_batch`; see `Cancel`."""
     count: int = 0
     created_ms: int = 1 << 62
     duplicate_created_ms: tuple[int, ...] = ()

@@ -86,6 +86,8 @@ class FactIndex:
             if fact.bits:
                 _add_bulk_command(submission, BulkCommand(fact, BitMap.deserialize(fact.bits)))
             submission.command_names.add(parts[2])
+            if fact.arguments.get("whole_batch"):
+                submission.batch_cancelled_ms = max(submission.batch_cancelled_ms, fact.at_ms)
             for index in fact.indices:
                 submission.ensure_task(index).commands.append(fact)
             return

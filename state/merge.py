@@ -88,6 +88,11 @@ class RunRequest(msgspec.Struct, frozen=True):
     reloads_targets: bool = False
     may_take_over: bool = False
 
+    @property
+    def is_from_submit(self) -> bool:
+        """Whether the first or a later submit has asked for the run, or for the run whose place it takes."""
+        return "-submit" in self.run
+
 
 class EditRecord(msgspec.Struct, frozen=True, kw_only=True):
     """One edit of a task's definition.

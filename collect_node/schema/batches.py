@@ -40,6 +40,7 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     - `complete`: false if a part of the mesh has not answered, so that the batch may have more tasks.
     - `records`: the rows that its ended tasks have written.
     - `rate`: the tasks that have recently ended per second, and `eta_s` the seconds that the rest needs at that rate.
+    - `cancelled_at`: when the whole batch was last cancelled or deleted. Cancelling some of its tasks does not count.
     - `failures`: the most common causes first.
     """
 
@@ -54,6 +55,7 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     eta_s: float | None = None
     created_at: str
     finished_at: str | None = None
+    cancelled_at: str | None = None
     failures: list[BatchFailure] = []
 
 

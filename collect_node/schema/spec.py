@@ -496,6 +496,7 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     batch: Annotated[
         Name | None, about("The batch in which the task is counted and steered. It must run only once.", "import-7")
     ] = None
+    after_batch: Annotated[Name | None, about("Run once, when all tasks of this batch have ended.", "import-6")] = None
 
     @property
     def is_periodic(self) -> bool:
@@ -509,8 +510,8 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     @property
     def is_deferred(self) -> bool:
-        """Whether it is a one-off task whose run has to wait for its start time."""
-        return is_instant(self.schedule)
+        """Whether it is a one-off task whose run has to wait for its start time, or for a batch."""
+        return is_instant(self.schedule) or self.after_batch is not None
 
     @property
     def has_only_steps(self) -> bool:

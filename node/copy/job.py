@@ -58,7 +58,7 @@ OPERATIONAL_KEYS = ("steps", "limits", "retry", "targets")
 """The keys of a task that a later call may change without becoming another copy."""
 MESH_KEYS = (
     "schedule", "timezone", "spread", "overlap", "catch_up", "on_partition", "placement", "tenant", "isolated", "after",
-    "project", "batch",
+    "project", "batch", "after_batch",
 )  # fmt: skip
 """The keys of a task file that mean something only in a mesh."""
 SMALL_FILE_BYTES = 1 << 20

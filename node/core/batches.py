@@ -44,6 +44,7 @@ class Tally(msgspec.Struct):
         newest_ms: When the last one was created.
         created_ms: When the first one was created that still has tasks.
         ended_ms: When a task has last ended.
+        cancelled_ms: When the whole batch was last cancelled, or 0.
         recent_ends: Unix second -> tasks that have ended in it. Those before `RATE_WINDOW` may be missing.
         failures: By cause.
         failed_rows: (submission, ended_ms) of archived submissions whose failed tasks are not in `failures` yet.
@@ -55,6 +56,7 @@ class Tally(msgspec.Struct):
     newest_ms: int = 0
     created_ms: int = NEVER
     ended_ms: int = 0
+    cancelled_ms: int = 0
     records: int = 0
     states: dict[str, int] = {}
     recent_ends: dict[int, int] = {}
@@ -85,6 +87,7 @@ class Tally(msgspec.Struct):
         self.newest_ms = max(self.newest_ms, other.newest_ms)
         self.created_ms = min(self.created_ms, other.created_ms)
         self.ended_ms = max(self.ended_ms, other.ended_ms)
+        self.cancelled_ms = max(self.cancelled_ms, other.cancelled_ms)
         self.records += other.records
         self.failed_rows += other.failed_rows
 
@@ -212,6 +215,7 @@ def merge_reports(
         eta_s=round(waiting / rate, 1) if rate and waiting else None,
         created_at=format_timestamp(tally.created_ms if tally.states else now_ms),
         finished_at=format_timestamp(max(tally.ended_ms, tally.created_ms)) if state == "finished" else None,
+        cancelled_at=format_timestamp(tally.cancelled_ms) if tally.cancelled_ms else None,
         failures=[msgspec.structs.replace(each, summary=each.summary[:MAX_SUMMARY_LENGTH]) for each in failures],
     )
 

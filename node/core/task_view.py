@@ -197,7 +197,11 @@ class TaskReader:
         """Say what the run of a deferred task waits for; None if it may start."""
         if self.live_task.awaits_start_time(request, self.wall_ms):
             return f"starts at {format_timestamp(self.live_task.start_ms)}"
-        return None
+        if not self.live_task.awaits_batch(request):
+            return None
+        wait = self.live_task.find_batch_wait(request)  # only the steward has one
+        reason = f"waits for the batch {self.effective.spec.after_batch} to end"
+        return f"{reason}: {wait.progress}" if wait and wait.progress else reason
 
     def _explain_pause(self) -> tuple[str, str]:
         """Return the reason for the pause, and its code."""

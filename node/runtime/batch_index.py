@@ -242,6 +242,7 @@ class BatchIndex:
         tasks = {index: tasks[index] if index in valid else self._read_task(slot, name, index) for index in individual}
 
         tally = Tally(submissions=1, digest=hash_submission_id(name), newest_ms=submission.created_ms)
+        tally.cancelled_ms = submission.batch_cancelled_ms
         recent_ms = scheduler.wall_ms - RATE_WINDOW * 1000
         bulk = submission.present - individual
         states = split_bulk_tasks(self._core, slot, name, submission, bulk)
@@ -426,6 +427,7 @@ class BatchIndex:
 
 def _count_row(row: ArchiveRow) -> Tally:
     tally = Tally(submissions=1, digest=hash_submission_id(row.submission), newest_ms=row.created_ms)
+    tally.cancelled_ms = row.cancelled_ms
     for state, count in row.states.items():
         tally.add_tasks(state, count)
     if tally.states:

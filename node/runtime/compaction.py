@@ -380,7 +380,7 @@ def _build_row(name: str, submission: SubmissionFacts, end: SubmissionEnd, data:
     created_ms = submission.created_ms if submission.batch else 0
     return ArchiveRow(
         name, end.ended_ms, end.lasting, submission.tenant, submission.name, end.states, data,
-        submission.batch, created_ms, end.records,
+        submission.batch, created_ms, end.records, submission.batch_cancelled_ms,
     )  # fmt: skip
 
 

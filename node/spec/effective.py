@@ -106,7 +106,9 @@ def derive_templates(specs: list[bytes]) -> list[bytes]:
 
 def can_queue_in_bulk(spec: TaskSpec) -> bool:
     """Check whether the task has a single run, of which its steward only decides when and where it runs."""
-    if spec.is_recurring or spec.steps or spec.mode != "full" or spec.on_partition != "continue":
+    if spec.is_recurring or spec.after_batch is not None:
+        return False
+    if spec.steps or spec.mode != "full" or spec.on_partition != "continue":
         return False
     if spec.expect != _NO_EXPECTATIONS or spec.errors.max != _DEFAULT_ERRORS.max:
         return False

@@ -122,6 +122,11 @@ def _check_timing(spec: TaskSpec, context: Callable[[], SpecContext], problems: 
     elif spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
 
+    if spec.after_batch is not None:
+        require_upgraded_mesh("a task after a batch", "/after_batch", context(), problems)
+        if spec.is_recurring and (pointer := find_recurring_key(spec)):
+            problems.add(pointer, "cannot be combined with after_batch, which runs the task once", remedy="remove it")
+
 
 def _check_manual_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.after:

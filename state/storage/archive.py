@@ -52,6 +52,7 @@ class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
     data: the facts, see `compress_facts`.
     batch: the batch of its tasks; "" if none.
     created_ms, records: when it was submitted, and the rows that its tasks have written. Set only with `batch`.
+    cancelled_ms: see `SubmissionFacts.batch_cancelled_ms`.
     """
 
     submission: str
@@ -64,6 +65,7 @@ class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
     batch: str = ""
     created_ms: int = 0
     records: int = 0
+    cancelled_ms: int = 0
 
 
 class _BatchedStates(msgspec.Struct, array_like=True):
@@ -77,6 +79,7 @@ class _BatchedStates(msgspec.Struct, array_like=True):
     batch: str
     created_ms: int
     records: int
+    cancelled_ms: int = 0
 
 
 class CorruptData(ValueError):
@@ -237,7 +240,7 @@ class Archive:
         )
 
     def _put_row(self, slot: int, row: ArchiveRow) -> None:
-        batched = _BatchedStates(row.states, row.batch, row.created_ms, row.records)
+        batched = _BatchedStates(row.states, row.batch, row.created_ms, row.records, row.cancelled_ms)
         states = msgspec.msgpack.encode(batched if row.batch else row.states)
         columns = (slot, row.submission, row.ended_ms, int(row.lasting), row.tenant, row.name, states, row.data)
         self._writer.execute(
@@ -378,7 +381,7 @@ def columns_to_row(columns: Sequence[Any]) -> ArchiveRow:
         header = _decode_states(states)
         return ArchiveRow(
             submission, ended_ms, bool(lasting), tenant, name, header.states, bytes(data),
-            header.batch, header.created_ms, header.records,
+            header.batch, header.created_ms, header.records, header.cancelled_ms,
         )  # fmt: skip
     except (msgspec.DecodeError, UnicodeDecodeError, TypeError) as error:
         raise CorruptData(f"not a row of the archive: {error}") from None

@@ -22,4 +22,5 @@ NEW_FEATURES = [
     NewFeature("/expect/hold_deletes_percent", {"expect": {"hold_deletes_percent": 90}}),
     NewFeature("/batch", {"batch": "nightly"}),
     NewFeature("/schedule", {"schedule": "2020-01-01T00:00Z"}),
+    NewFeature("/after_batch", {"after_batch": "nightly"}),
 ]

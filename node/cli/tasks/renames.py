@@ -30,7 +30,7 @@ from plugins.capabilities import DeletesByKey, ListsKeys
 from plugins.registry import Registry
 from plugins.traits import get_traits
 
-_TIMING_KEYS = ("after", "timezone", "spread", "overlap", "catch_up", "diff")
+_TIMING_KEYS = ("after", "after_batch", "timezone", "spread", "overlap", "catch_up", "diff")
 _PLACE_OPTIONS = frozenset({"plugin", "connection", "database", "topic", *DESTINATION_OPTIONS})
 _CODE_POINTERS = ("/source/digest", "/source/code")
 

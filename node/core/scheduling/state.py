@@ -54,7 +54,7 @@ class SchedulerState:
     request_upstream: Callable[[TaskKey], None] | None = None
     """Asks the node to set `LiveTask.upstream` of a task that has begun to wait for its upstream tasks."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 -- one statement for each attribute, and one for its docstring
         self,
         replicator: Replicator,
         ownership: Ownership,
@@ -108,6 +108,8 @@ class SchedulerState:
         self.tasks = LiveTaskIndex()
         self.dependents: set[TaskKey] = set()
         """The live tasks that have `after`, and some that are gone."""
+        self.batch_dependents: set[TaskKey] = set()
+        """Likewise, those that have `after_batch`."""
         self.site_tasks: set[TaskKey] = set()
         """The tasks with `sites` that may have changed. The service that announces them empties it."""
         self.bulk: dict[tuple[int, str], list[BulkGroup]] = {}
@@ -168,7 +170,9 @@ class SchedulerState:
         if (task.id.slot, task.id.submission) in self.unsaved or task.run is not None or task.has_unrecorded_end:
             return None
         request = task.find_next_request() if self.can_run_in_region(task) else None
-        if request is None or task.is_awaiting_command(request) or task.awaits_start_time(request, self.wall_ms):
+        if request is None or task.is_awaiting_command(request):
+            return None
+        if task.awaits_start_time(request, self.wall_ms) or task.awaits_batch(request):
             return None
         if task.desired.paused and not task.is_cancelled(request):
             return None

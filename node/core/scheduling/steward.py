@@ -510,14 +510,7 @@ class Steward:
         if task.id not in self.scheduler.tasks:
             return
 
-        # Register the task with the parts that watch it: for the lease of its slot, its upstream tasks, or its sites.
-        if task.needs_quorum:
-            self.leasing.quorum_tasks.add(task.id)
-        if task.effective.spec.after:
-            self.scheduler.dependents.add(task.id)
-        if task.effective.spec.sites is not None:
-            self.scheduler.site_tasks.add(task.id)
-
+        self._register_task(task)
         run = task.run
         if run is not None and not (self._drop_if_ended(task, run) or self._end_run_if_cancelled(task, run)):
             self._restart_run_if_needed(task, run)
@@ -536,6 +529,18 @@ class Steward:
         elif not (task.recurring or task.has_unrecorded_end) and task.find_next_request() is None:
             self.scheduler.backlog.remove(task)
             self.scheduler.tasks.pop(task.id)
+
+    def _register_task(self, task: LiveTask) -> None:
+        """Register the task with the parts that watch its slot's lease, its upstream tasks, a batch or its sites."""
+        spec = task.effective.spec
+        if task.needs_quorum:
+            self.leasing.quorum_tasks.add(task.id)
+        if spec.after:
+            self.scheduler.dependents.add(task.id)
+        if spec.after_batch is not None:
+            self.scheduler.batch_dependents.add(task.id)
+        if spec.sites is not None:
+            self.scheduler.site_tasks.add(task.id)
 
     def _renew_upstream(self, task: LiveTask) -> None:
         """Forget the state of the upstream tasks during a run or a pause, and ask for it afterwards."""
@@ -605,7 +610,11 @@ class Steward:
         run = self._start_run(task, request, definition)
         if self._end_run_if_cancelled(task, run):
             return
-        if is_replay_outdated(task, run):
+        batch_wait = task.find_batch_wait(request)
+        if batch_wait is not None and batch_wait.cancel_reason:
+            self._cancel_open_shards(run)
+            self.results.finish_run(task, run, "cancelled", error=batch_wait.cancel_reason)
+        elif is_replay_outdated(task, run):
             self.results.finish_run(task, run, "failed", error=OUTDATED_REPLAY)
         else:
             self._restart_run_if_needed(task, run, EDITED_BEFORE_START if is_uncertain else "")

@@ -6,6 +6,7 @@ import heapq
 import math
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -71,6 +72,19 @@ TaskKey = tuple[int, str, int]
 _NO_FACTS = TaskFacts()
 
 
+class BatchWait(NamedTuple):
+    """What the steward has last read about the `batch` for which a `run` waits.
+
+    `progress`: for users. `ended_ms`: when the wait was over, or 0. `cancel_reason`: set if the run must not be done.
+    """
+
+    batch: str
+    run: str
+    progress: str = ""
+    ended_ms: int = 0
+    cancel_reason: str = ""
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class LiveTask:
     """A task in the memory of its steward; a `BacklogItem`."""
@@ -94,6 +108,7 @@ class LiveTask:
     wake_at: float = 0.0
     upstream: UpstreamState | None = None
     """What the steward has last read about the tasks in `after`; None during a run or a pause."""
+    batch_wait: BatchWait | None = None
     _needs: tuple[EffectiveSpec, EffectiveSpec, TaskRequirements, Home | None] | None = None
     _past_runs: PastRuns | None = None
     _speeds: NodeSpeeds | None = None
@@ -343,8 +358,9 @@ class LiveTask:
         is_outdated = self.desired.spec is not None and self.facts.runs and FIRST_RUN not in self.facts.runs
         first = [] if self.effective.starts_itself or is_outdated else [merge.build_first_request(self.submission)]
         requested = [*first, *self.desired.requests]
-        if start_ms := self.start_ms:  # a deadline counts from the time at which the run is due
-            requested = [replace(request, at_ms=max(request.at_ms, start_ms)) for request in requested]
+        if self.effective.spec.is_deferred:  # a deadline counts from the time at which the run is due
+            due_ms = max(self.start_ms, self.batch_wait.ended_ms if self.batch_wait else 0)
+            requested = [replace(request, at_ms=max(request.at_ms, due_ms)) for request in requested]
         if not self.due_times and self.id.task_index not in self.submission.tasks:
             return requested  # the task has no facts and nothing is due
 
@@ -396,9 +412,23 @@ class LiveTask:
     def awaits_start_time(self, request: RunRequest, wall_ms: int) -> bool:
         return wall_ms < self.start_ms and self._can_defer_run(request)
 
+    def awaits_batch(self, request: RunRequest) -> bool:
+        if self.effective.spec.after_batch is None or not self._can_defer_run(request):
+            return False
+        wait = self.find_batch_wait(request)
+        return wait is None or not wait.ended_ms
+
+    def find_batch_wait(self, request: RunRequest) -> BatchWait | None:
+        """Return the last reading, unless it was for an earlier run or for another batch."""
+        wait = self.batch_wait
+        is_current = wait is not None and (wait.batch, wait.run) == (self.effective.spec.after_batch, request.run)
+        return wait if is_current else None
+
     def _can_defer_run(self, request: RunRequest) -> bool:
-        """Check whether the run has not begun under any steward. A cancelled one is started only to record its end."""
-        return self.run is None and self._get_run_state(request.run) is None and not self.is_cancelled(request)
+        """Check whether the run reads the source and has not begun. A cancelled one starts only to record its end."""
+        if request.kind == "letters" or self.is_cancelled(request):
+            return False
+        return self.run is None and self._get_run_state(request.run) is None
 
     def _derive_run_id(self, ms: int) -> str:
         """Return the id of the run for this instant. Run ids sort by age, and summaries rely on that.

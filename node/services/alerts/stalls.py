@@ -138,7 +138,8 @@ class StallDetector:
         run = task.run
         if run is None and task.recurring and not task.due_times:
             return None  # its next run is not due yet
-        if run is None and self._core.scheduler.wall_ms < task.start_ms:
+        request = task.find_next_request() if run is None and task.effective.spec.is_deferred else None
+        if request and (task.awaits_start_time(request, self._core.scheduler.wall_ms) or task.awaits_batch(request)):
             return None
         # `loaded`: the rows are in the sinks, and only the task's `steps` remain.
         if run is not None and run.loaded and run.list_leased_shards() and not run.step.error:

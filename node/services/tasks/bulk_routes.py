@@ -101,6 +101,8 @@ class BulkSubmit:
         self._achieved: list[int] = []
         self._refused: Refused | None = None
         self._pending: set[asyncio.Task[None]] = set()
+        self._after_batch: list[tuple[list[tuple[int, CheckedSpec]], str, str]] = []
+        """The arguments of `_submit_group` for the lines with `after_batch`."""
 
     async def add_lines(self, lines: list[bytes]) -> None:
         """Check one group and hand it over; waits only when too many groups are under way."""
@@ -127,7 +129,10 @@ class BulkSubmit:
             batch_suffix = "" if batch == self._batch else f"/in-{batch}"
             for suffix, specs in split_group(members):
                 key = f"{self._key}/{start // GROUP_SIZE}{suffix}{batch_suffix}"
-                self._pending.add(asyncio.create_task(self._submit_group(specs, key, batch)))
+                if specs[0][1].spec.after_batch is None:
+                    self._pending.add(asyncio.create_task(self._submit_group(specs, key, batch)))
+                else:
+                    self._after_batch.append((specs, key, batch))
                 while len(self._pending) >= MAX_CONCURRENT_SUBMITS:
                     await self._await_pending_submits(asyncio.FIRST_COMPLETED)
         while len(self._pending) > MAX_GROUPS_IN_FLIGHT:
@@ -156,6 +161,12 @@ class BulkSubmit:
         """Return the outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
         while self._pending:
             await self._await_pending_submits(asyncio.ALL_COMPLETED)
+
+        # A task after a batch must wait for the other lines too, so it is submitted only when they are all stored.
+        for specs, key, batch in self._after_batch:
+            if self._refused is None:
+                await self._submit_group(specs, key, batch)
+
         accepted = len(self._ids) - self._ids.count(None)
         if self._refused is not None:
             details = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
@@ -229,6 +240,8 @@ def split_group(checked: Iterable[tuple[int, CheckedSpec]]) -> list[tuple[str, l
         if not part and b'"placement"' in spec.data and may_have_paths(spec):
             placements = [get_placement(spec.spec, table) for table in (spec.spec.source, *spec.spec.sink)]
             part = "/at-" + hashlib.blake2b(msgspec.json.encode(placements), digest_size=8).hexdigest()
+        if spec.spec.after_batch is not None:  # an unknown batch refuses the whole submit
+            part += f"/after-{spec.spec.after_batch}"
         parts[f"/{spec.tenant}{part}"].append((index, spec))
     return list(parts.items())
 

@@ -14,6 +14,7 @@ from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
 from node.problems import build_refusal
 from node.security.keyring import KeyRing
+from node.services.tasks.after_batch import build_own_batch_error
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.control_runs import captures_changes, require_reloadable, restart_open_run
 from node.services.tasks.losses import should_keep_rows
@@ -112,6 +113,8 @@ def replace_spec(
 def _check_batch_is_kept(reader: TaskReader, spec: TaskSpec) -> None:
     """Refuse an edit that names another batch, or that would keep a stated batch from ending."""
     batch = reader.submission.batch
+    if spec.after_batch == batch:
+        raise build_own_batch_error(batch)
     if spec.batch not in (None, batch):
         raise build_other_batch_error(reader.submission.name or str(reader.id), batch)
     if batch and not is_generated_batch(batch) and (pointer := find_recurring_key(spec)):

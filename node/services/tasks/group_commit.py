@@ -57,8 +57,9 @@ class _Group(NamedTuple):
 
 
 def can_join_group(checked: CheckedSpec) -> bool:
-    """Keep out tasks that run forever, because a submission stays in memory until all its tasks have ended."""
-    return checked.name is None and checked.spec.schedule is None and checked.spec.mode == "full"
+    """Keep out tasks that wait or run for long, because a submission stays in memory until all its tasks have ended."""
+    spec = checked.spec
+    return checked.name is None and spec.schedule is None and spec.after_batch is None and spec.mode == "full"
 
 
 def parse_member_key(key: str) -> tuple[str, int] | None:

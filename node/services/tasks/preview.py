@@ -70,12 +70,15 @@ class TaskPreviews:
         """
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         await self._submits.admit_tasks(specs)
+        await self._submits.batches.check_awaited_batches(specs)
         await self._check_name_conflict(specs[0])
         async with self._submits.upstream.check_dependencies(specs) as warnings:
             plans = [await self._plan_task(checked, force=force) for checked in specs]
         for plan, checked in zip(plans, specs, strict=True):
             if checked.spec.schedule == MANUAL:
                 plan.warnings.append("it runs only when asked, with `collect run`")
+            if batch := checked.spec.after_batch:
+                plan.warnings.append(f"it runs when the batch {batch} has ended")
             if after := checked.spec.after:
                 plan.warnings += [f"it runs only when {', '.join(after)} has succeeded", *warnings.values()]
                 plan.missing_tasks = warnings

@@ -171,7 +171,11 @@ class TaskService(Service):
 
     async def run(self) -> None:
         await asyncio.gather(
-            self._nearest.run(), self._log_expiry.run(), self._paths.run(), self.submits.upstream.watch_upstream_tasks()
+            self._nearest.run(),
+            self._log_expiry.run(),
+            self._paths.run(),
+            self.submits.upstream.watch_upstream_tasks(),
+            self.submits.batches.watch_batches(),
         )
 
     async def collect_metrics(self) -> Iterable[Metric]:

@@ -29,6 +29,7 @@ from node.problems import Refused, build_refusal, build_validation_error, requir
 from node.runtime.quotas import build_quota_error
 from node.security.keyring import KeyRing
 from node.service import ServiceHost
+from node.services.tasks.after_batch import BatchWatcher
 from node.services.tasks.companions import update_companions
 from node.services.tasks.dependencies import UpstreamReader
 from node.services.tasks.group_commit import GroupCommitter, StoredTasks, SubmitTerms, can_join_group, parse_member_key
@@ -139,6 +140,7 @@ class TaskSubmits:
         self.homes = homes
         self.roots = homes.roots
         self.upstream = UpstreamReader(host, replicas)
+        self.batches = BatchWatcher(host)
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
         self._groups = GroupCommitter(self._write_group)
@@ -304,6 +306,7 @@ class TaskSubmits:
         samples = pick_samples(specs)
         self.require_sent_code(samples)
         await self.admit_tasks(samples)
+        await self.batches.check_awaited_batches(samples, batch)
         canonical = [checked.data for checked in specs]
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)
