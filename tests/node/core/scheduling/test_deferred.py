@@ -53,7 +53,7 @@ def test_tasks_run_once_at_their_time_and_end(harness: CoreHarness, fields: dict
 def test_a_time_that_has_passed_starts_the_task_at_once(harness: CoreHarness, fields: dict[str, Any]) -> None:
     (task,) = harness.submit(make_spec(schedule="2001-01-01T00:00", **fields))
     harness.advance()
-    assert harness.only_job("solo", task)
+    assert len(harness.find_jobs("solo", task)) == 1
     assert harness.get_reader(task).describe_task().late_s is None
 
 
@@ -74,4 +74,4 @@ def test_a_held_group_follows_a_clock_that_is_corrected(harness: CoreHarness) ->
     harness.advance()
     harness.clock_offset = 3600
     harness.advance()
-    assert harness.only_job("solo", task)
+    assert len(harness.find_jobs("solo", task)) == 1

@@ -87,3 +87,15 @@ async def test_a_line_waits_for_the_other_lines_of_its_request(client: AsyncClie
     while "0 of 600 tasks" not in (task.reason or ""):
         task = await client.get_task(task.id)
         assert task.state == "pending"
+
+
+async def test_a_deleted_batch_starts_nothing_unless_the_user_asks(client: AsyncClient) -> None:
+    (held,) = await submit_lines(client, "pages", HELD_TASK)
+    task = await client.submit_task({**SMALL_TASK, "after_batch": "pages"})
+    await client.delete_task(held)
+    ended = await wait_for_task(client, task.id)
+    assert (ended.state, ended.reason) == (
+        "cancelled",
+        "the batch pages was deleted or has expired; `collect run TASK` runs the task anyway",
+    )
+    assert (await client.run(task.id)).records == 7
