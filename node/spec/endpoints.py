@@ -41,9 +41,9 @@ def build_label(spec: TaskSpec) -> str:
     """
     source = spec.source
     place = _find_names(source, _ADDRESS_OPTIONS, "place")
-    address = str(source.get("url") or source.get("path"))
-    is_request = source["plugin"] in ("http", "crawl") or address.startswith(("http://", "https://"))
-    if is_request:
+    address = str(source.get("url") or source.get("urls") or source.get("path"))
+    is_relative_url = "url" in source and "://" not in address
+    if is_relative_url or "params" in source or re.search(r"https?://", address):
         place = re.split(r"[?#]", place)[0] + _format_plain_parameters(source)  # a relative URL still has its query
         if hides_values(spec):
             place = re.split(r"[/?]", place)[0] if "://" in address else ""
