@@ -249,7 +249,7 @@ def test_a_task_accepts_the_examples_of_its_keys(monkeypatch: pytest.MonkeyPatch
         if key == "diff":
             task["sink"] = {"plugin": "sql", "path": "shop.db", "table": "orders"}  # it can be read back and repaired
             value = {"schedule": "every 1d"} | value
-        if key == "batch":
+        if key in ("batch", "after_batch"):
             del task["schedule"]
         if (mode := value if key == "mode" else key) in MODES:
             task |= {"mode": mode, mode: MODES[mode]}
