@@ -149,11 +149,12 @@ class CountUndelivered(Call[int | None], name="undelivered"):
 class SortedTasks(msgspec.Struct):
     """The tasks of one node that match a query, in order.
 
-    `more`: the node has too many matching tasks to sort them all.
+    `more`: the node has version 3.2.0, and too many matching tasks to sort them all. `keys`: see `keys_only`.
     """
 
     tasks: list[Task]
     more: bool
+    keys: list[tuple[Any, str]] = []
 
 
 class TaskSearch(Call[R], kw_only=True):
@@ -171,9 +172,15 @@ class TaskSearch(Call[R], kw_only=True):
 
 
 class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):
-    """Any service -> tasks: list the first matching tasks by the sort key `sort`."""
+    """Any service -> tasks: list the first matching tasks by the sort key `sort`.
+
+    `keys_only`: give only the sort value and the id of each. `ids`: describe these tasks, in any order, and search for
+    none. Version 3.2.0 ignores both, and describes the first tasks.
+    """
 
     sort: str
+    keys_only: bool = False
+    ids: list[str] | None = None
 
 
 class ReadBatch(Call[BatchStatus | None], name="batch"):

@@ -36,7 +36,7 @@ from node.runtime.locks import Locks
 from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
-from node.runtime.task_counts import TaskCounts
+from node.runtime.task_index import TaskCounts
 from node.runtime.task_log_file import TaskLogFile
 from node.runtime.task_logs import TaskLogs, reencrypt_task_logs
 from node.security.access_tokens import AccessTokens
@@ -188,7 +188,7 @@ class LocalNode(abc.ABC):
             data=self._data.path,
             core=self.core,
             driver=self.driver,
-            counts=TaskCounts(self.core, self._storage.submissions.archive.counts),
+            counts=TaskCounts(self.driver.index),
             membership=self.membership,
             roster=self.roster,
             ring=self._ring,

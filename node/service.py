@@ -35,7 +35,7 @@ from node.runtime.locks import Locks
 from node.runtime.quotas import Quotas
 from node.runtime.settings import MeshSettings
 from node.runtime.sharing import run_enrollment
-from node.runtime.task_counts import TaskCounts
+from node.runtime.task_index import TaskCounts
 from node.runtime.task_logs import TaskLogs
 from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing

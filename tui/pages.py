@@ -67,7 +67,7 @@ async def _fetch_failures(client: AsyncClient, _: str) -> list[str]:
 def _format_failure_group(group: FailureGroup) -> str:
     hosts = f"on {', '.join(group.hosts)}: " if group.hosts else ""
     names = " ".join(list(group.tasks.values())[:3])
-    return f"{len(group.tasks):>5,}  {hosts}{group.summary or group.cause}  [{names}]"
+    return f"{group.count or len(group.tasks):>5,}  {hosts}{group.summary or group.cause}  [{names}]"
 
 
 async def _fetch_diagnoses(client: AsyncClient, _: str) -> list[str]:

@@ -186,6 +186,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     """The mesh as the answering `node` sees it.
 
     - `tasks`: the number of tasks in each state. A scheduled task whose last run failed counts as failed.
+    - `complete`: false if a node has not answered or a slot has no steward, so that `tasks` may be too low.
     - `warnings`: the concerns of `health`, as sentences.
     - `tenant`: the tenant of your token. If it is set, all numbers cover only this tenant.
     - `sites`: the number of sites, in any state.
@@ -202,6 +203,7 @@ class Cluster(msgspec.Struct, kw_only=True):
     records_per_s: float
     backlog: int
     as_of: str
+    complete: bool = True
     warnings: list[str] = []
     health: MeshHealth | None = None
     tenant: str | None = None

@@ -477,7 +477,7 @@ class ResultPage(msgspec.Struct, kw_only=True):
 
     - `next`: the cursor for the next page, or null on the last page.
     - `partial`: items may be absent, because no node answered for the slots (partitions) in `missing`.
-    - `unsorted`: too many items match, so only the first 2000 of each node were sorted.
+    - `unsorted`: a node of version 3.2.0 has too many matching items, and sorted only 2000 of them.
     """
 
     items: list[Any]
@@ -670,13 +670,14 @@ class EditPlan(msgspec.Struct, kw_only=True):
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):
-    """The `tasks` (names by id) that failed on `hosts` for one `cause`.
+    """The `count` tasks that failed on `hosts` for one `cause`. `tasks` names the last 1000 of them, by id.
 
     If their errors differ, `cause` has "…" in place of names and numbers, and `summary` quotes one of them.
     """
 
     cause: str
     summary: str = ""
+    count: int = 0
     first_at: str
     last_at: str
     tasks: dict[str, str]
@@ -684,7 +685,7 @@ class FailureGroup(msgspec.Struct, kw_only=True):
 
 
 class FailureSummary(msgspec.Struct, kw_only=True):
-    """The causes of failures, the most common first. `more` is true if there were too many tasks to check all."""
+    """The causes of failures, the most common first. `more` is true if a part of the mesh has not answered."""
 
     groups: list[FailureGroup]
     more: bool = False

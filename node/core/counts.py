@@ -1,10 +1,8 @@
-"""Counts the tasks of this node's slots by tenant and state, and detects when a submission has ended.
+"""Finds the states of bulk tasks, and detects when a submission has ended.
 
 Tasks that were queued in bulk are counted by bitmap. A submission that has ended can move from memory to the archive.
 """
 
-from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from pyroaring import BitMap
@@ -16,31 +14,6 @@ from sharding.ids import TaskId
 from state import merge
 from state.entries import SubmissionFacts
 from state.facts import FIRST_RUN
-
-
-def count_tasks(
-    core: Core, archived: Mapping[int, Mapping[tuple[str, str], int]], into: Counter[tuple[str, str]]
-) -> Iterator[int]:
-    """Add to `into` the number of tasks by (tenant, state), for the slots that this node stewards.
-
-    Yields after each submission how many tasks it read one by one, so that the caller can let other work run. A task
-    that changes meanwhile counts in the state in which it was read. `archived`: slot -> (tenant, state) -> number of
-    tasks that are no longer in memory.
-    """
-    for slot, states in list(archived.items()):
-        if core.find_steward(slot) == core.me:
-            into.update(states)
-
-    live_indices: dict[tuple[int, str], list[int]] = {}
-    for slot, name, index in core.scheduler.tasks:
-        live_indices.setdefault((slot, name), []).append(index)
-
-    for slot, ledger in list(core.replicator.ledgers.items()):
-        if not ledger.submissions or core.find_steward(slot) != core.me:
-            continue
-        for name, submission in list(ledger.submissions.items()):
-            if name in ledger.submissions and not is_companion_name(submission.name):
-                yield _count_submission_tasks(core, slot, name, submission, live_indices.get((slot, name), ()), into)
 
 
 def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFacts, bulk: BitMap) -> dict[str, BitMap]:
@@ -62,26 +35,6 @@ def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFac
         "running": leased,
         "pending": active - leased,
     }
-
-
-def _count_submission_tasks(
-    core: Core,
-    slot: int,
-    name: str,
-    submission: SubmissionFacts,
-    live_indices: Iterable[int],
-    counts: Counter[tuple[str, str]],
-) -> int:
-    """Add the tasks of one submission to `counts`. Returns how many of them had to be read one by one."""
-    individual = (BitMap(submission.tasks) | BitMap(live_indices)) & submission.present
-    for state, indices in split_bulk_tasks(core, slot, name, submission, submission.present - individual).items():
-        counts[submission.tenant, state] += len(indices)
-
-    for index in individual:
-        reader = TaskReader(core, TaskId(slot, name, index), core.scheduler.wall_ms)
-        if not reader.desired.deleted:
-            counts[submission.tenant, reader.get_counted_state()] += 1
-    return len(individual)
 
 
 def iter_bulk_ends(submission: SubmissionFacts, indices: BitMap) -> Iterator[tuple[int, int, int]]:

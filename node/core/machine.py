@@ -141,7 +141,7 @@ class Core:
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
         self.removal_listeners: list[Callable[[int, list[str]], None]] = []
-        """Called with the submissions that have left the memory of a slot."""
+        """Called with a slot and the submissions that have left its ledger."""
         self._read_archived = load_archived
         self.orphan_submissions: set[tuple[int, str]] = set()
         """(slot, submission) for each submission that has facts here, but neither specs nor a row in the archive."""

@@ -7,6 +7,7 @@ in the ledger. `wall_ms` is the time of the answer.
 import datetime as dt
 import functools
 from collections.abc import Iterable
+from typing import Any
 
 import msgspec
 
@@ -302,6 +303,10 @@ class TaskReader:
             return "no reason is known"
         return error
 
+    def find_last_fault(self) -> Fault | None:
+        ended = self._find_last_outcome()
+        return ended[2] if ended else None
+
     def get_counted_state(self) -> str:
         """Return the state, or `FAILING` if the schedule is in force and the last run failed."""
         state = self.get_state()[0]
@@ -555,9 +560,6 @@ class TaskReader:
         forecast = self._build_forecast(run)
         if run and self.live_run and forecast and forecast.ends_in:
             run.eta_s = forecast.ends_in.expected
-        updated = max(self.submission.created_ms, self.desired.updated_ms, _get_run_updated_ms(run))
-        created = self.desired.adopted_ms or self.submission.created_ms
-        created_at = format_timestamp(created)
 
         task = Task(
             id=str(self.id),
@@ -576,8 +578,8 @@ class TaskReader:
             last_fault=last_fault,
             dead_letters=0 if self.facts is NO_FACTS else len(merge.collect_letter_ids(self.facts)),
             revision=self.desired.revision,
-            created_at=created_at,
-            updated_at=created_at if updated == created else format_timestamp(updated),
+            created_at=self._format_creation_time(),
+            updated_at=self._format_update_time(run),
             next_run_at=self._format_next_run(),
             steward=self.core.find_steward(self.id.slot),
             spec={**msgspec.to_builtins(self.effective.current), "priority": self.effective.priority},
@@ -603,6 +605,32 @@ class TaskReader:
             task.reason_fault = self._find_reason_fault(task)
         task.status = choose_task_status(task, self.live_task)
         return task
+
+    def read_sort_value(self, key: str) -> Any:
+        """Return the value by which `describe_task` would be sorted, for any key but "name". This costs far less."""
+        match key:
+            case "state":
+                return self.get_state()[0]
+            case "priority":
+                return self.effective.priority
+            case "created":
+                return self._format_creation_time()
+            case "updated":
+                return self._format_update_time(self.describe_current_run())
+            case "next":
+                return self._format_next_run()
+            case "lag":
+                changes = describe_changes(self.live_task, self.wall_ms)
+                return changes.lag_s if changes else self.live_task.measure_lag(self.wall_ms)
+            case _:
+                run = self.describe_current_run()
+                return run and {"records": run.records.written, "progress": run.progress, "rate": run.rate}[key]
+
+    def _format_creation_time(self) -> str:
+        return format_timestamp(self.desired.adopted_ms or self.submission.created_ms)
+
+    def _format_update_time(self, run: Run | None) -> str:
+        return format_timestamp(max(self.submission.created_ms, self.desired.updated_ms, _get_run_updated_ms(run)))
 
     def _find_reason_fault(self, task: Task) -> Fault | None:
         """Return the fault of the error that the task's reason quotes, if it quotes one."""

@@ -5,5 +5,5 @@
 - `calls`, `handoff`, `sharing`: requests to other nodes, slot transfers, shared records
 - `health`: whether this node may own slots and take tasks
 - `stop_conditions`: when it must stop by itself
-- `batch_index`, `events`, `locks`, `quotas`, `settings`, `task_counts`, `task_logs`: what several services need
+- `batch_index`, `events`, `locks`, `quotas`, `settings`, `task_index`, `task_logs`: what several services need
 """

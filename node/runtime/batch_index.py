@@ -112,7 +112,7 @@ class BatchIndex:
 
         core.listeners.append(self._on_facts_changed)
         core.removal_listeners.append(self._on_submissions_removed)
-        core.scheduler.backlog.lease_listeners.append(self._on_jobs_leased)
+        core.scheduler.backlog.listeners.append(self._on_item_changed)
         archive.on_restore.append(lambda slot, _row: self._stale_archives.add(slot))
 
     # ---- what has changed
@@ -127,7 +127,7 @@ class BatchIndex:
             self._mark_changed(slot, name, list_affected_indexes(key, fact) if is_about_runs else None)
             self.on_change((submissions[name].tenant, submissions[name].batch))
 
-    def _on_jobs_leased(self, item: BacklogItem) -> None:
+    def _on_item_changed(self, item: BacklogItem) -> None:
         if isinstance(item, BulkGroup) and self._has_batch(item.slot, item.submission):
             self._mark_changed(item.slot, item.submission, ())
         elif isinstance(item, LiveTask) and item.submission.batch:

@@ -285,7 +285,10 @@ class Compactor:
         """Delete submissions whose retention is over."""
         before = self.core.scheduler.wall_ms - self.retention_ms
         if expired := self.submissions.forget_expired_submissions(before):
-            self.storage.run_on_log_thread(lambda: self.submissions.archive.delete_expired_rows(before), lambda: None)
+            self.storage.run_on_log_thread(
+                lambda: self.submissions.archive.delete_expired_rows(before),
+                lambda: self.submissions.report_change(self.submissions.archive.counts),
+            )
             log.info("finished tasks were deleted after their retention", batches=expired)
 
     # ---- archived submissions

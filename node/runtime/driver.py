@@ -20,6 +20,7 @@ from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer
 from node.runtime.promises import LeaseFile
 from node.runtime.storage import Storage
+from node.runtime.task_index import TaskIndex
 from plugins.shared.concurrency import cancel_and_wait
 from state.envelope import Writer, chunk_by_size
 from state.replay import LogGap
@@ -67,6 +68,7 @@ class CoreDriver:
         self._send = send
         self._on_notice = on_notice
         self.compactor = Compactor(core, storage, policy, flush_soon=self.flush_soon)
+        self.index = TaskIndex(self.compactor)
         self._transfer = SlotTransfer(self.compactor, send=self.send, flush_soon=self.flush_soon)
         self.rpc = Rpc(core.me, self.send)
         self._promises: LeaseFile

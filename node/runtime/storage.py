@@ -7,7 +7,7 @@ ended submissions. One thread writes both, in order: nothing is removed from the
 import asyncio
 import contextlib
 from array import array
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from collect_node.platform.files import path_exists
@@ -145,11 +145,13 @@ class ArchivedSubmissions:
     """The archive, and which of its submissions are alive again. A live submission is counted in its ledger, not here.
 
     `on_damage`: called with the slot and the name of a submission whose row is damaged.
+    `on_change`: called with a slot whose rows have changed.
     """
 
     def __init__(self, archive: Archive) -> None:
         self.archive = archive
         self.on_damage: list[Callable[[int, str], None]] = []
+        self.on_change: list[Callable[[int], None]] = []
         self._live_rows: dict[tuple[int, str], ArchiveRow] = {}
 
     def get(self, slot: int, submission: str) -> ArchiveRow | None:
@@ -172,6 +174,12 @@ class ArchivedSubmissions:
         if (before := self._live_rows.pop((slot, row.submission), None)) is not None:
             self.archive.adjust_counts(slot, before, 1)
         self.archive.stage_row(slot, row)
+        self.report_change([slot])
+
+    def report_change(self, slots: Iterable[int]) -> None:
+        for slot in slots:
+            for listener in self.on_change:
+                listener(slot)
 
     def mark_submission_live(self, slot: int, row: ArchiveRow) -> None:
         """Mark the row's submission as live: its ledger counts it from now on."""

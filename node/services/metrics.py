@@ -134,7 +134,7 @@ class MetricsService(Service):
         )
         answer = await self.host.rpc.call_local(call)
         tasks = answer.tasks
-        more = answer.more or len(answer.tasks) > MAX_TASKS
+        more = len(tasks) > MAX_TASKS
         return [
             Metric("collect_task_list_truncated", "gauge", "1 if the node has more tasks than it lists.", more),
             *(metric for task in tasks[:MAX_TASKS] for metric in _measure_task(task)),

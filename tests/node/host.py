@@ -28,7 +28,7 @@ from node.runtime.health import NodeHealth
 from node.runtime.locks import Locks
 from node.runtime.settings import MeshSettings
 from node.runtime.storage import Storage
-from node.runtime.task_counts import TaskCounts
+from node.runtime.task_index import TaskCounts
 from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing
 from node.security.keys import generate_cluster_key
@@ -130,7 +130,7 @@ async def open_host(
                 data=data.path,
                 core=harness.core,
                 driver=driver,
-                counts=TaskCounts(harness.core, driver.storage.submissions.archive.counts),
+                counts=TaskCounts(driver.index),
                 membership=cast(Membership, FakeMembership(retire)),
                 roster=roster,
                 ring=KeyRing(generate_cluster_key()),

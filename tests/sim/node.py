@@ -24,6 +24,7 @@ from node.core.protocol.effects import Effect, RunJobs, SavePromises, StopJob
 from node.core.protocol.jobs import BundleReport, JobKey, JobReport
 from node.core.protocol.messages import NodeFacts
 from node.core.user_facts import FactWrite
+from node.runtime.task_index import TaskIndex
 from node.security.keys import compute_boot_floor
 from state.entries import SubmissionFacts
 from state.ledger import Ledger
@@ -160,6 +161,7 @@ class SimNode:
         for promise in self.disk.content.promises:
             self.core.leases.load_record(promise)
         self.compactor = SimCompactor(self, self.core, storage)
+        self.index = TaskIndex(self.compactor)
         self.compactor.load_snapshots()
         for data in records:
             self.core.load_envelope(data)

@@ -24,9 +24,7 @@ def lists_are_apart(world: "World") -> None:
         if slot not in node.core.replicator.ledgers:
             continue
         search = ListTasks(slots=[slot], tenant=SECOND_TENANT, limit=0)
-        listed = {
-            str(task.id) for task in SlotSearch(node.core, node.compactor)._iter_matching(search, (-1, "", -1)) if task
-        }
+        listed = {str(task.id) for task in SlotSearch(node.index)._iter_matching(search, (-1, "", -1)) if task}
         assert listed <= owned.keys(), f"I22: the list of {SECOND_TENANT} at {node.name} has {listed - owned.keys()}"
         for task in owned.values():
             wishes = read_desired(node, task) if task.slot == slot and task.acked and not task.excused else None

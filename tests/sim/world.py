@@ -28,6 +28,7 @@ from tests.sim.batches import Batches
 from tests.sim.clock import Clock
 from tests.sim.disk import RecordId
 from tests.sim.edits import Edits
+from tests.sim.index import compare_index
 from tests.sim.model import ModelSink, decode_spec
 from tests.sim.network import Network
 from tests.sim.node import SimNode
@@ -163,7 +164,13 @@ class World:
             self.injector.inject_random()
         if self.rng.random() < 0.1:
             checkers.copies_are_kept(self)
+            self._compare_index()
         self.clock.run_for(self.rng.uniform(0.3, 1.1))
+
+    def _compare_index(self) -> None:
+        """Always that of the first live node, so that it has to follow the changes in between."""
+        if node := next((member for member in self.members if member.up), None):
+            compare_index(node.index, list(self.all_slots))
 
     def _disturb_bundles(self) -> None:
         """A burst of small tasks. While its bundles run, users control some members, and a fault may strike."""
@@ -223,6 +230,7 @@ class World:
         self.sessions.check_order(self)
         self.commons.settle()
         tenants.lists_are_apart(self)
+        self._compare_index()
         secrecy.check_answers(self)
         secrecy.check_disks(self)
         self.wait_until(30.0, checkers.queues_drain)

@@ -119,7 +119,7 @@ class Backlog:
     def __init__(self) -> None:
         self.weights: Mapping[str, float] = {}
         self.limits: Mapping[str, int] = {}
-        self.rate_queues: RateQueues[BacklogItem] = RateQueues(self._add_to_lane)
+        self.rate_queues: RateQueues[BacklogItem] = RateQueues(self._admit_item)
         self._lanes = _Lane(), _Lane()
         self._parked: list[BacklogItem] = []
         self._unplaceable: list[BacklogItem] = []
@@ -130,7 +130,6 @@ class Backlog:
         """Tenant with a limit -> its items that may have leased jobs."""
         self.newly_queued: dict[BacklogItem, None] = {}
         """The queued items that `Flows` has not seen yet, oldest first."""
-        self.lease_listeners: list[Callable[[BacklogItem], None]] = []
         self.newly_leased: dict[BacklogItem, None] = {}
         """Likewise, the items that have got a lease."""
         self.held: set[BacklogItem] = set()
@@ -139,6 +138,8 @@ class Backlog:
         """A heap with an entry for each held item, and for some that were removed."""
         self._serials = itertools.count()
         self._wall_ms = 0
+        self.listeners: list[Callable[[BacklogItem], None]] = []
+        """See `report_change`."""
 
     @property
     def has_waiting(self) -> bool:
@@ -178,8 +179,7 @@ class Backlog:
     def track_leases(self, item: BacklogItem) -> None:
         """Count the item's leased jobs against the limit of its tenant, and the share of its flow."""
         self.newly_leased[item] = None
-        for listener in self.lease_listeners:
-            listener(item)
+        self.report_change(item)
         if item.tenant in self._served:
             self._served[item.tenant].add(item)
 
@@ -213,8 +213,19 @@ class Backlog:
             return
         if item.held_until_ms > self._wall_ms:
             self._hold_item(item)
-        elif not self.rate_queues.hold_item(item):
+        elif self.rate_queues.hold_item(item):
+            self.report_change(item)
+        else:
             self._add_to_lane(item)
+
+    def report_change(self, item: BacklogItem) -> None:
+        """Tell the listeners that the item's tasks may be in another state now, although no fact says so."""
+        for listener in self.listeners:
+            listener(item)
+
+    def _admit_item(self, item: BacklogItem) -> None:
+        self._add_to_lane(item)
+        self.report_change(item)
 
     def _add_to_lane(self, item: BacklogItem) -> None:
         item.queued = True

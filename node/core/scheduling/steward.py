@@ -368,6 +368,7 @@ class Steward:
         """Revoke the leases of a slot and forget its tasks, because another node stewards it now."""
         for key in self.scheduler.tasks.list_slot_keys(slot):
             task = self.scheduler.tasks.pop(key)
+            self.scheduler.backlog.report_change(task)
             self.leasing.revoke_leases(task, drain=True)
             task.run = None
             self.scheduler.backlog.remove(task)
@@ -509,6 +510,7 @@ class Steward:
         """Take the task one step further: end a cancelled run, start a requested one, queue what can be leased."""
         if task.id not in self.scheduler.tasks:
             return
+        self.scheduler.backlog.report_change(task)
 
         self._register_task(task)
         run = task.run

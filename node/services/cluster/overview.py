@@ -171,6 +171,7 @@ class ClusterOverview:
             tasks_per_s=round(sum(node.load.get("tasks_per_s", 0.0) for node in nodes), 1),
             records_per_s=sum_record_rates([node.load for node in nodes if node.load]),
             backlog=tasks["pending"],
+            complete=None not in answers.values() and self.has_all_stewards(),
             as_of=format_timestamp(read_wall_ms()),
             warnings=list(map(format_concern, health.concerns)),
             health=health,

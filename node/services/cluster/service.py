@@ -62,7 +62,7 @@ class ClusterService(Service):
         """Get the members, slots, task counts and throughput of the mesh, and the verdict on its data."""
         cluster, (scan, is_scanned) = await asyncio.gather(self._fetch_cluster(caller), self._fetch_scan(caller))
         cluster.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
-        cluster.verdict = judge_data(cluster.tasks, scan, is_scanned=is_scanned)
+        cluster.verdict = judge_data(cluster.tasks, scan, is_scanned=is_scanned and cluster.complete)
         return cluster
 
     async def _fetch_cluster(self, caller: Caller) -> Cluster:
@@ -90,7 +90,7 @@ class ClusterService(Service):
         overview.role = caller.role
         overview.scanned = is_scanned
         overview.problems = scan.problems
-        overview.verdict = judge_data(overview.tasks, scan, is_scanned=is_scanned)
+        overview.verdict = judge_data(overview.tasks, scan, is_scanned=is_scanned and overview.complete)
         overview.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
         return overview
 

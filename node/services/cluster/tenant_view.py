@@ -99,6 +99,7 @@ class TenantView:
             records_per_s=sum(part.load["records_per_s"] for part in parts.values()),
             backlog=tasks["pending"],
             as_of=mesh.as_of,
+            complete=mesh.complete and None not in answers.values(),
             warnings=[concern.what for concern in health.concerns],
             health=health,
             history=history,

@@ -3,11 +3,14 @@
 import asyncio
 import contextlib
 import difflib
-import math
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
-from fnmatch import fnmatchcase
-from typing import Annotated, Any, Literal, NamedTuple
+import fnmatch
+import heapq
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from http import HTTPStatus
+from itertools import islice
+from operator import itemgetter
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 from aiohttp import web
@@ -24,35 +27,29 @@ from node.api.route import get
 from node.api.signature import From, Param
 from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
 from node.clock import read_wall_ms
-from node.core.machine import Core
-from node.core.task_view import FAILING, TaskReader
-from node.error_summary import describe_similar_errors, matches_error, normalize_error
+from node.core.task_rows import Failure, Ranking, SubmissionRows, TaskRow
+from node.core.task_view import FAILING, TaskReader, format_timestamp
+from node.error_summary import describe_similar_errors, matches_error
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
-from node.runtime.compaction import Compactor
+from node.runtime.task_index import IndexEntry, TaskIndex, run_paced
 from node.service import ServiceHost
 from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, FindSimilarNames, ListTasks, Replicas
 from node.services.tasks.site_summaries import add_site_summaries
-from node.spec.companions import is_companion_name
 from node.spec.endpoints import add_endpoints
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import format_slot
-from state import merge
-from state.entries import SubmissionFacts
-from state.ledger import Ledger
 from state.storage.archive import ArchiveRow
 
-MAX_SORTED_TASKS = 2000
-"""Maximum tasks that one node reads for sorting: about a third of a second's work."""
-MAX_EXAMINED_TASKS = 5000
-"""Maximum tasks that one node examines to find them. Most may not match."""
+MIN_SORTED_GROUPS = 500
+"""A sorted search collects this many more groups of tasks than it needs, before it sorts them and drops the rest."""
 MAX_COMPARED_NAMES = 200
 MAX_EXAMINED_NAMES = 5000
 """A node ends its search for a mistyped name after this many similar tasks, or this many tasks in all."""
 ITEMS_PER_YIELD = 200
 """Tasks or submissions in one turn of the loop, 8 ms at most."""
-MAX_FAILURES = 1000
-"""How many of the tasks that failed last are grouped by cause."""
+MAX_FAILURE_EXAMPLES = 1000
+"""How many of the tasks that failed last are named for each cause. All are counted."""
 MAX_NAME_PATTERN = 256
 """Characters. The time to compile a pattern grows with the square of its length."""
 
@@ -75,6 +72,27 @@ _States = Annotated[str, Param(shape=Annotated[str, Meta(pattern="^({0})(,({0}))
 _RunEnd = Annotated[str | None, Param(shape=Literal["succeeded", "partial", "failed", "cancelled"])]
 _SortOrder = Annotated[str | None, Param(shape=Annotated[str, Meta(pattern=f"^-?({'|'.join(SORT_VALUES)})$")])]
 PageCursor = Annotated[str | None, Param("`next` of the page before.")]
+
+
+Sortable = TypeVar("Sortable", bound=tuple[Any, ...])
+
+
+class FailedTasks(msgspec.Struct):
+    """The `count` tasks of one node that have failed for one `cause`, on these `hosts`.
+
+    `errors`: the first and the last of their errors by alphabet. `latest`: (time, id, name) of those that failed last.
+    """
+
+    cause: str
+    count: int
+    errors: list[str]
+    hosts: list[str]
+    first_at: str
+    latest: list[tuple[str, str, str]]
+
+
+class SummarizeFailures(TaskSearch[list[FailedTasks]], name="failures", kw_only=True):
+    """Any node -> each node: group all matching tasks by the cause of their failure, whatever `limit` is."""
 
 
 class TaskSelector(NamedTuple):
@@ -174,17 +192,15 @@ class TaskLists:
 
     @get("/v1/failures", role="viewer", scope="tenant", problems=(503,))
     async def read_failures(self, caller: Caller) -> FailureSummary:
-        """Summarise why tasks failed: one group for each cause, from the 1000 tasks that failed last.
+        """Summarise why tasks failed: one group for each cause, the most common first.
 
         Scheduled tasks whose last run failed count too. Retry all tasks of a group when its cause is removed.
         """
-        page = await self._fetch_sorted_page(TaskSelector(("failed",), caller.tenant), "-updated", limit=MAX_FAILURES)
-        by_cause = group_by(page.items, lambda task: normalize_error(_get_failure_cause(task)))
-        ranked = sorted(by_cause.items(), key=lambda group: len(group[1]), reverse=True)
-        return FailureSummary(
-            groups=[_group_failures(cause, tasks) for cause, tasks in ranked],
-            more=bool(page.next or page.unsorted),
-        )
+        call = SummarizeFailures(slots=[], limit=0, state=("failed",), tenant=caller.tenant)
+        answers, missing = await self.search_mesh(call)
+        by_cause = group_by((part for answer in answers for part in answer), lambda part: part.cause)
+        groups = sorted(map(_merge_failures, by_cause.values()), key=lambda group: (-group.count, group.cause))
+        return FailureSummary(groups=groups, more=bool(missing))
 
     async def fetch_page(self, selection: TaskSelector, *, limit: int, cursor: str | None = None) -> TaskPage:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
@@ -203,12 +219,20 @@ class TaskLists:
         """Fetch one page in this order. The cursor is the number of tasks before the page."""
         start = parse_offset(cursor)
         end = start + limit
-        call = ListSortedTasks(slots=[], limit=end, sort=sort, **selection._asdict())
+        # Which tasks are on a later page is known only when all nodes have answered. They are described afterwards.
+        call = ListSortedTasks(slots=[], limit=end, sort=sort, keys_only=start > 0, **selection._asdict())
         answers, missing = await self.search_mesh(call)
-        tasks = sort_tasks([task for answer in answers for task in answer.tasks], sort)
+        tasks = {task.id: task for answer in answers for task in answer.tasks}
+        keys = _list_sort_keys(tasks.values(), sort) + [key for answer in answers for key in answer.keys]
+        ids = [task_id for _, task_id in _sort_by_value(keys, sort)[start:end]]
+
+        if undescribed := [task_id for task_id in ids if task_id not in tasks]:
+            described, also_missing = await self.search_mesh(msgspec.structs.replace(call, ids=undescribed))
+            tasks |= {task.id: task for answer in described for task in answer.tasks}
+            missing = sorted({*missing, *also_missing})
         return TaskPage(
-            items=tasks[start:end],
-            next=str(end) if len(tasks) > end else None,
+            items=[tasks[task_id] for task_id in ids if task_id in tasks],
+            next=str(end) if len(keys) > end else None,
             partial=bool(missing),
             missing=missing,
             unsorted=any(answer.more for answer in answers),
@@ -227,8 +251,12 @@ class TaskLists:
 
         async def search_node(node: NodeId, slots: list[int]) -> R:
             call = msgspec.structs.replace(search, slots=[slot for slot in slots if slot >= first_slot])
-            with contextlib.suppress(NoAnswer):
-                return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
+            try:
+                with contextlib.suppress(NoAnswer):
+                    return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
+            except Refused as refused:
+                if refused.problem.status != HTTPStatus.NOT_IMPLEMENTED:  # an older node does not know every search
+                    raise
             held_here = [slot for slot in slots if self._core.is_slot_holder(slot)]
             missing.extend(set(slots).difference(held_here))
             return await self._rpc.call_local(msgspec.structs.replace(search, slots=held_here))
@@ -250,45 +278,175 @@ def _build_cursor_error() -> Refused:
 
 def sort_tasks(tasks: list[Task], order: str) -> list[Task]:
     """Sort tasks by one of `SORT_ORDERS`. Tasks without the value come last."""
+    by_id = {task.id: task for task in tasks}
+    return [by_id[task_id] for _, task_id in _sort_by_value(_list_sort_keys(tasks, order), order)]
+
+
+def _list_sort_keys(tasks: Iterable[Task], order: str) -> list[tuple[Any, str]]:
     value_of = SORT_VALUES[order.removeprefix("-")]
-    with_value = [task for task in tasks if value_of(task) is not None]
-    with_value.sort(key=lambda task: (value_of(task), task.id), reverse=order.startswith("-"))
-    return with_value + [task for task in tasks if value_of(task) is None]
+    return [(value_of(task), task.id) for task in tasks]
 
 
-def _get_failure_cause(task: Task) -> str:
-    return task.last_error or task.reason or "no reason is known"
+def _sort_by_value(items: list[Sortable], order: str) -> list[Sortable]:
+    """Sort tuples that begin with a sort value and an id. Those without a value come last, by id."""
+    with_value = [item for item in items if item[0] is not None]
+    without_value = [item for item in items if item[0] is None]
+    with_value.sort(key=itemgetter(0, 1), reverse=order.startswith("-"))
+    without_value.sort(key=itemgetter(1))
+    return with_value + without_value
 
 
-def _group_failures(common: str, tasks: list[Task]) -> FailureGroup:
-    times = sorted(task.updated_at for task in tasks)
-    causes = {_get_failure_cause(task) for task in tasks}
+def _merge_failures(parts: list[FailedTasks]) -> FailureGroup:
+    """Merge what the nodes have found for one cause."""
+    errors = {error for part in parts for error in part.errors}
+    latest = heapq.nlargest(MAX_FAILURE_EXAMPLES, (task for part in parts for task in part.latest))
     return FailureGroup(
-        cause=common if len(causes) > 1 else _get_failure_cause(tasks[0]),
-        summary=describe_similar_errors(causes) if len(causes) > 1 else "",
-        first_at=times[0],
-        last_at=times[-1],
-        tasks={task.id: task.name or task.id for task in tasks},
-        hosts=sorted({task.last_fault.host for task in tasks if task.last_fault} - {""}),
+        cause=parts[0].cause if len(errors) > 1 else min(errors),
+        summary=describe_similar_errors(errors) if len(errors) > 1 else "",
+        count=sum(part.count for part in parts),
+        first_at=min(part.first_at for part in parts),
+        last_at=latest[0][0],
+        tasks={task_id: name for _, task_id, name in latest},
+        hosts=sorted({host for part in parts for host in part.hosts}),
     )
 
 
-@dataclass(eq=False, repr=False)
-class SlotSearch:
-    """Finds tasks in the slots that this node holds."""
+class _Match(NamedTuple):
+    """The tasks of a submission that a search selects."""
 
-    core: Core
-    compactor: Compactor
+    entry: IndexEntry
+    rows: SubmissionRows
+    indices: BitMap
+
+
+class _FirstTasks:
+    """Collects the tasks that come first in an order, as groups with one sort value and one submission."""
+
+    def __init__(self, order: str, limit: int) -> None:
+        self._order = order
+        self._limit = limit
+        self._groups: list[tuple[Any, str, BitMap, IndexEntry]] = []
+        self.last_value: Any = None
+        """The value of the last of the first tasks, at the last `trim`. None if there are fewer, or it has none."""
+
+    def add(self, match: _Match, ranking: Ranking) -> None:
+        entry, rows, selected = match
+        last = self.last_value
+        is_descending = self._order[0] == "-"
+        for value, ranked in ranking.groups.items():
+            if last is not None and (value is None or (value < last if is_descending else value > last)):
+                continue
+            indices = ranked if selected is rows.tasks else ranked & selected
+            if indices:
+                self._groups.append((value, rows.id_prefix, indices, entry))
+        if len(self._groups) > 2 * self._limit + MIN_SORTED_GROUPS:
+            self.trim()
+
+    def trim(self) -> None:
+        """Sort the groups, and drop those that are too far back."""
+        self._groups = _sort_by_value(self._groups, self._order)
+        count = 0
+        for position, (value, _, indices, _) in enumerate(self._groups, 1):
+            count += len(indices)
+            if count >= self._limit:
+                self.last_value = value
+                del self._groups[position:]
+                return
+
+    def iter_tasks(self) -> Iterator[tuple[Any, IndexEntry, int]]:
+        """Yield the value, the submission and the index of each of the first tasks, in order."""
+        self.trim()
+        left = self._limit
+        for value, _, indices, entry in self._groups:
+            is_descending = value is not None and self._order[0] == "-"
+            for index in sorted(indices, reverse=is_descending)[:left]:
+                yield value, entry, index
+            left -= len(indices)
+
+
+class _FailureTally:
+    """Collects the failed tasks of one cause."""
+
+    def __init__(self, cause: str) -> None:
+        self._cause = cause
+        self._count = 0
+        self._errors: list[str] = []
+        self._hosts: set[str] = set()
+        self._first_at = "~"  # it sorts after every time
+        self._latest: list[tuple[str, str, str]] = []
+
+    def add(self, failure: Failure, task_id: str, name: str | None) -> None:
+        self._count += 1
+        self._first_at = min(self._first_at, failure.at)
+        self._hosts.add(failure.host)
+        if failure.error not in self._errors:
+            errors = [*self._errors, failure.error]
+            self._errors = [min(errors), max(errors)]
+        push = heapq.heappush if len(self._latest) < MAX_FAILURE_EXAMPLES else heapq.heappushpop
+        push(self._latest, (failure.at, task_id, name or task_id))
+
+    def summarize(self) -> FailedTasks:
+        hosts = sorted(self._hosts - {""})
+        return FailedTasks(self._cause, self._count, self._errors, hosts, self._first_at, self._latest)
+
+
+class SlotSearch:
+    """Finds tasks in the slots that this node holds. The index selects them, and only those of the answer are read."""
+
+    def __init__(self, index: TaskIndex) -> None:
+        self.index = index
+        self.core = index.core
+
+    # ---- selecting
+
+    def _iter_entries(self, search: TaskSearch[Any], first_slot: int = 0) -> Iterator[IndexEntry | None]:
+        """Yield the submissions that may have matching tasks, by id, and None wherever other work may run."""
+        with_archive = not search.state or not TERMINAL.isdisjoint(search.state)
+        has_name = _compile_name_pattern(search.name) if search.name else None
+        for slot in sorted(search.slots):
+            if slot < first_slot:
+                continue
+            for entry in self.index.list_entries(slot, with_archive=with_archive):
+                if search.tenant and entry.tenant != search.tenant:
+                    continue
+                if has_name and not has_name(entry.name or ""):
+                    continue
+                if entry.header is None or _may_have_matches(entry.header, search):
+                    yield entry
+            yield None
+
+    def _iter_matches(self, entries: Iterable[IndexEntry | None], search: TaskSearch[Any]) -> Iterator[_Match | None]:
+        """Yield the matching tasks of each submission, and None wherever other work may run."""
+        states = set(search.state)
+        if "failed" in states:
+            states.add(FAILING)
+
+        for entry in entries:
+            rows = entry.rows if entry else None
+            if entry and (rows is None or rows.is_stale):
+                rows = yield from self.index.read_rows(entry)
+            if entry is None or rows is None or (states and states.isdisjoint(rows.states)):
+                yield None
+                continue
+            indices = _select_tasks(rows, search, states)
+            yield _Match(entry, rows, indices) if indices else None
+
+    def _iter_readers(self, slot: int, submission: str, indices: Iterable[int], wall_ms: int) -> Iterator[TaskReader]:
+        """Open tasks of a submission. Use each reader before the next await, because it may be archived then."""
+        ledger = None
+        for index in indices:
+            if ledger is None or submission not in ledger.submissions:
+                ledger = self.index.open_ledger(slot, submission)
+            if ledger is None:  # it has expired
+                return
+            if index in ledger.submissions[submission].present:
+                yield TaskReader(self.core, TaskId(slot, submission, index), wall_ms, ledger)
+
+    # ---- by id
 
     @handles
     async def list_by_id(self, call: ListTasks) -> list[Task]:
-        tasks, _ = await _take_tasks(self._iter_matching(call, call.after or (-1, "", -1)), call.limit + 1, math.inf)
-        return tasks
-
-    @handles
-    async def _list_sorted(self, call: ListSortedTasks) -> SortedTasks:
-        tasks, more = await _take_tasks(self._iter_matching(call, (-1, "", -1)), MAX_SORTED_TASKS, MAX_EXAMINED_TASKS)
-        return SortedTasks(sort_tasks(tasks, call.sort)[: call.limit + 1], more)
+        return await run_paced(_describe_tasks(self._iter_matching(call, call.after or (-1, "", -1)), call.limit + 1))
 
     def iter_named_first(self, search: TaskSearch[Any]) -> Iterable[TaskReader | None]:
         """Yield as `_iter_matching` does, but the tasks with a name first: a bulk submit must not crowd them out."""
@@ -304,114 +462,97 @@ class SlotSearch:
     def _iter_matching(
         self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None
     ) -> Iterable[TaskReader | None]:
-        """Yield a reader for each matching task after the id `after`, and None for each submission or other task
-        examined.
-
-        The Nones let the caller limit its work and yield to the event loop. A submission that is archived meanwhile is
-        read from the archive.
+        """Yield a reader for each matching task after the id `after`, and None wherever other work may run.
 
         Use each reader before the next await, because its submission may be archived then.
         """
-        for slot in sorted(search.slots):
-            if slot < after[0]:
-                continue
-            for submission, outline in self._list_submissions(slot):
+
+        def is_wanted(entry: IndexEntry) -> bool:
+            if entry.slot == after[0] and entry.submission < after[1]:
+                return False
+            return accepts_name is None or accepts_name(entry.name or "")
+
+        entries = (entry if entry and is_wanted(entry) else None for entry in self._iter_entries(search, after[0]))
+        for match in self._iter_matches(entries, search):
+            if match is None:
                 yield None
-                ledger = self.core.replicator.ensure_ledger(slot)
-                row = outline
-                if row is None and submission not in ledger.submissions:  # it has left the memory since it was listed
-                    rows = self.compactor.submissions.list_row_headers(slot)
-                    row = next((header for header in rows if header.submission == submission), None)
-                    if row is None:
-                        continue
-
-                if not _matches_submission(row or ledger.submissions[submission], search, accepts_name):
-                    continue
-                # The submission is archived. Its facts are read only if the outline of its row allows a match.
-                if row is not None:
-                    if not _may_have_matches(row, search):
-                        continue
-                    ledger = self.compactor.read_archived(slot, submission) or ledger
-                if submission in ledger.submissions:
-                    yield from self._iter_submission_tasks(ledger, submission, search, after)
-
-    def _list_submissions(self, slot: int) -> list[tuple[str, ArchiveRow | None]]:
-        """List the slot's submissions by name. An archived submission comes with the outline of its row."""
-        archived = self.compactor.submissions
-        rows = archived.list_row_headers(slot) if slot in archived.archive.counts else []  # saves 4,096 queries
-        submissions: dict[str, ArchiveRow | None] = {row.submission: row for row in rows}
-        ledger = self.core.replicator.ledgers.get(slot)
-        if ledger is not None:
-            for submission, entry in ledger.submissions.items():
-                if entry.parts or submission not in submissions:
-                    submissions[submission] = None
-        return sorted(submissions.items())
-
-    def _iter_submission_tasks(
-        self, ledger: Ledger, submission: str, search: TaskSearch[Any], after: tuple[int, str, int]
-    ) -> Iterable[TaskReader | None]:
-        """Yield a reader for each matching task of a submission, and None for each other candidate."""
-        slot = ledger.slot
-        entry = ledger.submissions[submission]
-        states = frozenset(search.state)
-        last_run = search.last_run
-        if search.batch and entry.batch != search.batch:
-            return
-        candidates = self._select_candidate_tasks(slot, submission, entry, states)
-        if search.error:
-            candidates &= BitMap(entry.tasks)  # a run that has ended in bulk has no error
-        if search.dead_letters:
-            candidates &= BitMap(index for index, facts in entry.tasks.items() if merge.collect_letter_ids(facts))
-        if last_run:
-            candidates &= BitMap(entry.tasks) | entry.done  # no other task has run
-
-        for index in candidates:
-            if (slot, submission, index) <= after:
                 continue
-            if submission not in ledger.submissions:  # it was archived while the caller awaited
-                archived = self.compactor.read_archived(slot, submission)
-                if archived is None or submission not in archived.submissions:
-                    return
-                ledger = archived
+            slot, submission = match.entry.slot, match.entry.submission
+            indices = (index for index in match.indices if (slot, submission, index) > after)
+            for reader in self._iter_readers(slot, submission, indices, read_wall_ms()):
+                # The task may have changed while the caller awaited.
+                yield reader if not reader.desired.deleted and _has_state(reader, search.state) else None
 
-            reader = TaskReader(self.core, TaskId(slot, submission, index), read_wall_ms(), ledger)
-            wanted = not reader.desired.deleted and (not states or _has_state(reader, states))
-            wanted = wanted and (not last_run or reader.get_last_run_state() == last_run)
-            wanted = wanted and (not search.error or matches_error(reader.find_failure_cause(), search.error))
-            yield reader if wanted else None
+    # ---- sorted
 
-    def _select_candidate_tasks(
-        self, slot: int, submission: str, entry: SubmissionFacts, states: frozenset[str]
-    ) -> BitMap:
-        """Select the tasks that may be in one of the states. Those with only a spec and an end are not read singly."""
-        if not states:
-            return BitMap(entry.present)
+    @handles
+    async def list_sorted(self, call: ListSortedTasks) -> SortedTasks:
+        wall_ms = read_wall_ms()
+        if call.ids is not None:
+            slots = set(call.slots)
+            ids = [task for task in map(parse_task_id, call.ids) if task and task.slot in slots]
+            return SortedTasks(await self._describe_by_id(ids, wall_ms), more=False)
 
-        live = self.core.scheduler.tasks
-        plain = entry.present - BitMap(entry.tasks)  # the tasks without facts of their own
-        # `done` has the tasks whose first run ended without incident. Their states are in `entry.outcomes`.
-        left = plain - entry.done
-        candidates = entry.present & BitMap(entry.tasks)
-        if not states.isdisjoint(("pending", "scheduled", "paused", "cancelled")):
-            candidates |= left
-        elif live or "running" in states:
-            groups = self.core.scheduler.bulk.get((slot, submission), ())
-            leased = BitMap(index for group in groups for index in group.leased)
-            candidates |= left & (leased | BitMap(index for index in left if (slot, submission, index) in live))
+        first = _FirstTasks(call.sort, call.limit + 1)
+        await run_paced(self._rank_matches(call, first))
+        if call.keys_only:
+            keys = (_build_sort_key(call.sort, *task, wall_ms) for task in first.iter_tasks())
+            return SortedTasks([], more=False, keys=await run_paced(keys))
+        ids = [TaskId(entry.slot, entry.submission, index) for _, entry, index in first.iter_tasks()]
+        return SortedTasks(sort_tasks(await self._describe_by_id(ids, wall_ms), call.sort), more=False)
 
-        for outcome in entry.outcomes:
-            if outcome.group.state in states:
-                candidates |= outcome.bits & plain
-        return candidates
+    def _rank_matches(self, call: ListSortedTasks, first: _FirstTasks) -> Iterator[None]:
+        key = call.sort.removeprefix("-")
+        entries = self._iter_entries(call)
+        if call.sort in ("-created", "-updated"):
+            entries = _skip_old_entries(entries, first)
+        for match in self._iter_matches(entries, call):
+            if match is not None:
+                first.add(match, (yield from self.index.rank_tasks(match.rows, key)))
+            yield
+
+    async def _describe_by_id(self, ids: list[TaskId], wall_ms: int) -> list[Task]:
+        readers = (
+            reader
+            for (slot, submission), tasks in group_by(ids, lambda task: (task.slot, task.submission)).items()
+            for reader in self._iter_readers(slot, submission, [task.task_index for task in tasks], wall_ms)
+        )
+        return await run_paced(_describe_tasks(readers, len(ids)))
+
+    # ---- failures
+
+    @handles
+    async def summarize_failures(self, call: SummarizeFailures) -> list[FailedTasks]:
+        tallies: dict[str, _FailureTally] = {}
+        await run_paced(self._tally_failures(call, tallies))
+        return [tally.summarize() for tally in tallies.values()]
+
+    def _tally_failures(self, search: TaskSearch[Any], tallies: dict[str, _FailureTally]) -> Iterator[None]:
+        for match in self._iter_matches(self._iter_entries(search), search):
+            if match is not None:
+                entry, rows, indices = match
+                for index in indices:
+                    failure = rows.rows[index].failure if index in rows.rows else None
+                    if failure is None:
+                        continue
+                    if failure.cause not in tallies:
+                        tallies[failure.cause] = _FailureTally(failure.cause)
+                    tallies[failure.cause].add(failure, f"{rows.id_prefix}{index:03x}", entry.name)
+            yield
+
+    # ---- names and ids
 
     @handles
     async def _find_similar_names(self, call: FindSimilarNames) -> list[str]:
+        def is_similar(name: str) -> bool:
+            return bool(name and difflib.get_close_matches(call.name, [name], cutoff=0.6))
+
         search = ListTasks(slots=call.slots, limit=MAX_COMPARED_NAMES, tenant=call.tenant)
-        examined = self._iter_matching(
-            search, (-1, "", -1), lambda name: bool(difflib.get_close_matches(call.name, [name], cutoff=0.6))
-        )
-        tasks, _ = await _take_tasks(examined, MAX_COMPARED_NAMES, MAX_EXAMINED_NAMES)
-        return difflib.get_close_matches(call.name, [task.name or "" for task in tasks])
+        named = (entry for entry in self._iter_entries(search) if entry is None or entry.name)
+        examined = islice(named, len(call.slots) + MAX_EXAMINED_NAMES)  # each slot adds a None
+        similar = (entry if entry and is_similar(entry.name or "") else None for entry in examined)
+        matches = await run_paced(self._iter_matches(similar, search))
+        return difflib.get_close_matches(call.name, [match.entry.name or "" for match in matches[:MAX_COMPARED_NAMES]])
 
     @handles
     async def _find_ids_by_prefix(self, call: FindIdsByPrefix) -> list[str]:
@@ -423,66 +564,102 @@ class SlotSearch:
             # An id consists of the slot, the submission and the index. The prefix may end within any of them.
             if not (stem.startswith(prefix) or prefix.startswith(stem)):
                 continue
-            for submission, _ in self._list_submissions(slot):
+            for entry in self.index.list_entries(slot, with_archive=True):
+                submission = entry.submission
                 if (stem + submission).startswith(prefix) or prefix.startswith(stem + submission):
-                    ledger = self.compactor.read_archived(slot, submission) or self.core.replicator.ensure_ledger(slot)
-                    if tenant and ledger.submissions[submission].tenant != tenant:
+                    ledger = self.index.open_ledger(slot, submission)
+                    if ledger is None or (tenant and entry.tenant != tenant):
                         continue
                     ids = (f"{stem}{submission}{index:03x}" for index in ledger.submissions[submission].present)
                     matches += [task for task in ids if task.startswith(prefix)][:3]
         return matches[:3]
 
 
-def _matches_submission(
-    submission: ArchiveRow | SubmissionFacts, search: TaskSearch[Any], accepts_name: Callable[[str], bool] | None
-) -> bool:
-    """Check the tenant and the name that all tasks of a submission share.
-
-    Companions of other tasks are never listed.
-    """
-    name = submission.name or ""
-    if search.tenant and submission.tenant != search.tenant:
-        return False
-    if search.name and not _matches_name(name, search.name):
-        return False
-    if is_companion_name(submission.name):
-        return False
-    return accepts_name is None or accepts_name(name)
-
-
 def _may_have_matches(row: ArchiveRow, search: TaskSearch[Any]) -> bool:
-    """Check by the states of its tasks whether an archived submission is worth reading."""
-    if search.state and frozenset(search.state).isdisjoint(row.states):
+    """Check by its header whether an archived submission is worth reading."""
+    if search.state and row.states.keys().isdisjoint(search.state):
+        return False
+    may_have_errors = not row.states.keys() <= {"succeeded"}
+    if search.error and not may_have_errors:
         return False
     return not search.dead_letters or "partial" in row.states  # see `SubmissionEnd`
 
 
-async def _take_tasks(
-    examined: Iterable[TaskReader | None], max_tasks: int, max_examined: float
-) -> tuple[list[Task], bool]:
-    """Take the matching tasks until a limit is reached. Return them, and whether a limit stopped the search."""
-    tasks = []
-    for count, reader in enumerate(examined, 1):
-        if reader is not None:
-            tasks.append(_describe_listed_task(reader))
-        if count % ITEMS_PER_YIELD == 0:
-            await asyncio.sleep(0)  # yield to other work
-        if len(tasks) == max_tasks or count == max_examined:
-            return tasks, True
-    return tasks, False
+def _select_tasks(rows: SubmissionRows, search: TaskSearch[Any], states: set[str]) -> BitMap:
+    """Apply the filters to the tasks of a submission. Do not change the result."""
+    if search.batch and rows.batch != search.batch:
+        return BitMap()
+
+    selected = rows.tasks
+    if states and not states.issuperset(rows.states):
+        selected = BitMap().union(*(indices for state, indices in rows.states.items() if state in states))
+    if not (search.last_run or search.dead_letters or search.error):
+        return selected
+
+    matching = BitMap([index for index, row in rows.rows.items() if _matches_row(row, search)])
+    # A bulk task has neither dead letters nor an error, and its only run has succeeded or not ended.
+    if search.last_run == "succeeded" and not (search.dead_letters or search.error):
+        matching.update(rows.bulk.get("succeeded", ()))
+    return selected & matching
 
 
-def _describe_listed_task(reader: TaskReader) -> Task:
-    task = reader.describe_task()
-    task.recent_runs = reader.list_recent_outcomes()
-    return task
+def _matches_row(row: TaskRow, search: TaskSearch[Any]) -> bool:
+    if search.last_run and row.last_run != search.last_run:
+        return False
+    if search.dead_letters and not row.has_dead_letters:
+        return False
+    return not search.error or (row.failure is not None and matches_error(row.failure.error, search.error))
 
 
-def _has_state(reader: TaskReader, states: frozenset[str]) -> bool:
+def _skip_old_entries(entries: Iterable[IndexEntry | None], first: _FirstTasks) -> Iterator[IndexEntry | None]:
+    """Yield the archived submissions last, the newest first, and only while they can be among the newest tasks."""
+    archived: list[tuple[int, int, IndexEntry]] = []
+    for entry in entries:
+        if entry is None or entry.header is None:
+            yield entry
+        else:
+            heapq.heappush(archived, (-entry.header.ended_ms, len(archived), entry))
+
+    while archived:
+        negated_ms, _, entry = heapq.heappop(archived)
+        first.trim()
+        if first.last_value is not None and format_timestamp(-negated_ms) < first.last_value:
+            return
+        yield entry
+
+
+def _build_sort_key(order: str, value: Any, entry: IndexEntry, index: int, wall_ms: int) -> tuple[Any, str]:
+    """Turn a value of the index into that of `SORT_VALUES`, and add the task's id."""
+    task_id = str(TaskId(entry.slot, entry.submission, index))
+    if order.endswith("name"):
+        return entry.name or task_id, task_id
+    if order.endswith("lag") and value is not None:
+        return (value + wall_ms) / 1000, task_id
+    return value, task_id
+
+
+def _describe_tasks(readers: Iterable[TaskReader | None], limit: int) -> Iterator[Task | None]:
+    """Describe the first `limit` tasks for a list. Each None is passed on."""
+    for reader in readers:
+        if reader is None:
+            yield None
+            continue
+        task = reader.describe_task()
+        task.recent_runs = reader.list_recent_outcomes()
+        yield task
+        limit -= 1
+        if limit == 0:
+            return
+
+
+def _has_state(reader: TaskReader, states: Collection[str]) -> bool:
     """Check the state filter. "failed" also selects scheduled tasks whose last run failed."""
-    return reader.get_state()[0] in states or ("failed" in states and reader.get_counted_state() == FAILING)
+    if not states or reader.get_state()[0] in states:
+        return True
+    return "failed" in states and reader.get_counted_state() == FAILING
 
 
-def _matches_name(name: str, pattern: str) -> bool:
-    """Match a name. A pattern also finds the tasks NAME.SINK by NAME."""
-    return fnmatchcase(name, pattern) or fnmatchcase(name.partition(".")[0], pattern)
+def _compile_name_pattern(pattern: str) -> Callable[[str], object]:
+    """Return a function that matches a name. A pattern also finds the tasks NAME.SINK by NAME."""
+    match = re.compile(fnmatch.translate(pattern)).match
+    return lambda name: match(name) or ("." in name and match(name.partition(".")[0]))

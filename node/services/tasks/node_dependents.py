@@ -17,11 +17,13 @@ from node.core.scheduling.eligibility import TaskRequirements, explain_ineligibl
 from node.core.scheduling.task import derive_requirements, derive_step_requirements
 from node.core.task_view import TaskReader
 from node.problems import build_not_found
-from node.services.tasks.listing import ITEMS_PER_YIELD, MAX_EXAMINED_TASKS, SlotSearch, TaskLists
+from node.services.tasks.listing import ITEMS_PER_YIELD, SlotSearch, TaskLists
 from node.services.tasks.local_paths import PathLocator
 from node.spec.functions import DIGEST_MARK
 
 MAX_DEPENDENTS = 200
+MAX_EXAMINED_TASKS = 5000
+"""Maximum tasks whose needs one node examines."""
 
 
 class FindDependents(TaskSearch[NodeDependents], name="node-dependents", kw_only=True):

@@ -94,7 +94,7 @@ class TaskService(Service):
         releases = SourceReleases(host)
         inspections = CopyInspections(host)
         losses = LossQueries(replicas, inspections)
-        search = SlotSearch(host.core, host.driver.compactor)
+        search = SlotSearch(host.driver.index)
         diffs = TaskDiffs(replicas, store, host.registry)
         pauses = TenantPauses(host, releases)
         self._log_expiry = LogExpiry(host, replicas, store)

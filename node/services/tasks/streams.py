@@ -44,7 +44,6 @@ from node.replication_slots import REPLICATION_SLOT_LAG
 from node.service import ServiceHost
 from node.services.tasks.listing import (
     MAX_NAME_PATTERN,
-    MAX_SORTED_TASKS,
     PageCursor,
     SlotSearch,
     TaskLists,
@@ -63,6 +62,8 @@ from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.facts import Totals, make_publish_key, split_shard_key
 
+MAX_SEARCHED_TASKS = 2000
+"""Maximum tasks whose streams one node lists. Streams are not in the index."""
 YIELD_AFTER = 0.005
 """Seconds after which a search yields to other work."""
 REMEDIES = {
@@ -223,7 +224,7 @@ class StreamLists:
             # None stands for a submission or a task that does not match. It is only a chance to yield to other work.
             if reader is not None:
                 task_count += 1
-                if task_count > MAX_SORTED_TASKS:
+                if task_count > MAX_SEARCHED_TASKS:
                     break
                 of_task = await self._summarize_task(reader, call.differing.get(str(reader.id)))
                 streams += (stream for stream in of_task if _has_words(stream, call.words))
@@ -239,7 +240,7 @@ class StreamLists:
         return FoundStreams(
             first,
             dict(Counter(stream.tone for stream in streams)),
-            task_count > MAX_SORTED_TASKS,
+            task_count > MAX_SEARCHED_TASKS,
             dict(Counter(stream.status for stream in streams)),
         )
 

@@ -276,14 +276,14 @@ async def test_sorting_holds_across_pages(client: AsyncClient) -> None:
         assert last.name == "n5", "it has no next run"
 
 
-async def test_a_list_with_too_many_tasks_is_marked_unsorted(
-    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await client.submit_batch(encode_lines(*({**YEARLY_TASK, "tenant": "crowd"} for _ in range(12))))
-    assert not (await client.list_tasks(tenant="crowd", sort="name")).unsorted
-    monkeypatch.setattr("node.services.tasks.listing.MAX_SORTED_TASKS", 10)
-    page = await client.list_tasks(tenant="crowd", sort="name")
-    assert (len(page.items), page.unsorted) == (10, True)
+@pytest.mark.costly
+async def test_a_sorted_list_sees_all_tasks(client: AsyncClient) -> None:
+    crowd = {**VALID_TASK, "tenant": "crowd"}
+    await client.submit_batch(encode_lines(*[crowd] * 2500, *[{**crowd, "priority": 9}] * 3))
+    page = await client.list_tasks(tenant="crowd", sort="-priority", limit=4)
+    assert [task.priority == 9 for task in page.items] == [True, True, True, False]
+    last = await client.list_tasks(tenant="crowd", sort="priority", limit=10, cursor="2500")
+    assert ({task.id for task in last.items}, last.next) == ({task.id for task in page.items[:3]}, None)
 
 
 @pytest.mark.costly
@@ -372,6 +372,7 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncCli
     async with http.get("/v1/failures") as response:
         (group,) = (await response.json())["groups"]
     assert sorted(group["tasks"].values()) == ["apples", "pears"]
+    assert group["count"] == 2
     assert "path …: no such file" in group["cause"]
 
     async def list_names(**filters: Any) -> list[str | None]:

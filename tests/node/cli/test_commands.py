@@ -349,9 +349,7 @@ def test_wrong_usage_exits_with_2(capsys: Capture, argv: tuple[str, ...]) -> Non
 
 
 @pytest.mark.costly
-def test_list_and_show_support_filters_and_output_formats(
-    mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_list_and_show_support_filters_and_output_formats(mesh: RunningNode, capsys: Capture) -> None:
     tenant_flags = ("--tenant", "forms")
     run_command(["submit", write_task("form-a", tenant="forms"), write_task("form-b", tenant="forms"), "--wait"])
     capsys.readouterr()
@@ -366,8 +364,6 @@ def test_list_and_show_support_filters_and_output_formats(
         run_cli(capsys, "list", *tenant_flags, "--sort", by)[0].splitlines()[1:] for by in ("created", "-created")
     ]
     assert ordered[0] == ordered[1][::-1]
-    monkeypatch.setattr("node.services.tasks.listing.MAX_SORTED_TASKS", 1)
-    assert "too many tasks match" in run_cli(capsys, "list", *tenant_flags, "--sort", "name")[1]
     assert "state" in run_cli(capsys, "show", "form-a", *tenant_flags)[0]
     assert json.loads(run_cli(capsys, "show", "form-a", *tenant_flags, "-o", "json")[0])["name"] == "form-a"
     assert json.loads(run_cli(capsys, "show", "form-a", *tenant_flags, "--spec")[0])["name"] == "form-a"

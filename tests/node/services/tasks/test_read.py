@@ -12,9 +12,10 @@ import pytest
 
 from collect_node.schema.tasks import TASK_STATES
 from node.core.task_view import TaskReader
+from node.runtime import task_index
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.storage import Storage
-from node.services.tasks import listing
+from node.runtime.task_index import TaskIndex
 from node.services.tasks.listing import SlotSearch
 from node.services.tasks.read import NO_STEWARD, TaskPlacement, explain_task
 from node.services.tasks.replicas import ListTasks
@@ -57,7 +58,7 @@ def compactor(harness: CoreHarness, tmp_path: Path) -> Iterator[Compactor]:
 
 async def list_task_ids(harness: CoreHarness, compactor: Compactor, **arguments: Any) -> list[str]:
     query = {"slots": list(range(8)), "limit": 100, **arguments}
-    return [task.id for task in await SlotSearch(harness.core, compactor).list_by_id(ListTasks(**query))]
+    return [task.id for task in await SlotSearch(TaskIndex(compactor)).list_by_id(ListTasks(**query))]
 
 
 def get_task_state(harness: CoreHarness, task: str) -> str:
@@ -96,7 +97,7 @@ async def test_a_list_by_state_reads_few_other_tasks(
 async def test_a_long_scan_without_matches_yields_to_the_event_loop(
     harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listing, "ITEMS_PER_YIELD", 2)
+    monkeypatch.setattr(task_index, "YIELD_AFTER", 0)
     for _ in range(8):
         harness.submit(make_spec("solo"))
     listed, turns = await count_loop_turns(list_task_ids(harness, compactor, tenant="nobody"))
@@ -108,7 +109,7 @@ async def test_a_long_scan_without_matches_yields_to_the_event_loop(
 async def test_a_submission_that_is_archived_while_the_list_is_made_is_listed(
     harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch, turns: int
 ) -> None:
-    monkeypatch.setattr(listing, "ITEMS_PER_YIELD", 1)
+    monkeypatch.setattr(task_index, "YIELD_AFTER", 0)
     replicator = harness.core.replicator
     slot, name = next(
         (slot, name)

@@ -1,0 +1,144 @@
+"""The index of tasks equals a full scan, reads only what has changed, and works in turns with other work."""
+
+import random
+from collections import Counter
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from node.calls import ListSortedTasks
+from node.core.task_view import TaskReader
+from node.runtime import task_index
+from node.runtime.compaction import Compactor
+from node.runtime.task_index import TaskCounts, TaskIndex
+from node.services.tasks import listing
+from node.services.tasks.listing import SlotSearch, SummarizeFailures
+from node.services.tasks.replicas import ListTasks
+from sharding.ids import parse_task_id
+from state.storage.archive import ArchiveRow, compress_facts
+from tests.node.core.harness import CoreHarness, make_spec
+from tests.node.host import open_host
+from tests.node.services.tasks.test_read import get_task_state, harness, list_task_ids
+from tests.node.services.turns import count_loop_turns
+from tests.sim.index import compare_index
+
+__all__ = ["harness"]
+
+
+@pytest.fixture
+async def compactor(harness: CoreHarness, tmp_path: Path) -> AsyncIterator[Compactor]:
+    """Of a node that has seven more tasks in its archive, of another tenant."""
+    async with open_host(harness, tmp_path) as host:
+        row = ArchiveRow("archived", 1, False, "sales", None, {"succeeded": 7, "failed": 0}, compress_facts([]))
+        host.driver.storage.submissions.put(0, row)
+        yield host.driver.compactor
+
+
+@pytest.fixture
+def counts(compactor: Compactor) -> TaskCounts:
+    return TaskCounts(TaskIndex(compactor))
+
+
+async def test_every_task_is_counted_in_its_state(
+    harness: CoreHarness, compactor: Compactor, counts: TaskCounts
+) -> None:
+    expected = Counter({("sales", "succeeded"): 7})
+    expected.update(("t", get_task_state(harness, task)) for task in await list_task_ids(harness, compactor))
+    assert len(expected) > 6
+    assert await counts.read() == expected
+
+
+async def test_counting_tasks_yields_to_the_event_loop(
+    harness: CoreHarness, counts: TaskCounts, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_index, "YIELD_AFTER", 0)
+    for _ in range(10):
+        harness.submit(make_spec("solo", schedule="0 0 1 1 *"))
+    harness.advance()
+    _, turns = await count_loop_turns(counts.read())
+    assert turns > 5
+
+
+def take_random_step(harness: CoreHarness, compactor: Compactor, tasks: list[str], rng: random.Random) -> None:
+    jobs = list(harness.find_jobs("solo"))
+    match rng.choice(["submit", "schedule", "command", "job", "job", "job", "pause", "wait", "compact"]):
+        case "submit":
+            specs = [make_spec("solo", priority=rng.choice([2, 7])) for _ in range(rng.randint(1, 6))]
+            tasks += harness.submit(*specs, tenant=rng.choice("tu"))
+        case "schedule":
+            tasks += harness.submit(make_spec("solo", schedule="* * * * *"), name=f"feed-{len(tasks)}")
+        case "command" if tasks:
+            task = rng.choice(tasks)
+            at = parse_task_id(task)
+            assert at is not None
+            compactor.restore_submission(at.slot, at.submission)
+            harness.send_command(task, rng.choice(["pause", "resume", "cancel", "delete"]))
+        case "job":
+            for job in rng.sample(jobs, min(4, len(jobs))):
+                state = rng.choice(["done", "done", "progress", "failed"])
+                error = {"error": rng.choice(["gone: 1", "gone: 2", "slow"]), "retryable": rng.random() < 0.3}
+                fields: dict[str, Any] = error if state == "failed" else {}
+                harness.end_job(job, state, written=rng.randint(0, 3), **fields)
+        case "pause":
+            harness.core.executor.set_paused(paused=rng.random() < 0.3)
+        case "wait":
+            harness.advance(rng.choice([0.1, 20.0, 60.0]), pace=5.0)
+        case "compact":
+            for job in jobs[: rng.choice([0, len(jobs)])]:
+                harness.end_job(job, written=rng.randint(0, 3))
+            harness.advance(15.0, pace=5.0)  # a submission is archived only when it has settled
+            for slot in list(harness.core.replicator.ledgers):
+                compactor.compact_slot(slot)
+    harness.advance()
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize(("seed", "cached_items"), [(1, 1000), (2, 1000), (3, 8)])
+async def test_the_index_equals_a_full_scan_after_each_step(
+    seed: int, cached_items: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(task_index, "MAX_CACHED_ARCHIVE_ITEMS", cached_items)
+    monkeypatch.setattr(listing, "MIN_SORTED_GROUPS", 0)
+    harness = CoreHarness()
+    harness.set_members()
+    rng = random.Random(seed)
+    tasks: list[str] = []
+    async with open_host(harness, tmp_path) as host:
+        compactor = host.driver.compactor
+        for _ in range(50):
+            take_random_step(harness, compactor, tasks, rng)
+            states = compare_index(host.driver.index, list(range(8)))
+            assert await host.counts.read() == states
+        assert compactor.submissions.archive.counts
+
+
+async def test_a_repeated_search_reads_only_the_tasks_of_its_answer(
+    harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for job in harness.find_jobs("solo") + harness.find_jobs("plan"):
+        harness.send_command(job.key.task, "cancel")
+    harness.submit(*[make_spec("solo", schedule="0 0 1 1 *")] * 30, *[make_spec("solo")] * 300)
+    harness.advance()
+    index = TaskIndex(compactor)
+    search = SlotSearch(index)
+    slots = list(range(8))
+
+    async def watch() -> None:
+        await TaskCounts(index).read()
+        await search.list_by_id(ListTasks(slots=slots, limit=5, tenant="t", state=("partial",)))
+        await search.list_sorted(ListSortedTasks(slots=slots, limit=5, tenant="t", sort="next"))
+        await search.summarize_failures(SummarizeFailures(slots=slots, limit=0, state=("failed",), tenant="t"))
+
+    await watch()
+    opened = []
+    init = TaskReader.__init__
+
+    def count_reader(self: TaskReader, *arguments: Any) -> None:
+        opened.append(self)
+        init(self, *arguments)
+
+    monkeypatch.setattr(TaskReader, "__init__", count_reader)
+    await watch()
+    assert len(opened) == 6
