@@ -190,6 +190,12 @@ def _build_taken_error(facts: JobFacts, index: int, owners: OtherOwners) -> Sink
         refresh = facts.suggest_rerun(stream=facts.stream_name)
         text += f", which was deleted; to take it over and replace its rows, {refresh}. To keep them, {keep}"
         fault = Fault(cause=OTHER_WRITER, remedies=(FULL_REFRESH,) if replaces else (FULL_REFRESH, "accept-sink"))
+    elif replaces and facts.spec.mode == "full" and not facts.job.run_policy.inspects_sinks_first:
+        place = "folder" if code == "folder-taken" else "table"
+        options = 'mode = "append"' if place == "folder" else 'a key or mode = "append"'
+        text += f"; this task would replace its rows. To let many tasks write one {place}, give each sink {options}"
+        if writer.needs_own_table:
+            text += f", and begin with a new {place}. If that task is gone, remove its copy"
     elif replaces:
         text += ", which is not known to be deleted; choose another sink"
         text += ", or if that task is gone, remove its copy" if writer.needs_own_table else ", or another write mode"

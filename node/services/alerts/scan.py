@@ -12,6 +12,7 @@ from collect_node.schema.cluster import MAX_LAGGING_TASKS, TaskLag
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE
 from node.clock import read_wall_ms
+from node.core.counts import are_failures_rare
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.error_summary import normalize_error
@@ -92,6 +93,7 @@ class SymptomScanner:
                 spent = spent + took
                 began = time.thread_time()
 
+        all_symptoms = await self._soften_rare_failures(all_symptoms)
         all_symptoms += self.changes.list_symptoms()
         checked.fresh |= {task.id: task.tenant for task in self.changes.list_fresh_tasks()}
         checked.drop_deleted(self._find_task)
@@ -99,6 +101,20 @@ class SymptomScanner:
         self.groups = group_symptoms((symptom for symptom in all_symptoms if symptom.alerts), silences)
         self.notices = group_symptoms((symptom for symptom in all_symptoms if not symptom.alerts), ())
         return (spent + time.thread_time() - began) / MAX_TIME_SHARE
+
+    async def _soften_rare_failures(self, symptoms: list[Symptom]) -> list[Symptom]:
+        """Make the failures of one-off tasks warnings if they are rare, as a few dead URLs among thousands are."""
+        if not any(symptom.is_one_of_many for symptom in symptoms):
+            return symptoms
+
+        by_tenant: dict[str, dict[str, int]] = {}
+        for (tenant, state), count in (await self._host.counts.read_user_counts()).items():
+            by_tenant.setdefault(tenant, {})[state] = count
+        tolerated = {tenant for tenant, tasks in by_tenant.items() if are_failures_rare(tasks)}
+        return [
+            symptom._replace(severity="warning") if symptom.is_one_of_many and symptom.tenant in tolerated else symptom
+            for symptom in symptoms
+        ]
 
     def _find_task(self, task_id: TaskId) -> LiveTask | None:
         with contextlib.suppress(Refused):

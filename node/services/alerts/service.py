@@ -48,6 +48,8 @@ class AlertService(Service):
     def list_concerns(self, tenant: str | None) -> Iterable[Concern]:
         """List the open alerts about tasks and sites. A silence only holds back messages, so it does not count."""
         for alert in self._store.alerts.get_all_values().values():
+            if alert.rule == "failed" and alert.severity != "critical":
+                continue  # a few of many one-off tasks have failed, which says nothing about the mesh
             about_tasks = any(example.task or example.site for example in alert.examples)
             if about_tasks and alert.state != "resolved" and not alert.resolving and tenant in (None, alert.tenant):
                 yield to_concern(alert, name_tenant=tenant is None)

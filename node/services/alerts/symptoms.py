@@ -38,6 +38,7 @@ class Symptom(NamedTuple):
     `weight`: the worst examples of a group come first. `tasks`: how many tasks the example stands for.
 
     Without `alerts`, it only appears in the overview. `alias`: a second name that a silence can match.
+    `is_one_of_many`: it is the failure of a one-off task, such as those that an application submits by the thousand.
     """
 
     tenant: str | None
@@ -49,6 +50,7 @@ class Symptom(NamedTuple):
     tasks: int = 1
     alerts: bool = True
     alias: str = ""
+    is_one_of_many: bool = False
 
 
 @lru_cache(maxsize=1024)
@@ -131,7 +133,10 @@ def _find_failures(task: LiveTask) -> Iterator[Symptom]:
     if has_error and not task.is_streaming:
         cause = normalize_error(last.error)
         failed = _build_symptom(task, "failed", cause, last.error, severity="critical", fault=last.fault)
-        yield failed._replace(example=replace(failed.example, partial=last.state == "partial"))
+        example = replace(failed.example, partial=last.state == "partial")
+        is_one_off = task.effective.spec.mode == "full" and not task.effective.starts_itself
+        is_anonymous = not task.submission.name or bool(task.submission.batch)
+        yield failed._replace(example=example, is_one_of_many=is_one_off and is_anonymous)
 
 
 def _find_unusual_runs(task: LiveTask, *, now_ms: int, linger: float, settled_ms: int) -> Iterator[Symptom]:

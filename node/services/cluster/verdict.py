@@ -14,6 +14,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import DataCheck, DataVerdict, VerdictTone
 from node.calls import TaskScan
+from node.core.counts import are_failures_rare
 
 
 class _Check(NamedTuple):
@@ -84,12 +85,22 @@ def _merge_problems(first: AlertGroup, second: AlertGroup) -> AlertGroup:
 def judge_data(tasks: Mapping[str, int], scan: TaskScan, *, is_scanned: bool) -> DataVerdict:
     """Judge the data. `tasks`: state -> count. `is_scanned`: the scan covers all tasks."""
     checks = [_run_check(name, tasks, scan.problems) for name in _CHECKS]
-    findings = [check for check in checks if check.tasks]
+    if _has_only_rare_failures(tasks, scan):
+        checks = [replace(check, tone="warning") if check.id == "failing" else check for check in checks]
+
+    findings = sorted((check for check in checks if check.tasks), key=lambda check: check.tone != "failed")
     if findings:
         verdict = _judge_findings(findings, is_scanned=is_scanned)
     else:
         verdict = _judge_states(tasks, is_scanned=is_scanned) or _judge_healthy_tasks(tasks, scan)
     return replace(verdict, checks=checks, fresh_tasks=scan.fresh, compared_tasks=scan.compared)
+
+
+def _has_only_rare_failures(tasks: Mapping[str, int], scan: TaskScan) -> bool:
+    """Check whether some tasks have failed, but only a few of many one-off tasks."""
+    failures = (problem for problem in scan.problems if _choose_check(problem) == "failing")
+    is_critical = any(problem.severity == "critical" for problem in failures)
+    return bool(tasks.get("failed")) and are_failures_rare(tasks) and not is_critical
 
 
 def _choose_check(problem: AlertGroup) -> str:
@@ -110,15 +121,20 @@ def _run_check(name: str, tasks: Mapping[str, int], all_problems: Sequence[Alert
 
 def _describe_check(check: DataCheck) -> str:
     words = _CHECKS[check.id]
+    if check.id == "failing" and check.tone != words.tone:
+        return format_count(check.tasks, "task has failed", "tasks have failed")
     return format_count(check.tasks, f"task {words.singular}", f"tasks {words.plural}")
 
 
 def _judge_findings(findings: Sequence[DataCheck], *, is_scanned: bool) -> DataVerdict:
     worst, *others = findings
     detail = f"Also, {'; '.join(map(_describe_check, others))}." if others else "No other problem is known."
+    label = "Check your data"
+    if worst.id == "failing":
+        label = f"{format_count(worst.tasks, 'task')} {'failing' if worst.tone == 'failed' else 'failed'}"
     return DataVerdict(
         tone=worst.tone,
-        label=f"{format_count(worst.tasks, 'task')} failing" if worst.id == "failing" else "Check your data",
+        label=label,
         headline=_describe_check(worst),
         detail=detail if is_scanned else f"{detail} {_NOT_SCANNED}",
     )

@@ -3,6 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from collect_node import AsyncClient
@@ -113,3 +114,33 @@ async def test_a_slow_run_just_after_a_restart_raises_no_alert(
         await scan.scan_symptoms(())
     causes = [group.cause for group in scan.groups or () if group.rule == "anomaly"]
     assert (len(causes), "duration above normal" in causes) == (1 + alerts, alerts)
+
+
+@pytest.mark.costly
+async def test_only_frequent_failures_of_one_off_tasks_make_the_mesh_unhealthy(tmp_path: Path) -> None:
+    good = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
+
+    async def submit(spec: object, count: int) -> None:
+        await client.submit_batch(b"\n".join([msgspec.json.encode(spec)] * count))
+
+    async def is_failing() -> bool:
+        cluster = await client.get_cluster()
+        assert cluster.health is not None
+        assert cluster.verdict is not None
+        return (cluster.health.state, cluster.verdict.tone) == ("failing", "failed")
+
+    with closing(RunningNode(tmp_path)) as node:
+        node.run(wait_until_ready(node.app))
+        async with AsyncClient([node.url]) as client:
+            await configure_alerts(client, {"wait": 0})
+            await submit(good, 100)
+            await submit(FAILING, 1)
+            assert (await wait_for_alert(client, "failed")).severity == "warning"
+            cluster = await client.get_cluster()
+            assert cluster.health is not None
+            assert cluster.verdict is not None
+            assert not [concern for concern in cluster.health.concerns if concern.id.startswith("alert")]
+            assert (cluster.verdict.tone, cluster.verdict.headline) == ("warning", "1 task has failed")
+
+            await submit(FAILING, 20)
+            await wait_until(is_failing, "the mesh is failing")
