@@ -54,10 +54,15 @@ class TaskRow:
 
 
 class Ranking(NamedTuple):
-    """The tasks of a submission by their value for one sort key. `expires_ms`: that of the first value to expire."""
+    """The tasks of a submission by their value for one sort key.
+
+    `expires_ms`: that of the first value to expire. `lowest`, `highest`: of the values; None if no task has one.
+    """
 
     groups: dict[Any, BitMap]
     expires_ms: float
+    lowest: Any = None
+    highest: Any = None
 
 
 class _SortedOptions(msgspec.Struct, frozen=True):
@@ -196,7 +201,8 @@ class SubmissionRows:
             if ledger.submissions.get(self.submission) is not facts:
                 return None
 
-        rankings[key] = Ranking(dict(groups), expires_ms)
+        values = [value for value in groups if value is not None]
+        rankings[key] = Ranking(dict(groups), expires_ms, min(values, default=None), max(values, default=None))
         return rankings[key]
 
     def _iter_sort_values(self, core: Core, ledger: Ledger, key: str) -> Iterator[tuple[Iterable[int], SortValue]]:

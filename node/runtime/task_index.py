@@ -177,6 +177,7 @@ class TaskIndex:
     def read_rows(self, entry: IndexEntry) -> Generator[None, None, SubmissionRows | None]:
         """Return the current rows of a submission; None if it has expired. Use them before the next await."""
         while entry.rows is None or entry.rows.is_stale:
+            yield  # opening a submission takes time, even if no task has a row
             ledger = self.open_ledger(entry.slot, entry.submission)
             if ledger is None:
                 return None
@@ -235,7 +236,7 @@ class TaskIndex:
                 if rows is not None:
                     for state, count in rows.counts.items():
                         into[entry.tenant, state] += count
-                yield
+            yield
 
     def _list_stewarded_slots(self) -> list[int]:
         core = self.core

@@ -30,6 +30,7 @@ BENCHMARKS = {
     "growth": "what a night with 1,000 changes costs in a small and a large table, also with on_delete",
     "kafka": "CPU time into Kafka against Debezium, and out of Kafka against a bare loop; needs Java",
     "large-runs": "20,000 files, 10,000 slices and 100,000 shards on three nodes, of which one is killed",
+    "lists": "filtered and sorted pages against a plain one, and what `collect top` costs a node",
     "metrics": "how much throughput the metrics cost",
     "migrate": "`collect migrate` against pgloader and pgcopydb, and its pause at the cut-over",
     "movers": "twelve copy jobs against DuckDB, dlt and Sling; writes docs/internals/performance.md",

@@ -161,6 +161,7 @@ class ClusterOverview:
         nodes = [self._build_node(node, answers.get(node), slot_counts) for node in sorted(self.core.ownership.members)]
         nodes = [node for node in nodes if node.state != MemberState.LEFT]
         health = self.report.assess_health(answers)
+        has_stewards = None not in slot_counts or self._has_all_stewards()
 
         return Cluster(
             id=self._host.mesh_id,
@@ -171,14 +172,14 @@ class ClusterOverview:
             tasks_per_s=round(sum(node.load.get("tasks_per_s", 0.0) for node in nodes), 1),
             records_per_s=sum_record_rates([node.load for node in nodes if node.load]),
             backlog=tasks["pending"],
-            complete=None not in answers.values() and self.has_all_stewards(),
+            complete=None not in answers.values() and has_stewards,
             as_of=format_timestamp(read_wall_ms()),
             warnings=list(map(format_concern, health.concerns)),
             health=health,
             hints=list(self._host.hints),
         )
 
-    def has_all_stewards(self) -> bool:
+    def _has_all_stewards(self) -> bool:
         """Check that each slot has a steward. The tasks of a slot without one are neither counted nor scanned."""
         members = [member for member in self.core.ownership.members.values() if member.state is not MemberState.LEFT]
         regions = {member.meta.region for member in members if "store" in (member.meta.roles or NODE_ROLES)}

@@ -71,11 +71,11 @@ class ClusterService(Service):
         return await self._tenants.fetch_overview(caller.tenant)
 
     async def _fetch_scan(self, caller: Caller) -> tuple[TaskScan, bool]:
-        """Fetch what all nodes have found in the tasks that the caller may see, and whether that covers them all."""
+        """Fetch what all nodes have found in the tasks that the caller may see, and whether all have answered."""
         asking = self.host.ask_live_nodes(ReadTaskScan(caller.tenant))
         asking_sites = self.host.rpc.call_local(ListSiteProblems(caller.tenant))
         scans, at_sites = await asyncio.gather(asking, asking_sites)
-        is_scanned = None not in scans.values() and self._nodes.overview.has_all_stewards()
+        is_scanned = None not in scans.values()
         return merge_scans([*filter(None, scans.values()), TaskScan(at_sites)]), is_scanned
 
     @get("/v1/overview", role="viewer", scope="tenant")
@@ -88,9 +88,9 @@ class ClusterService(Service):
         )
         overview.behind = lagging
         overview.role = caller.role
-        overview.scanned = is_scanned
+        overview.scanned = is_scanned and overview.complete
         overview.problems = scan.problems
-        overview.verdict = judge_data(overview.tasks, scan, is_scanned=is_scanned and overview.complete)
+        overview.verdict = judge_data(overview.tasks, scan, is_scanned=overview.scanned)
         overview.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
         return overview
 

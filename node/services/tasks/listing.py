@@ -41,8 +41,10 @@ from sharding.ids import TaskId, parse_task_id
 from sharding.slots import format_slot
 from state.storage.archive import ArchiveRow
 
-MIN_SORTED_GROUPS = 500
+MIN_SORTED_GROUPS = 50
 """A sorted search collects this many more groups of tasks than it needs, before it sorts them and drops the rest."""
+ENTRIES_PER_STEP = 32
+"""Slots and submissions that a search passes over before it looks at the clock."""
 MAX_COMPARED_NAMES = 200
 MAX_EXAMINED_NAMES = 5000
 """A node ends its search for a mistyped name after this many similar tasks, or this many tasks in all."""
@@ -326,16 +328,29 @@ class _FirstTasks:
         self._order = order
         self._limit = limit
         self._groups: list[tuple[Any, str, BitMap, IndexEntry]] = []
-        self.last_value: Any = None
-        """The value of the last of the first tasks, at the last `trim`. None if there are fewer, or it has none."""
+        self._is_descending = order.startswith("-")
+        self._last: tuple[Any, str] | None = None
+        """The value and the id prefix of the last group at the last `trim`. None while there are too few tasks."""
+
+    @property
+    def last_value(self) -> Any:
+        return self._last[0] if self._last else None
+
+    def is_ahead_of(self, ranking: Ranking, id_prefix: str) -> bool:
+        """Check whether enough tasks come before all those of a submission."""
+        if self._last is None:
+            return False
+        best = ranking.highest if self._is_descending else ranking.lowest
+        last_value, last_prefix = self._last
+        if best is None:
+            return last_value is not None or id_prefix > last_prefix
+        if last_value is None:
+            return False
+        return (best, id_prefix) < self._last if self._is_descending else (best, id_prefix) > self._last
 
     def add(self, match: _Match, ranking: Ranking) -> None:
         entry, rows, selected = match
-        last = self.last_value
-        is_descending = self._order[0] == "-"
         for value, ranked in ranking.groups.items():
-            if last is not None and (value is None or (value < last if is_descending else value > last)):
-                continue
             indices = ranked if selected is rows.tasks else ranked & selected
             if indices:
                 self._groups.append((value, rows.id_prefix, indices, entry))
@@ -346,10 +361,10 @@ class _FirstTasks:
         """Sort the groups, and drop those that are too far back."""
         self._groups = _sort_by_value(self._groups, self._order)
         count = 0
-        for position, (value, _, indices, _) in enumerate(self._groups, 1):
+        for position, (value, id_prefix, indices, _) in enumerate(self._groups, 1):
             count += len(indices)
             if count >= self._limit:
-                self.last_value = value
+                self._last = value, id_prefix
                 del self._groups[position:]
                 return
 
@@ -358,7 +373,7 @@ class _FirstTasks:
         self.trim()
         left = self._limit
         for value, _, indices, entry in self._groups:
-            is_descending = value is not None and self._order[0] == "-"
+            is_descending = value is not None and self._is_descending
             for index in sorted(indices, reverse=is_descending)[:left]:
                 yield value, entry, index
             left -= len(indices)
@@ -399,28 +414,42 @@ class SlotSearch:
 
     # ---- selecting
 
-    def _iter_entries(self, search: TaskSearch[Any], first_slot: int = 0) -> Iterator[IndexEntry | None]:
-        """Yield the submissions that may have matching tasks, by id, and None wherever other work may run."""
-        with_archive = not search.state or not TERMINAL.isdisjoint(search.state)
+    def _iter_entries(
+        self,
+        search: TaskSearch[Any],
+        slots: Iterable[int],
+        can_skip: Callable[[SubmissionRows], bool] | None = None,
+    ) -> Iterator[IndexEntry | None]:
+        """Yield the submissions that may have matching tasks, and None wherever other work may run.
+
+        This loop passes over every submission, so it rejects all that it can without reading anything.
+        """
+        states = _expand_states(search.state)
+        with_archive = not states or not TERMINAL.isdisjoint(states)
         has_name = _compile_name_pattern(search.name) if search.name else None
-        for slot in sorted(search.slots):
-            if slot < first_slot:
-                continue
-            for entry in self.index.list_entries(slot, with_archive=with_archive):
-                if search.tenant and entry.tenant != search.tenant:
+        tenant = search.tenant
+        examined = 0
+        for slot in slots:
+            entries = self.index.list_entries(slot, with_archive=with_archive)
+            for entry in entries:
+                if (tenant and entry.tenant != tenant) or (has_name and not has_name(entry.name or "")):
                     continue
-                if has_name and not has_name(entry.name or ""):
-                    continue
+                rows = entry.rows
+                if rows is not None and not rows.is_stale:
+                    lacks_state = states and states.isdisjoint(rows.states)
+                    if lacks_state or (can_skip and can_skip(rows)):
+                        continue
                 if entry.header is None or _may_have_matches(entry.header, search):
                     yield entry
-            yield None
+
+            examined += 1 + len(entries)
+            if examined >= ENTRIES_PER_STEP:
+                examined = 0
+                yield None
 
     def _iter_matches(self, entries: Iterable[IndexEntry | None], search: TaskSearch[Any]) -> Iterator[_Match | None]:
         """Yield the matching tasks of each submission, and None wherever other work may run."""
-        states = set(search.state)
-        if "failed" in states:
-            states.add(FAILING)
-
+        states = _expand_states(search.state)
         for entry in entries:
             rows = entry.rows if entry else None
             if entry and (rows is None or rows.is_stale):
@@ -472,7 +501,8 @@ class SlotSearch:
                 return False
             return accepts_name is None or accepts_name(entry.name or "")
 
-        entries = (entry if entry and is_wanted(entry) else None for entry in self._iter_entries(search, after[0]))
+        slots = sorted(slot for slot in search.slots if slot >= after[0])
+        entries = (entry if entry and is_wanted(entry) else None for entry in self._iter_entries(search, slots))
         for match in self._iter_matches(entries, search):
             if match is None:
                 yield None
@@ -503,7 +533,15 @@ class SlotSearch:
 
     def _rank_matches(self, call: ListSortedTasks, first: _FirstTasks) -> Iterator[None]:
         key = call.sort.removeprefix("-")
-        entries = self._iter_entries(call)
+        wall_ms = self.core.scheduler.wall_ms
+
+        def is_too_far_back(rows: SubmissionRows) -> bool:
+            ranking = rows.rankings.get(key)
+            return ranking is not None and ranking.expires_ms > wall_ms and first.is_ahead_of(ranking, rows.id_prefix)
+
+        # Ties are decided by id. In this order of slots, those that come later lose them and are skipped.
+        slots = sorted(call.slots, reverse=call.sort.startswith("-"))
+        entries = self._iter_entries(call, slots, is_too_far_back)
         if call.sort in ("-created", "-updated"):
             entries = _skip_old_entries(entries, first)
         for match in self._iter_matches(entries, call):
@@ -528,7 +566,7 @@ class SlotSearch:
         return [tally.summarize() for tally in tallies.values()]
 
     def _tally_failures(self, search: TaskSearch[Any], tallies: dict[str, _FailureTally]) -> Iterator[None]:
-        for match in self._iter_matches(self._iter_entries(search), search):
+        for match in self._iter_matches(self._iter_entries(search, search.slots), search):
             if match is not None:
                 entry, rows, indices = match
                 for index in indices:
@@ -548,8 +586,8 @@ class SlotSearch:
             return bool(name and difflib.get_close_matches(call.name, [name], cutoff=0.6))
 
         search = ListTasks(slots=call.slots, limit=MAX_COMPARED_NAMES, tenant=call.tenant)
-        named = (entry for entry in self._iter_entries(search) if entry is None or entry.name)
-        examined = islice(named, len(call.slots) + MAX_EXAMINED_NAMES)  # each slot adds a None
+        named = (entry for entry in self._iter_entries(search, call.slots) if entry is None or entry.name)
+        examined = islice(named, MAX_EXAMINED_NAMES)
         similar = (entry if entry and is_similar(entry.name or "") else None for entry in examined)
         matches = await run_paced(self._iter_matches(similar, search))
         return difflib.get_close_matches(call.name, [match.entry.name or "" for match in matches[:MAX_COMPARED_NAMES]])
@@ -583,6 +621,11 @@ def _may_have_matches(row: ArchiveRow, search: TaskSearch[Any]) -> bool:
     if search.error and not may_have_errors:
         return False
     return not search.dead_letters or "partial" in row.states  # see `SubmissionEnd`
+
+
+def _expand_states(states: Collection[str]) -> set[str]:
+    """Return the keys of `SubmissionRows.states` that the filter selects."""
+    return {*states, FAILING} if "failed" in states else set(states)
 
 
 def _select_tasks(rows: SubmissionRows, search: TaskSearch[Any], states: set[str]) -> BitMap:
