@@ -17,6 +17,7 @@ Dead regions. Another region takes over a region's tasks when both hold:
   half, so each takes over from the other.
 """
 
+import functools
 from collections import deque
 from collections.abc import Container, Mapping
 from typing import Annotated
@@ -126,9 +127,14 @@ class Ownership:
         stewards = list(map(first.get, replicas))
 
         has_gaps = not at_home or None in first.values()
+        is_ready = functools.cache(self.is_node_ready)  # thousands of claims name a few nodes
         for slot in slots if has_gaps else filter(slots.__contains__, claims):
-            if slot in claims or stewards[slot - slots.start] is None:
-                stewards[slot - slots.start] = self.find_steward(slot, claims.get(slot, NO_TOKEN), now)
+            claim = claims.get(slot, NO_TOKEN)
+            _, holder, boot = claim
+            if holder and is_ready(holder, boot):
+                stewards[slot - slots.start] = NodeId(holder)
+            elif holder or stewards[slot - slots.start] is None:
+                stewards[slot - slots.start] = self.find_steward(slot, claim, now)
         return stewards
 
     def _is_recently_dead(self, holder: str, boot: int, now: float) -> bool:
