@@ -142,6 +142,8 @@ class Core:
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
         self.removal_listeners: list[Callable[[int, list[str]], None]] = []
         """Called with a slot and the submissions that have left its ledger."""
+        self.pause_listeners: list[Callable[[set[str]], None]] = []
+        """Called with the tenants that were paused or resumed."""
         self._read_archived = load_archived
         self.orphan_submissions: set[tuple[int, str]] = set()
         """(slot, submission) for each submission that has facts here, but neither specs nor a row in the archive."""
@@ -374,7 +376,11 @@ class Core:
         # The steward of a job may be out of reach, so this node does not wait for it to revoke the lease.
         for tenant in sorted(tenants.keys() - self.scheduler.paused_tenants.keys()):
             self.executor.drain_jobs(tenant)
+        changed = tenants.keys() ^ self.scheduler.paused_tenants.keys()
         self.steward.set_paused_tenants(tenants)
+        if changed:
+            for listener in self.pause_listeners:
+                listener(changed)
 
     def propose_lease(
         self,

@@ -229,6 +229,10 @@ class SubmissionRows:
     def _list_bulk_classes(self, core: Core, ledger: Ledger, key: str) -> list[BitMap]:
         """Divide the bulk tasks so that one task of a class has the sort value of all, apart from their outcomes."""
         classes = list(self.bulk.values())
+        if key in ("priority", "updated"):
+            for command in ledger.submissions[self.submission].bulk_commands:
+                halves = (half for indices in classes for half in (indices & command.bits, indices - command.bits))
+                classes = [half for half in halves if half]
         if classes and key in ("priority", "next"):
             groups = self._group_by_options(core, ledger)
             classes = [indices & group for indices in classes for group in groups]

@@ -81,6 +81,7 @@ class TaskIndex:
 
         core.listeners.append(self._on_facts_changed)
         core.removal_listeners.append(self._forget_submissions)
+        core.pause_listeners.append(self._on_pauses_changed)
         core.scheduler.backlog.listeners.append(self._on_item_changed)
         compactor.submissions.on_change.append(self._forget_archived)
 
@@ -114,6 +115,12 @@ class TaskIndex:
         for submission in submissions:
             if entry := self._entries.get(slot, {}).pop(submission, None):
                 entry.rows = None  # a search that has listed it must read it again
+
+    def _on_pauses_changed(self, tenants: set[str]) -> None:
+        for entries in self._entries.values():
+            for entry in entries.values():
+                if entry.rows and entry.tenant in tenants:
+                    entry.rows.mark_changed(entry.rows.rows)
 
     def _forget_archived(self, slot: int) -> None:
         self._archived.pop(slot, None)

@@ -6,10 +6,13 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
+from pyroaring import BitMap
 
 from node.calls import ListSortedTasks
 from node.core.task_view import TaskReader
+from node.core.user_facts import build_bulk_command_fact
 from node.runtime import task_index
 from node.runtime.compaction import Compactor
 from node.runtime.task_index import TaskCounts, TaskIndex
@@ -17,6 +20,7 @@ from node.services.tasks import listing
 from node.services.tasks.listing import SlotSearch, SummarizeFailures
 from node.services.tasks.replicas import ListTasks
 from sharding.ids import parse_task_id
+from state.commands import COMMAND_TYPES
 from state.storage.archive import ArchiveRow, compress_facts
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host
@@ -61,9 +65,24 @@ async def test_counting_tasks_yields_to_the_event_loop(
     assert turns > 5
 
 
-def take_random_step(harness: CoreHarness, compactor: Compactor, tasks: list[str], rng: random.Random) -> None:
+def send_bulk_command(harness: CoreHarness, compactor: Compactor, task: str, rng: random.Random) -> None:
+    """Send a command to the task and those before it in its submission."""
+    at = parse_task_id(task)
+    assert at is not None
+    compactor.restore_submission(at.slot, at.submission)
+    kind = rng.choice(["pause", "resume", "cancel", "delete"])
+    fact = build_bulk_command_fact(
+        harness.core.replicator.ensure_ledger(at.slot), at.submission, BitMap(range(at.task_index + 1)),
+        msgspec.convert({}, COMMAND_TYPES[kind]), writer=harness.core.writer, key=str(rng.random()),
+        now_ms=harness.wall,
+    )  # fmt: skip
+    harness.core.write_facts(at.slot, [fact], harness.now, harness.wall)
+
+
+def take_random_step(harness: CoreHarness, compactor: Compactor, tasks: list[str], rng: random.Random) -> None:  # noqa: C901
     jobs = list(harness.find_jobs("solo"))
-    match rng.choice(["submit", "schedule", "command", "job", "job", "job", "pause", "wait", "compact"]):
+    steps = ["submit", "submit", "schedule", "command", "bulk", "tenant", "job", "job", "pause", "wait", "compact"]
+    match rng.choice(steps):
         case "submit":
             specs = [make_spec("solo", priority=rng.choice([2, 7])) for _ in range(rng.randint(1, 6))]
             tasks += harness.submit(*specs, tenant=rng.choice("tu"))
@@ -75,6 +94,10 @@ def take_random_step(harness: CoreHarness, compactor: Compactor, tasks: list[str
             assert at is not None
             compactor.restore_submission(at.slot, at.submission)
             harness.send_command(task, rng.choice(["pause", "resume", "cancel", "delete"]))
+        case "bulk" if tasks:
+            send_bulk_command(harness, compactor, rng.choice(tasks), rng)
+        case "tenant":
+            harness.core.set_paused_tenants(rng.choice([{}, {}, {"u": "ann"}]), harness.now, harness.wall)
         case "job":
             for job in rng.sample(jobs, min(4, len(jobs))):
                 state = rng.choice(["done", "done", "progress", "failed"])
@@ -107,7 +130,7 @@ async def test_the_index_equals_a_full_scan_after_each_step(
     tasks: list[str] = []
     async with open_host(harness, tmp_path) as host:
         compactor = host.driver.compactor
-        for _ in range(50):
+        for _ in range(60):
             take_random_step(harness, compactor, tasks, rng)
             states = compare_index(host.driver.index, list(range(8)))
             assert await host.counts.read() == states
