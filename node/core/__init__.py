@@ -21,7 +21,8 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `change_view`: the tables and the lag of a task that captures changes
 - `conflict_view`: warnings about concurrent edits, and about tasks that share a name
 - `history`: a task with all its facts, on its way from a backup or another mesh
-- `counts`: counts tasks by state, and detects when a submission has ended
+- `counts`: the states of bulk tasks, and the end of a submission
+- `task_rows`: what lists and counts need to know about the tasks of a submission
 - `batches`: merges the counts of a batch from all nodes, and decides whether it is finished
 
 May import `gossip`, `sharding`, `state`, `plugins`, `collect_node.schema` and `node.spec`.

@@ -4,6 +4,7 @@ Tasks that were queued in bulk are counted by bitmap. A submission that has ende
 """
 
 from collections.abc import Mapping
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from pyroaring import BitMap
