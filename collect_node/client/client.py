@@ -469,7 +469,7 @@ class AsyncClient(Connection):
 
         """
         filters: Query = {"state": _list_strings(state), "tenant": tenant, "name": name, "last_run": last_run}
-        filters |= {"batch": batch, "error": error}
+        filters = {**filters, "batch": batch, "error": error}
         return await self._get(TaskPage, "tasks", **filters, sort=sort, limit=limit, cursor=cursor)
 
     async def iter_tasks(

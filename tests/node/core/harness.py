@@ -6,6 +6,7 @@
 import itertools
 import json
 import random
+from collections import Counter
 from typing import Any
 
 import msgspec
@@ -21,6 +22,7 @@ from node.core.protocol.effects import Notice, RunJobs, SavePromises, SetRate, S
 from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.messages import NodeFacts
 from node.core.protocol.wire import WireReport, unpack_report
+from node.core.task_rows import SubmissionRows
 from node.core.task_view import TaskReader
 from node.core.user_facts import SubmitOrigin
 from sharding.ids import parse_task_id
@@ -221,6 +223,17 @@ class CoreHarness:
         at = parse_task_id(task)
         assert at is not None
         return self.core.replicator.ensure_ledger(at.slot).submissions[at.submission], at.task_index
+
+    def count_tasks(self) -> Counter[tuple[str, str]]:
+        """Count the tasks in memory by (tenant, state), as the index does."""
+        counts = Counter[tuple[str, str]]()
+        for slot, ledger in self.core.replicator.ledgers.items():
+            for name, facts in ledger.submissions.items():
+                live = [key[2] for key in self.core.scheduler.tasks.list_slot_keys(slot) if key[1] == name]
+                rows = SubmissionRows(slot, name, facts, live)
+                list(rows.refresh(self.core, ledger))
+                counts.update({(facts.tenant, state): count for state, count in rows.counts.items()})
+        return counts
 
     def get_reader(self, task: str) -> TaskReader:
         at = parse_task_id(task)

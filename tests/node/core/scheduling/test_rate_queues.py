@@ -1,11 +1,9 @@
 """Small tasks wait for their `rate_key` in the backlog. Here the test gives the admissions."""
 
-from collections import Counter
 from typing import Any
 
 import pytest
 
-from node.core.counts import count_tasks
 from node.core.scheduling.rate_queues import Demand, RateKey
 from tests.node.core.harness import CoreHarness, make_spec
 
@@ -52,9 +50,8 @@ def test_waiting_tasks_are_pending_and_take_no_place(fields: dict[str, Any]) -> 
     assert len(harness.jobs) == 4
     assert harness.get_reader(started[0]).get_state()[0] == "running"
 
-    counts: Counter[tuple[str, str]] = Counter()
-    list(count_tasks(harness.core, {}, counts))
-    assert +counts == {("t", "running"): 4, ("t", "pending"): 97}
+    counts = harness.count_tasks()
+    assert counts == {("t", "running"): 4, ("t", "pending"): 97}
     assert harness.core.scheduler.backlog.rate_queues.count_waiting_jobs() == {SHOP: 97}
 
 
