@@ -108,10 +108,10 @@ class BatchIndex:
         self._changed: dict[int, dict[str, set[int] | None]] = {}
         """Slot -> submission -> its tasks that must be read again; None for all."""
         self._unscanned_slots = set(ledgers)
-        self._paused_tenants = set(core.scheduler.paused_tenants)
 
         core.listeners.append(self._on_facts_changed)
         core.removal_listeners.append(self._on_submissions_removed)
+        core.pause_listeners.append(self._on_tenants_paused)
         core.scheduler.backlog.listeners.append(self._on_item_changed)
         archive.on_restore.append(lambda slot, _row: self._stale_archives.add(slot))
 
@@ -126,6 +126,12 @@ class BatchIndex:
             is_about_runs = key[0] in _TASK_FACT_KINDS or isinstance(fact, Outcomes)
             self._mark_changed(slot, name, list_affected_indexes(key, fact) if is_about_runs else None)
             self.on_change((submissions[name].tenant, submissions[name].batch))
+
+    def _on_tenants_paused(self, tenants: set[str]) -> None:
+        for slot, counts in self._slots.items():
+            for name, counted in counts.submissions.items():
+                if counted.key[0] in tenants:
+                    self._mark_changed(slot, name, None)
 
     def _on_item_changed(self, item: BacklogItem) -> None:
         if isinstance(item, BulkGroup) and self._has_batch(item.slot, item.submission):
@@ -160,7 +166,6 @@ class BatchIndex:
     def refresh(self) -> Iterator[None]:
         """Count all that has changed before this call. Raises OSError and CorruptData if the archive is unreadable."""
         self._mark_expired_archives()
-        self._mark_paused_tenants()
         while self._unscanned_slots:
             slot = self._unscanned_slots.pop()
             counted = self._slots[slot].submissions if slot in self._slots else {}
@@ -177,16 +182,6 @@ class BatchIndex:
             self._reports.pop(key, None)
             self._update_header(key)
             yield
-
-    def _mark_paused_tenants(self) -> None:
-        """The pause of a tenant, and its end, change the states of tasks without a fact."""
-        paused = set(self._core.scheduler.paused_tenants)
-        if changed := paused ^ self._paused_tenants:
-            self._paused_tenants = paused
-            for slot, counts in self._slots.items():
-                for name, counted in counts.submissions.items():
-                    if counted.key[0] in changed and not counted.tally.has_ended:
-                        self._mark_changed(slot, name, None)
 
     def _mark_expired_archives(self) -> None:
         """Each node deletes expired rows at its own time. They stop counting at once, so that the replicas agree."""
@@ -251,8 +246,9 @@ class BatchIndex:
         tally.add_tasks("pending", submission.count - len(submission.present))  # their specs have yet to arrive
         for ended_ms, count, records in iter_bulk_ends(submission, states["succeeded"]):
             tally.add_ends(ended_ms, count, records, is_recent=ended_ms > recent_ms)
-        if states["cancelled"]:
-            tally.add_ends(max(command.fact.at_ms for command in submission.bulk_commands), 0, 0, is_recent=False)
+        for command in submission.bulk_commands:
+            if command.bits.intersect(states["cancelled"]):  # they have not run, so they say nothing of the rate
+                tally.add_ends(command.fact.at_ms, 0, 0, is_recent=False)
 
         for index, result in tasks.items():
             if result is None:

@@ -26,6 +26,10 @@ def update_bulk_groups(scheduler: SchedulerState, slot: int, name: str) -> list[
     if submission.tenant in scheduler.paused_tenants:
         desired = desired._replace(paused=submission.present)
 
+    if desired.cancelled:
+        waiting = BitMap().union(*(BitMap(group.pending) for group in groups))
+        scheduler.emit_bulk_notice(slot, name, waiting & desired.cancelled, "cancelled")
+
     stopping: list[TaskKey] = []
     stopped = desired.paused | desired.cancelled
     for group in list(groups):

@@ -23,6 +23,7 @@ from node.core.user_facts import FactWrite
 from node.replication_slots import SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
+from node.services.tasks.control_states import build_state_command
 from node.services.tasks.listing import TaskSelector
 from node.services.tasks.replicas import Replicas
 from node.services.tasks.store import require_disks
@@ -31,7 +32,7 @@ from node.spec.tenant_grants import UPSTREAM
 from sharding.ids import TaskId
 from sharding.slots import make_slot
 from state import merge
-from state.commands import COMMAND_TYPES, Command, SetPriority
+from state.commands import Command, SetPriority
 from state.entries import SubmissionFacts
 from state.ledger import Ledger
 from state.storage.archive import ArchiveRow
@@ -56,13 +57,14 @@ class SlotChanges(msgspec.Struct, kw_only=True):
 class ControlSubmissions(Call[SlotChanges], name="control-submissions", kw_only=True):
     """Any node -> a steward or a replica: apply one of `BULK_ACTIONS` to the matching tasks in these slots.
 
-    `key`: the request's Idempotency-Key. `only_checks`: write nothing.
+    `key`: the request's Idempotency-Key. `whole_batch`: see `Cancel`. `only_checks`: write nothing.
     """
 
     slots: list[int]
     action: str
     key: str
     priority: int | None = None
+    whole_batch: bool = False
     only_checks: bool = False
     state: tuple[str, ...] = ()
     tenant: str | None = None
@@ -175,7 +177,7 @@ class BulkWriter:
             if not _may_match(owner, call):
                 continue
             holder = self._compactor.read_archived(slot, name) or ledger
-            if name not in holder.submissions or call.batch not in (None, holder.submissions[name].batch):
+            if name not in holder.submissions:
                 continue
 
             indices, separate = self._select_tasks(holder, name, call)
@@ -240,10 +242,13 @@ class BulkWriter:
 
     def _build_facts(self, ledger: Ledger, name: str, indices: BitMap, call: ControlSubmissions) -> list[FactWrite]:
         """Build the command for some tasks of a submission, unless this request has written it already."""
-        command: Command = (
-            SetPriority(priority=call.priority) if call.action == "prioritize" else COMMAND_TYPES[call.action]()
-        )
         entry = ledger.submissions[name]
+        command: Command
+        if call.action == "prioritize":
+            command = SetPriority(priority=call.priority)
+        else:
+            command = build_state_command(call.action, whole_batch=call.whole_batch and bool(entry.batch))
+
         # A named task is alone in its submission. It gets an ordinary command, which is merged with concurrent edits.
         listed = list(indices) if entry.name else []
         if user_facts.is_duplicate_command(entry, command.kind, call.key, listed):
@@ -264,7 +269,9 @@ class BulkWriter:
 
 def _may_match(owner: ArchiveRow | SubmissionFacts, call: ControlSubmissions) -> bool:
     """Check what is known of a submission without opening it."""
-    if call.tenant not in (None, owner.tenant) or is_companion_name(owner.name):
+    if call.tenant not in (None, owner.tenant) or call.batch not in (None, owner.batch):
+        return False
+    if is_companion_name(owner.name):
         return False
     if isinstance(owner, SubmissionFacts):
         return True

@@ -260,7 +260,7 @@ class TaskChanger:
 
         match call.action:
             case "pause" | "resume" | "cancel" | "delete":
-                return list_state_commands(reader, call.action, state, run_key)
+                return list_state_commands(reader, call.action, state, run_key, whole_batch=options.whole_batch)
             case "cancel-run":
                 return list_cancel_commands(reader, options.run or None)
             case "discard":  # `change_task` erases the dead letters without a command

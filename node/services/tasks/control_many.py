@@ -133,6 +133,8 @@ class BulkControls:
         if may_destroy and not options.confirmed:
             require_confirmation(await self._list_matching_losses(action, options, selection), confirmed=False)
 
+        # Without a further filter, the request is for all tasks of each batch that it touches.
+        options.whole_batch = action in ("cancel", "delete") and not any(selection._replace(tenant=None, batch=None))
         result = MatchCount(told=0)
         if self._bulk.can_send(action, selection):
             bulk = await self._bulk.send_to_mesh(_build_bulk_call(action, options, selection, key))
@@ -239,6 +241,7 @@ def _build_bulk_call(
         action=action,
         key=key,
         priority=options.priority if isinstance(options.priority, int) else None,
+        whole_batch=options.whole_batch,
         only_checks=only_checks,
         state=selection.state,
         tenant=selection.tenant or None,

@@ -49,6 +49,8 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     cause: str | None = None
     # run, pause, resume, retry: limits the action to one site
     site: str | None = None
+    # cancel, delete: see `Cancel`
+    whole_batch: bool = False
     # all: the sender accepts the losses
     confirmed: bool = False
     # all: change nothing, but refuse as the change would be refused

@@ -4,10 +4,12 @@ from collect_node.schema.tasks import TERMINAL
 from node.core.task_view import TaskReader
 from node.problems import build_refusal
 from node.services.tasks.store import name_run
-from state.commands import COMMAND_TYPES, AbandonRun, Command, Resume, RetryRun
+from state.commands import COMMAND_TYPES, AbandonRun, Cancel, Command, Delete, Resume, RetryRun
 
 
-def list_state_commands(reader: TaskReader, action: str, state: str, run_key: str) -> list[Command]:
+def list_state_commands(
+    reader: TaskReader, action: str, state: str, run_key: str, *, whole_batch: bool = False
+) -> list[Command]:
     """List the commands that pause, resume, cancel or delete a task in this state. Raises Refused."""
     match action:
         case "cancel" if state == "cancelled":
@@ -20,7 +22,18 @@ def list_state_commands(reader: TaskReader, action: str, state: str, run_key: st
         case "resume":  # in any other state too: the pause may not have arrived here yet
             return [Resume(), *_restart_corrected_run(reader, run_key)]
         case _:
-            return [COMMAND_TYPES[action]()]
+            return [build_state_command(action, whole_batch=whole_batch and bool(reader.submission.batch))]
+
+
+def build_state_command(action: str, *, whole_batch: bool) -> Command:
+    """Build the command to pause, resume, cancel or delete. `whole_batch`: see `Cancel`."""
+    match action:
+        case "cancel":
+            return Cancel(whole_batch)
+        case "delete":
+            return Delete(whole_batch)
+        case _:
+            return COMMAND_TYPES[action]()
 
 
 def _restart_corrected_run(reader: TaskReader, run_key: str) -> list[Command]:

@@ -79,6 +79,31 @@ async def test_a_batch_is_steered_with_one_fact_for_each_submission(node: Runnin
     assert (await client.get_task(foreign)).revision == 0
 
 
+async def test_counts_follow_a_pause_and_a_cancelled_batch_starts_no_callback(client: AsyncClient) -> None:
+    waiting = {**QUICK, "tenant": "counted", "schedule": "2999-01-01T00:00:00Z"}
+    lines = [msgspec.json.encode(spec) for spec in (*[waiting] * 20, {**waiting, "name": "by-itself"})]
+    assert not (await client.submit_bulk(b"\n".join(lines), batch="later")).rejected
+    callback = await client.submit_task({**QUICK, "tenant": "counted", "after_batch": "later"})
+
+    async def count_batch() -> dict[str, int]:
+        counts = (await client.get_batch("later", tenant="counted")).tasks
+        for state, count in counts.items():
+            assert len((await client.list_tasks(tenant="counted", batch="later", state=[state])).items) == count
+        return counts
+
+    assert await count_batch() == {"pending": 21}
+    await client.control_tenant("counted", "pause")
+    assert await count_batch() == {"paused": 21}
+    await client.control_tenant("counted", "resume")
+    assert await count_batch() == {"pending": 21}
+
+    assert await client.control_tasks("cancel", tenant="counted", batch="later") == 21
+    assert await count_batch() == {"cancelled": 21}
+    ended = await wait_for_task(client, callback.id)
+    assert ended.state == "cancelled"
+    assert "the batch later was cancelled" in (ended.reason or "")
+
+
 async def test_tasks_with_one_error_are_retried_and_dead_letters_are_not_deleted_unasked(
     node: RunningNode, client: AsyncClient
 ) -> None:
