@@ -358,6 +358,8 @@ class ResourceUse(msgspec.Struct):
     - `setting`: the key of the setting that changes the limit.
     - `node`: the node on which it applies, or null for the whole mesh.
     - `holders`: the clients that hold permits.
+    - `backlog`: the tasks that wait to start because of this rate key. If the key has no setting, `limit` is the
+      `limits.rate` of its next task, or else 0.
     """
 
     scope: Literal["node", "tenant", "task", "target"]
@@ -369,6 +371,14 @@ class ResourceUse(msgspec.Struct):
     node: str | None = None
     waiting: int | None = None
     holders: list[str] = []
+    backlog: int | None = None
+
+    @property
+    def tenant(self) -> str | None:
+        """The tenant that the limit belongs to. None for the limit of a node."""
+        if self.scope == "node":
+            return None
+        return self.name if self.scope == "tenant" else self.name.rpartition(":")[0] or "default"
 
 
 class Allocation(msgspec.Struct, kw_only=True):

@@ -83,6 +83,7 @@ def _build_usage_row(use: ResourceUse) -> dict[str, Any]:
         "limit": _format_resource_amount(use, use.limit),
         "waiting": use.waiting,
         "holders": ", ".join(use.holders) or None,
+        "backlog": use.backlog,
     }
 
 

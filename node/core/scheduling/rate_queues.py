@@ -86,6 +86,12 @@ class RateQueue(Generic[Item]):
     def count_waiting_jobs(self) -> int:
         return sum(item.pending_count for item in itertools.chain(self._line_of, self.admitted))
 
+    def find_task_rate(self) -> float | None:
+        """Return the `limits.rate` of the next job, which applies unless the key has a setting."""
+        held = self._lines[self._pick_line()] if self._lines else ()
+        item = next(itertools.chain(self.admitted, held), None)
+        return item.admission_limits.rate if item is not None and item.admission_limits else None
+
     def explain_wait(self) -> str:
         return f"waiting for the rate_key {self.key.name}{self.obstacle}"
 

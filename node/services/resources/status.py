@@ -1,13 +1,17 @@
 """Lists the limits of the mesh, each with its use."""
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+
+import msgspec
 
 from collect_node.schema.cluster import ResourceUse
 from node.api.context import Caller
 from node.api.route import get
 from node.calls import Call, handles
 from node.execution.host.plugin_calls import ListResources
+from node.execution.host.shared_rate import qualify_rate_key
 from node.service import ServiceHost
 from node.services.resources.limits import MEMORY, NODE_CONCURRENCY
 from node.services.resources.permits import KEY_CONCURRENCY, PermitQueue, SharedPermits
@@ -16,6 +20,25 @@ from node.services.resources.rates import RATES, SharedRates, TokenSchedule
 
 class ListNodeResources(Call[list[ResourceUse]], name="resources.use"):
     """Any node -> all nodes: list the limits that you enforce, with their use."""
+
+
+class KeyLoad(msgspec.Struct):
+    """What one node knows of a rate key.
+
+    Attributes:
+        backlog: The jobs in its slots that wait for the key.
+        task_rate: The `limits.rate` of the next of them.
+        used: The requests per second that it grants, if it is the coordinator.
+
+    """
+
+    backlog: int = 0
+    task_rate: float | None = None
+    used: float = 0.0
+
+
+class ReadKeyLoads(Call[dict[str, KeyLoad]], name="resources.loads"):
+    """Any node -> all nodes: report on the rate keys that you hold jobs back for, or grant requests of."""
 
 
 @dataclass(eq=False, repr=False)
@@ -36,10 +59,38 @@ class ResourceStatus:
 
     @handles
     async def _list_mesh_resources(self, call: ListResources) -> list[ResourceUse]:
-        answers = await self.host.ask_live_nodes(ListNodeResources())
+        answers, loads = await asyncio.gather(
+            self.host.ask_live_nodes(ListNodeResources()), self.host.ask_live_nodes(ReadKeyLoads())
+        )
         uses = [*self._list_tenant_usage(), *(use for answer in answers.values() for use in answer or ())]
+        self._add_backlogs(uses, _sum_loads(filter(None, loads.values())))
         uses.sort(key=lambda use: (use.scope, use.name, use.resource, use.node or ""))
-        return [use for use in uses if call.tenant in (None, _get_owning_tenant(use))]
+        return [use for use in uses if call.tenant in (None, use.tenant)]
+
+    def _add_backlogs(self, uses: list[ResourceUse], loads: dict[str, KeyLoad]) -> None:
+        """Give each key its backlog. A key with a backlog is listed even if it has no setting."""
+        listed = set()
+        for use in uses:
+            if use.scope == "target":
+                use.backlog = loads.get(use.name, KeyLoad()).backlog
+                listed.add(use.name)
+
+        for key, load in loads.items():
+            if load.backlog and key not in listed:
+                rate = self.host.settings.get(RATES, key) or load.task_rate or 0
+                uses.append(
+                    ResourceUse("target", key, "rate", load.used, rate, RATES.prefix + key, backlog=load.backlog)
+                )
+
+    @handles
+    async def _read_key_loads(self, _call: ReadKeyLoads) -> dict[str, KeyLoad]:
+        loads = {key: KeyLoad(used=schedule.per_second) for key, schedule in self.rates.schedules.items()}
+        queues = self.host.core.scheduler.backlog.rate_queues
+        for key, jobs in queues.count_waiting_jobs().items():
+            load = loads.setdefault(qualify_rate_key(*key), KeyLoad())
+            load.backlog = jobs
+            load.task_rate = queues.queues[key].find_task_rate()
+        return loads
 
     @handles
     async def _list_node_resources(self, _call: ListNodeResources) -> list[ResourceUse]:
@@ -78,7 +129,12 @@ class ResourceStatus:
                 yield use
 
 
-def _get_owning_tenant(use: ResourceUse) -> str | None:
-    if use.scope == "node":
-        return None
-    return use.name if use.scope == "tenant" else use.name.rpartition(":")[0] or "default"
+def _sum_loads(answers: Iterable[dict[str, KeyLoad]]) -> dict[str, KeyLoad]:
+    totals: dict[str, KeyLoad] = {}
+    for answer in answers:
+        for key, load in answer.items():
+            total = totals.setdefault(key, KeyLoad())
+            total.backlog += load.backlog
+            total.task_rate = total.task_rate or load.task_rate
+            total.used += load.used
+    return totals

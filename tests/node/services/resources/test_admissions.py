@@ -14,6 +14,7 @@ from msgspec.json import encode
 from collect_node import AsyncClient
 from node.services.resources.rates import RATES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.tenants.conftest import create_tenant
 from tests.scenarios import mesh
 from tests.support.waiting import NEVER, wait_until
 
@@ -138,3 +139,24 @@ async def test_a_task_whose_key_has_lost_its_limit_says_so(shop: Shop, nodes: li
         return "collect config set" in str((await shop.client.explain_task(last)).reasons)
 
     await mesh.wait_until(names_remedy, "the task says why it does not run")
+
+
+@pytest.mark.parametrize("has_setting", [True, False])
+async def test_the_backlog_of_a_key_is_summed_over_the_stewards(
+    shop: Shop, nodes: list[RunningNode], *, has_setting: bool
+) -> None:
+    if has_setting:
+        await set_rate(shop, nodes, 1e-3)
+    limits = {"rate_key": shop.key, "rate": 2e-3}
+    spec = {"source": {"plugin": "http", "url": shop.url}, "sink": {"plugin": "discard"}, "limits": limits}
+    shop.tasks += [(await shop.client.submit_task(spec)).id for _ in range(20)]
+
+    async def counts_pending_tasks() -> bool:
+        waiting = [task for task in [await shop.client.get_task(ref) for ref in shop.tasks] if task.state == "pending"]
+        keys = [(use.backlog, use.limit) for use in await shop.client.list_resources() if use.name == shop.key]
+        has_several_stewards = len({task.steward for task in waiting}) > 1
+        return has_several_stewards and keys == [(len(waiting), 1e-3 if has_setting else 2e-3)]
+
+    await mesh.wait_until(counts_pending_tasks, "the backlog is the number of pending tasks")
+    async with AsyncClient([nodes[0].url], await create_tenant(shop.client, shop.key)) as stranger:
+        assert await stranger.list_resources() == []
