@@ -17,11 +17,17 @@ from rich.live import Live
 from collect_node.platform.terminal import read_single_keys
 from tui.frame import render_frame
 from tui.keys import Quit, handle_key
-from tui.view import ControlCommand, UiState, build_tab
+from tui.view import BatchCommand, Command, ControlCommand, UiState, build_tab
 from tui.watcher import Mesh, MeshWatcher, open_watchers
 
-REFRESH_INTERVAL = 0.5
-"""Seconds between fetches, and between redraws when no key is pressed."""
+REDRAW_INTERVAL = 0.5
+"""Seconds between redraws when no key is pressed."""
+MIN_FETCH_PAUSE = 1.0
+MAX_FETCH_PAUSE = 5.0
+FETCH_PAUSE_FACTOR = 15
+"""The pause after a fetch, as a multiple of the time that it has taken."""
+SCROLL_ROWS = 8
+"""Moving the cursor down by this many rows fetches at once."""
 SUMMARY_INTERVAL = 2.0
 """Seconds between fetches for the meshes that are not on the screen."""
 KEY_NAMES = {
@@ -44,7 +50,7 @@ KEY_NAMES = {
     "\x7f": "backspace",
     "\b": "backspace",
 }
-_get_query_state = attrgetter("mesh", "screen", "ref", "filter", "sort", "tenant", "page")
+_get_query_state = attrgetter("mesh", "screen", "ref", "filter", "sort", "tenant", "page", "task_scope")
 """Returns the parts of a `UiState` that decide what is fetched."""
 _KEY = re.compile(r"\x1b(?:\[\[?|O)[0-9;]*[A-Za-z~]|.", re.DOTALL)
 
@@ -71,8 +77,13 @@ async def run_live_view(meshes: Sequence[Mesh], console: Console, *, readonly: b
             for watcher in mesh_watchers:
                 _print_watcher_error(watcher, with_name=len(meshes) > 1)
             return 4
+
+        ui = UiState(readonly=readonly, meshes=len(mesh_watchers))
+        await mesh_watchers[0].refresh_snapshot(ui, rows=console.height)
+        if any(batch.state != "finished" for batch in mesh_watchers[0].snapshot.batches):
+            ui = replace(ui, focus="batches")
         with open_keyboard() as read, Live(console=console, screen=True, auto_refresh=False) as screen:
-            await TopApp(mesh_watchers, screen, UiState(readonly=readonly, meshes=len(mesh_watchers))).run(read)
+            await TopApp(mesh_watchers, screen, ui).run(read)
     return 0
 
 
@@ -130,13 +141,14 @@ class TopApp:
             await asyncio.gather(*background, *self.controls, return_exceptions=True)
 
     async def refresh_forever(self) -> None:
-        """Fetch repeatedly, for at most a quarter of the time, because listing many tasks is costly for the nodes."""
+        """Fetch repeatedly. A slow view is fetched less often, so that watching costs the nodes little."""
         while True:
             started = monotonic()
             self.wake.clear()
-            await self.watcher.refresh_snapshot(self.ui, rows=self.screen.console.height * 2)
+            await self.watcher.refresh_snapshot(self.ui, rows=self.screen.console.height)
+            pause = min(MAX_FETCH_PAUSE, max(MIN_FETCH_PAUSE, FETCH_PAUSE_FACTOR * (monotonic() - started)))
             with suppress(TimeoutError):
-                async with asyncio.timeout(max(REFRESH_INTERVAL, 3 * (monotonic() - started))):
+                async with asyncio.timeout(pause):
                     await self.wake.wait()
 
     async def refresh_summaries(self) -> None:
@@ -148,7 +160,7 @@ class TopApp:
     async def redraw_forever(self) -> None:
         while True:
             self.draw_screen()
-            await asyncio.sleep(REFRESH_INTERVAL)
+            await asyncio.sleep(REDRAW_INTERVAL)
 
     def draw_screen(self) -> None:
         self.screen.update(_render_screen(self.watchers, self.ui, self.screen.console.height), refresh=True)
@@ -166,18 +178,20 @@ class TopApp:
         before = self.ui
         watcher = self.watcher
         self.ui, command = handle_key(before, key, watcher.snapshot)
-        if _get_query_state(before) != _get_query_state(self.ui):
+        # Only a screenful of rows is fetched beyond the cursor.
+        has_scrolled = self.ui.cursor // SCROLL_ROWS > before.cursor // SCROLL_ROWS
+        if has_scrolled or _get_query_state(before) != _get_query_state(self.ui):
             self.wake.set()
 
         match command:
             case Quit():
                 self.done.set()
-            case ControlCommand():
+            case ControlCommand() | BatchCommand():
                 task = asyncio.create_task(self.send_control(watcher, command))
                 self.controls.add(task)
                 task.add_done_callback(self.controls.discard)
 
-    async def send_control(self, watcher: MeshWatcher, command: ControlCommand) -> None:
+    async def send_control(self, watcher: MeshWatcher, command: Command) -> None:
         message, waiting = await watcher.send_command(command)
         self.ui = replace(self.ui, message=message)
         if waiting is not None and watcher is self.watcher:

@@ -7,20 +7,25 @@ from rich.panel import Panel
 from rich.table import Column, Table
 from rich.text import Text
 
+from collect_node.plurals import format_count
 from collect_node.schema.cluster import Node
 from collect_node.schema.tasks import Task
-from tui import runs, view
+from tui import batches, runs, view
 from tui.panels import (
     BORDER_LINES,
     MIN_NODE_ROWS,
     WrappedText,
     render_bar,
+    render_batches,
+    render_cause_lines,
+    render_causes,
     render_events,
     render_header,
     render_help,
     render_members,
     render_notices,
     render_plain,
+    render_rate_key_lines,
     render_recent_runs,
     render_shards,
     render_sites,
@@ -34,6 +39,8 @@ from tui.view import Snapshot, Tab, UiState
 
 SMALL_SCREEN_LINES = 20
 """With at most this many lines for tasks and events, the events panel is hidden."""
+MIN_TASK_ROWS = 2
+"""Batches, rate keys and causes leave room for this many tasks."""
 NOTE_WIDTH = 56
 """Characters of a task's note that fit one line of a terminal with 80 columns, when it is wrapped."""
 
@@ -52,6 +59,8 @@ def render_frame(
         )
     # A new node that is alone has the most hints, and needs the fewest lines for nodes.
     unused_node_rows = max(0, MIN_NODE_ROWS - len(snapshot.nodes)) if ui.screen == "cluster" else 0
+    if ui.batch is not None or any(batch.state != "finished" for batch in snapshot.batches):
+        top = top._replace(hint_lines=())  # the progress needs their lines; `:warnings` still has them
     notices = render_notices(top, height=max(1, height // 7) + unused_node_rows)
     lines_left = height - 3 - len(notices) - 1
 
@@ -61,6 +70,8 @@ def render_frame(
         "node": _render_node,
         "task": _render_task,
         "sites": _render_sites,
+        "batches": _render_batches,
+        "batch": _render_batch,
     }
     render_body = _render_page if ui.page else renderers[ui.screen]
     body = render_body(snapshot, ui, lines_left)
@@ -74,9 +85,15 @@ def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterabl
     member_rows = view.build_member_rows(snapshot)
     share = max(MIN_NODE_ROWS, lines_left // 3 - BORDER_LINES)
     beside_one_task = lines_left - 2 * BORDER_LINES - 1
+    if snapshot.batches:
+        beside_one_task -= BORDER_LINES + 1
     lines = max(1, min(len(member_rows), share, beside_one_task))
     yield render_members(member_rows, ui, height=lines)
     lines_left -= lines + BORDER_LINES
+
+    backlog, backlog_lines = _render_backlog(snapshot, ui, lines_left - BORDER_LINES - MIN_TASK_ROWS)
+    yield from backlog
+    lines_left -= backlog_lines
 
     below = min(6, lines_left // 3) + 2 if lines_left > SMALL_SCREEN_LINES else 0  # the lines of the events panel
     rows = view.build_task_rows(snapshot, ui)
@@ -88,6 +105,73 @@ def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterabl
     )
     if below:
         yield render_events(snapshot.events, height=below - 2)
+
+
+def _render_backlog(snapshot: Snapshot, ui: UiState, room: int) -> tuple[list[RenderableType], int]:
+    """Render the batches, the rate keys and the causes of failures in about `room` lines. Also returns the lines."""
+    share = max(2, room // 5)
+    has_list = bool(snapshot.batches) and room >= BORDER_LINES  # if need be, it takes a row from the tasks
+    if has_list:
+        room -= BORDER_LINES + 1
+
+    # Each part gets one line before another part gets more.
+    causes = batches.sum_causes(snapshot.batches)
+    wanted = {"keys": len(snapshot.rate_keys), "causes": len(causes), "batches": len(snapshot.batches) - 1}
+    heights = dict.fromkeys(wanted, 0)
+    for _ in range(share):
+        for part, count in wanted.items():
+            if room > 0 and heights[part] < count:
+                heights[part] += 1
+                room -= 1
+
+    lines: list[RenderableType] = [
+        *render_rate_key_lines(snapshot.rate_keys, height=heights["keys"]),
+        *render_cause_lines(causes, height=heights["causes"]),
+    ]
+    if not has_list:
+        return lines, len(lines)
+    list_lines = heights["batches"] + 1 + BORDER_LINES
+    return [*_render_batches(snapshot, ui, list_lines), *lines], list_lines + len(lines)
+
+
+def _render_batches(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
+    rows = [batches.build_batch_row(batch, snapshot) for batch in snapshot.batches]
+    yield render_batches(rows, ui, height=lines_left - BORDER_LINES, complete=snapshot.are_batches_complete)
+
+
+def _render_batch(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
+    """Draw the screen of one batch: its counts, its failures by cause, and its tasks."""
+    batch = batches.get_open_batch(snapshot, ui)
+    if batch is None:
+        yield Text("asking…", style="bright_black")
+        return
+
+    row = batches.build_batch_row(batch, snapshot)
+    pace = f"   {row.ended} ended   rate {row.rate}   eta {row.eta}   {format_count(batch.records, 'row')}"
+    facts = {
+        "status": render_state(row.state) + pace,
+        "progress": render_bar(row.progress, 40),
+        "tasks": batches.format_batch_states(batch),
+    }
+    yield _render_details(f"batch {row.name}" + ("" if batch.complete else f"  {batches.INCOMPLETE}"), facts)
+    lines_left -= len(facts) + 2
+
+    causes = batches.build_cause_rows(batch)
+    room = lines_left - BORDER_LINES - MIN_TASK_ROWS
+    cause_rows = min(len(causes), max(3, lines_left // 3), room - BORDER_LINES)
+    if cause_rows > 0:
+        room -= cause_rows + BORDER_LINES
+    keys = render_rate_key_lines(snapshot.rate_keys, height=min(2, room))
+    yield from keys
+    lines_left -= len(keys)
+    if cause_rows > 0:
+        yield render_causes(causes, height=cause_rows, cursor=ui.cursor if ui.focus == "causes" else None)
+        lines_left -= cause_rows + BORDER_LINES
+
+    title = "tasks"
+    if ui.cause:
+        title += " like: " + next((each.text for each in causes if each.cause == ui.cause), ui.cause)
+    yield render_tasks(view.build_task_rows(snapshot, ui), ui, height=lines_left - BORDER_LINES, title=title)
 
 
 def _render_nodes(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
@@ -187,7 +271,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         facts["rows"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"
         facts["keys"] = "p r n act on all sites; after Tab, on the selected site"
 
-    yield _render_details(f"{task.name or ''}  {task.id}".strip(), facts)
+    yield _render_details(f"{task.name or task.label}  {task.id}".strip(), facts)
     lines_left -= len(facts) + 2
     if task.sites is not None:
         yield from _render_sites(snapshot, ui, lines_left)

@@ -4,16 +4,18 @@ from typing import Any, Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from collect_node.schema.batches import BatchStatus
 from collect_node.schema.sites import Site
-from tui import view
+from collect_node.schema.tasks import TERMINAL
+from tui import batches, view
 from tui.pages import MESH_PAGES
-from tui.view import ControlCommand, Snapshot, TextPage, UiState
+from tui.view import BatchCommand, BatchRef, Command, ControlCommand, Snapshot, TextPage, UiState
 
-VIEWS = ("tasks", "nodes", "events", "warnings", *MESH_PAGES)
+VIEWS = ("tasks", "nodes", "batches", "events", "warnings", *MESH_PAGES)
 SETTINGS = ("priority", "rate")
 HELP = (
     ("↑ ↓ j k", "move; also PgUp PgDn, and Home End or g G"),
-    ("Enter Esc Tab", "look into a node or task; back; the other list"),
+    ("Enter Esc Tab", "look into a batch, task or node; back; the next list"),
     ("/", "filter: a state, or a part of a name"),
     ("s", "sort by " + ", ".join(view.SORTS)),
     (":", " ".join(VIEWS)),
@@ -21,6 +23,7 @@ HELP = (
     ("w e h l y a", "why it waits; its errors; run history; log; spec; targets"),
     ("Space *", "mark a task; all listed tasks. Keys then act on all marks"),
     ("p r x c", "pause; resume or retry; cancel the run; cancel the task"),
+    ("b", "the batches; p r c d act on a batch, r also on one cause"),
     ("n d", "run now; delete"),
     ("+ - t", "raise or lower the priority; set the rate"),
     ("1 … 9", "another mesh, where several are watched"),
@@ -39,7 +42,7 @@ class Quit(NamedTuple):
     """The user wants to quit."""
 
 
-def handle_key(ui: UiState, key: str, snapshot: Snapshot) -> tuple[UiState, Quit | ControlCommand | None]:
+def handle_key(ui: UiState, key: str, snapshot: Snapshot) -> tuple[UiState, Quit | Command | None]:
     """Return the new state and the action. `key`: one character, or a name from `tui.app`. Unknown keys do nothing."""
     ui = replace(ui, message="")
     if ui.unconfirmed is not None:
@@ -59,6 +62,8 @@ def _handle_normal_key(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     """Handle a key while no question, text input or help is open."""
     if ui.focus == "sites" and key in (*ACTIONS, "r", "+", "-", "t"):
         return _request_site_action(ui, key, snapshot)
+    if ui.focus in ("batches", "causes") and ui.page is None and key in (*ACTIONS, "r", "+", "-", "t"):
+        return _request_batch_action(ui, key, snapshot)
     if key in (*ACTIONS, "r", "+", "-"):
         return _request_confirmation(ui, _choose_action(ui, key, snapshot), snapshot)
     if key in PAGES:
@@ -111,7 +116,54 @@ def _request_site_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     return replace(ui, unconfirmed=ControlCommand(action, refs, site.name))
 
 
-def _handle_confirmation(ui: UiState, command: ControlCommand, key: str) -> tuple[UiState, ControlCommand | None]:
+def _get_selected_batch(ui: UiState, snapshot: Snapshot) -> BatchStatus | None:
+    if ui.batch is not None:
+        return batches.get_open_batch(snapshot, ui)
+    return snapshot.batches[min(ui.cursor, len(snapshot.batches) - 1)] if snapshot.batches else None
+
+
+def _list_causes(ui: UiState, snapshot: Snapshot) -> list[batches.CauseRow]:
+    batch = batches.get_open_batch(snapshot, ui)
+    return batches.build_cause_rows(batch) if batch else []
+
+
+def _get_selected_cause(ui: UiState, snapshot: Snapshot) -> batches.CauseRow | None:
+    """Return None if the cursor is on the whole batch."""
+    rows = _list_causes(ui, snapshot)
+    return rows[min(ui.cursor, len(rows) - 1)] if rows and ui.cursor else None
+
+
+def _request_batch_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
+    """Ask before acting on the selected batch. On a cause, `r`, `c` and `d` take only the tasks that it has failed."""
+    if ui.readonly:
+        return replace(ui, message="read only: started with --readonly")
+    if key not in "prcd":
+        return replace(ui, message="on a batch: p pauses, r resumes or retries, c cancels, d deletes")
+    batch = _get_selected_batch(ui, snapshot)
+    if batch is None:
+        return replace(ui, message="no batch selected")
+
+    ref = BatchRef(batch.tenant, batch.name)
+    cause = _get_selected_cause(ui, snapshot)
+    if cause is not None and key != "p":
+        return replace(ui, unconfirmed=BatchCommand(ACTIONS.get(key, "retry"), ref, cause.tasks, cause.cause))
+
+    paused = batch.tasks.get("paused", 0)
+    unfinished = sum(count for state, count in batch.tasks.items() if state not in TERMINAL)
+    action = ACTIONS.get(key, "resume" if paused else "retry")
+    counts = {
+        "pause": unfinished - paused,
+        "resume": paused,
+        "retry": batches.count_failed_tasks(batch),
+        "cancel": unfinished,
+        "delete": batch.total,
+    }
+    if batch.complete and not counts[action]:
+        return replace(ui, message=f"{batch.name} has no task to {action}")
+    return replace(ui, unconfirmed=BatchCommand(action, ref, counts[action]))
+
+
+def _handle_confirmation(ui: UiState, command: Command, key: str) -> tuple[UiState, Command | None]:
     action = command.action
     if key not in ("y", "Y"):
         declined = f"set {action}" if "=" in action else action
@@ -141,7 +193,7 @@ def _handle_command_key(ui: UiState, typed: str, key: str, snapshot: Snapshot) -
         return _request_confirmation(ui, f"{word}={value.strip()}", snapshot)
 
     # Any other command leaves the present screen.
-    start = replace(ui, screen="cluster", ref="", focus="tasks", cursor=0, page=None, scroll=0)
+    start = _go_to_start(ui)
     if ui.screen == "sites":
         start = replace(start, filter="")
     if word == "tenant":
@@ -153,8 +205,16 @@ def _handle_command_key(ui: UiState, typed: str, key: str, snapshot: Snapshot) -
         return replace(start, screen="sites", focus="sites", filter="")
     if name is None:
         return replace(ui, message=f"try {' '.join(views)}, rate 50/s, priority 9")
-    places = {"tasks": start, "nodes": replace(start, screen="nodes", focus="members")}
+    places = {"tasks": start, "nodes": replace(start, screen="nodes", focus="members"), "batches": _go_to_batches(ui)}
     return places.get(name, replace(start, page=TextPage(name)))
+
+
+def _go_to_start(ui: UiState) -> UiState:
+    return replace(ui, screen="cluster", ref="", focus="tasks", cursor=0, page=None, scroll=0, batch=None, cause=None)
+
+
+def _go_to_batches(ui: UiState) -> UiState:
+    return replace(_go_to_start(ui), screen="batches", focus="batches")
 
 
 def _toggle_marks(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
@@ -168,7 +228,7 @@ def _toggle_marks(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
 
 def _get_target_tasks(ui: UiState, snapshot: Snapshot) -> tuple[str, ...]:
     """Return the marked tasks if the marks are visible, or else the selected task."""
-    if ui.marks and ui.page is None and ui.screen in ("cluster", "node"):
+    if ui.marks and ui.page is None and ui.screen in ("cluster", "node", "batch"):
         return tuple(sorted(ui.marks))
     ref = get_selected_task(ui, snapshot)
     return (ref,) if ref else ()
@@ -201,18 +261,14 @@ def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         return replace(ui, cursor=max(0, min(last, min(ui.cursor, last) + STEPS[key])))
     if key == "enter":
         return _open_selection(ui, snapshot)
-
-    # Tab moves the focus to the other list of the screen.
-    if key == "tab" and ui.screen == "cluster":
-        return replace(ui, focus="members" if ui.focus == "tasks" else "tasks", cursor=0)
-    if key == "tab" and ui.screen == "task" and (snapshot.streams or snapshot.sites):
-        other: Literal["sites", "streams"] = "sites" if snapshot.sites else "streams"
-        return replace(ui, focus=other if ui.focus == "tasks" else "tasks", cursor=0)
-
+    if key == "tab":
+        return _focus_next_list(ui, snapshot)
+    if key == "b":
+        return _go_to_batches(ui)
     if key == "esc":
-        return _go_back(ui)
+        return _go_back(ui, snapshot)
     if key in "123456789"[: ui.meshes] and ui.meshes > 1:  # a digit switches to that mesh
-        return replace(ui, mesh=int(key) - 1, marks=frozenset(), screen="cluster", ref="", focus="tasks", cursor=0)
+        return replace(_go_to_start(ui), mesh=int(key) - 1, marks=frozenset())
 
     next_sort = view.SORTS[(view.SORTS.index(ui.sort) + 1) % len(view.SORTS)]
     changes: dict[str, dict[str, Any]] = {
@@ -225,10 +281,31 @@ def _handle_navigation(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     return replace(ui, **changes.get(key, {}))
 
 
-def _go_back(ui: UiState) -> UiState:
+def _focus_next_list(ui: UiState, snapshot: Snapshot) -> UiState:
+    if ui.screen == "cluster" and ui.focus == "members" and snapshot.batches:
+        return replace(ui, focus="batches", cursor=0)
+    if ui.screen == "cluster":
+        return replace(ui, focus="members" if ui.focus == "tasks" else "tasks", cursor=0)
+    if ui.screen == "batch":
+        return replace(ui, focus="causes" if ui.focus == "tasks" else "tasks", cursor=0, cause=None)
+    if ui.screen == "task" and (snapshot.streams or snapshot.sites):
+        other: Literal["sites", "streams"] = "sites" if snapshot.sites else "streams"
+        return replace(ui, focus=other if ui.focus == "tasks" else "tasks", cursor=0)
+    return ui
+
+
+def _go_back(ui: UiState, snapshot: Snapshot) -> UiState:
     """Return to the list. In the list, remove the marks, and then the filter."""
     if ui.screen == "sites" and ui.filter:
         return replace(ui, filter="", cursor=0)
+    if ui.screen == "task" and ui.batch is not None:
+        return replace(ui, screen="batch", ref="", focus="tasks", cursor=ui.cursor_before, cursor_before=0)
+    if ui.screen == "batch" and ui.focus == "tasks":
+        return replace(ui, focus="causes", cursor=0, cause=None, filter="", marks=frozenset())
+    if ui.screen == "batch":
+        listed = [BatchRef(batch.tenant, batch.name) for batch in snapshot.batches]
+        cursor = listed.index(ui.batch) if ui.batch in listed else 0
+        return replace(_go_to_start(ui), screen=ui.screen_before, focus="batches", cursor=cursor, marks=frozenset())
     if ui.screen != "cluster":
         return replace(ui, screen="cluster", ref="", focus="tasks", cursor=ui.cursor_before, cursor_before=0)
     return replace(ui, marks=frozenset()) if ui.marks else replace(ui, filter="", focus="tasks", cursor=0)
@@ -237,6 +314,10 @@ def _go_back(ui: UiState) -> UiState:
 def _count_rows(ui: UiState, snapshot: Snapshot) -> int:
     if ui.focus == "sites":
         return len(view.list_shown_sites(snapshot, ui))
+    if ui.focus == "batches":
+        return len(snapshot.batches)
+    if ui.focus == "causes":
+        return len(_list_causes(ui, snapshot))
     if ui.screen == "task":
         return len(snapshot.streams if ui.focus == "streams" else snapshot.shards)
     if ui.focus == "members":
@@ -248,6 +329,11 @@ def _open_selection(ui: UiState, snapshot: Snapshot) -> UiState:
     if ui.focus == "sites":
         site = _get_selected_site(ui, snapshot)
         return replace(ui, page=TextPage("site", site.name), scroll=0) if site else ui
+    if ui.focus == "batches":
+        return _open_batch(ui, snapshot)
+    if ui.focus == "causes":
+        row = _get_selected_cause(ui, snapshot)
+        return replace(ui, focus="tasks", cursor=0, cause=row.cause if row else None)
     if ui.focus == "members":
         rows = view.build_member_rows(snapshot)
         ref = rows[min(ui.cursor, len(rows) - 1)].id if rows else None
@@ -255,5 +341,13 @@ def _open_selection(ui: UiState, snapshot: Snapshot) -> UiState:
     ref = get_selected_task(ui, snapshot)
     if ui.screen == "task" or not ref:
         return ui
-    before = ui.cursor if ui.screen == "cluster" else 0
+    before = ui.cursor if ui.screen in ("cluster", "batch") else 0
     return replace(ui, screen="task", ref=ref, cursor=0, cursor_before=before)
+
+
+def _open_batch(ui: UiState, snapshot: Snapshot) -> UiState:
+    batch = _get_selected_batch(ui, snapshot)
+    if batch is None:
+        return ui
+    opened = replace(ui, screen="batch", batch=BatchRef(batch.tenant, batch.name), screen_before=ui.screen)
+    return replace(opened, focus="causes", cursor=0, filter="", marks=frozenset())

@@ -11,6 +11,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.targets import format_cursors, format_states
 from collect_node.schema.tasks import FailureGroup, Run
 from collect_node.site_status import describe_task_state
+from tui.batches import describe_rate_key, list_rate_keys
 from tui.runs import format_interval
 
 
@@ -70,6 +71,10 @@ def _format_failure_group(group: FailureGroup) -> str:
     return f"{group.count or len(group.tasks):>5,}  {hosts}{group.summary or group.cause}  [{names}]"
 
 
+async def _fetch_rate_keys(client: AsyncClient, _: str) -> list[str]:
+    return [describe_rate_key(use) for use in list_rate_keys(await client.list_resources())]
+
+
 async def _fetch_diagnoses(client: AsyncClient, _: str) -> list[str]:
     diagnoses = await client.diagnose_nodes()
     return [
@@ -120,6 +125,7 @@ TASK_PAGES: dict[str, PageFetcher] = {
 SITE_PAGES: dict[str, PageFetcher] = {"site": _fetch_site}
 MESH_PAGES: dict[str, PageFetcher] = {
     "failures": _fetch_failures,
+    "rates": _fetch_rate_keys,
     "alerts": _fetch_alerts,
     "tenants": _fetch_tenants,
     "doctor": _fetch_diagnoses,

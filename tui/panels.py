@@ -4,12 +4,14 @@
 - the header: health, rates, backlog, sparkline, and the source and age of the data
 - the members of the mesh: state, slots, load, disk, failures
 - tasks with their progress and runs, and the streams and shards of one task
+- batches, the causes of their failures, and the backlogs of rate keys
 - sites
 - the latest events, the help, and the bottom line
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from rich.console import Console, ConsoleOptions, Group, JustifyMethod, RenderableType, RenderResult
@@ -17,10 +19,14 @@ from rich.panel import Panel
 from rich.table import Column, Table
 from rich.text import Text
 
+from collect_node.plurals import format_count
+from collect_node.schema.cluster import ResourceUse
 from collect_node.schema.sites import Site
 from collect_node.site_status import CRITICAL, PROBLEM_RULES, format_summary, summarize_sites
+from tui.batches import INCOMPLETE, BatchRow, CauseRow, describe_rate_key
 from tui.keys import HELP, SITES_HELP
 from tui.view import (
+    BatchCommand,
     Header,
     MemberRow,
     ShardRow,
@@ -49,6 +55,7 @@ COLOURS = {
     "running": "cyan",
     "leased": "cyan",
     "succeeded": "green",
+    "finished": "green",
     "healthy": "green",
     "streaming": "green",
     "loading": "cyan",
@@ -68,6 +75,7 @@ COLOURS = {
 }
 RUN_MARKS = {"succeeded": "✓", "partial": "!", "failed": "✗", "cancelled": "·"}
 """They differ in shape, for terminals and readers without colours."""
+BATCH_KEYS = "Enter open   p pause   r resume or retry   Tab next list   ? help   q quit"
 LISTED_RUNS = 6
 """Recent runs in the row of a task."""
 
@@ -107,6 +115,7 @@ MAX_ENDPOINT_WIDTH = 28
 NUMERIC_COLUMNS = frozenset(
     {"memory", "slots", "running", "queued", "rows/s", "pr", "rows", "rate", "eta", "attempt"}
     | {"last seen", "backlog", "data age", "buffer", "dead", "disk free", "failed/h", "done", "last run", "next run"}
+    | {"ended", "failed"}
 )
 
 
@@ -191,6 +200,7 @@ class Listing(Generic[Row]):
     The column without a name takes the remaining width. Its text for the marked row is also shown in the lower border,
     or wrapped below the rows if it is too long for that.
     `cursor`: the row to mark, None if this list does not have the focus. `min_rows`: a long note leaves these.
+    `name_share`: the most of the screen's width that the first column takes.
     """
 
     columns: Sequence[str]
@@ -200,6 +210,7 @@ class Listing(Generic[Row]):
     title: str
     height: int
     min_rows: int = 0
+    name_share: float = 1.0
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         height = max(1, self.height)
@@ -240,6 +251,7 @@ class Listing(Generic[Row]):
         widths = {
             position: max([len(name), *(len(cells[position]) for cells in rows)]) for position, name in shown.items()
         }
+        widths[0] = min(widths[0], int(screen * self.name_share))
         if ROUTE_COLUMN in self.columns:
             self._drop_task_columns(widths, rows, screen)
 
@@ -307,6 +319,13 @@ def _render_member_cells(row: MemberRow) -> Cells:
 
 
 def render_tasks(rows: Sequence[TaskRow], ui: UiState, *, height: int, title: str) -> Listing[TaskRow]:
+    cursor = ui.cursor if ui.focus == "tasks" else None
+    if rows and all(row.is_batched for row in rows):
+        # They differ only in what they fetch and in how they end, so that gets the room.
+        name_share = 0.4 if any(row.note for row in rows) else 1.0
+        render_cells = partial(_render_batched_task_cells, marks=ui.marks)
+        return Listing(("task", "status", ""), rows, render_cells, cursor, title, height, name_share=name_share)
+
     columns = (
         "task",
         "status",
@@ -327,8 +346,15 @@ def render_tasks(rows: Sequence[TaskRow], ui: UiState, *, height: int, title: st
         "scheduler",
         "",
     )
-    cursor = ui.cursor if ui.focus == "tasks" else None
     return Listing(columns, rows, lambda row: _render_task_cells(row, ui.marks), cursor, title, height)
+
+
+def _render_task_name(row: TaskRow, marks: frozenset[str]) -> Text:
+    return Text.assemble(("● " if row.id in marks else "", "bold yellow"), render_plain(row.name))
+
+
+def _render_batched_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
+    return [_render_task_name(row, marks), render_state(row.state), render_plain(row.note)]
 
 
 def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
@@ -337,9 +363,47 @@ def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
     facts = (row.mode, row.priority, progress, done, row.records, row.rate, row.eta)
     host = _shorten_middle(render_plain(row.host), MAX_HOST_WIDTH)
     runs = (host, render_recent_runs(row.recent[-LISTED_RUNS:]), row.last_run, row.next_run)
-    name = Text.assemble(("● " if row.id in marks else "", "bold yellow"), render_plain(row.name))
+    name = _render_task_name(row, marks)
     ends = (_shorten_middle(render_plain(text), MAX_ENDPOINT_WIDTH) for text in (row.route, row.source, row.sink))
     return [name, render_state(row.state), *ends, *facts, *runs, render_plain(row.steward), render_plain(row.note)]
+
+
+def render_batches(rows: Sequence[BatchRow], ui: UiState, *, height: int, complete: bool) -> Listing[BatchRow]:
+    columns = ("batch", "state", "progress", "ended", "failed", "rate", "eta", "")
+    title = "batches" if complete else f"batches  {INCOMPLETE}"
+    cursor = ui.cursor if ui.focus == "batches" else None
+    return Listing(columns, rows, _render_batch_cells, cursor, title, height, min_rows=height)
+
+
+def _render_batch_cells(row: BatchRow) -> Cells:
+    failed = Text(format_number(row.failed), style="red" if row.failed else "")
+    progress = (render_bar(row.progress, 8), row.ended, failed, row.rate, row.eta)
+    return [render_plain(row.name), render_state(row.state), *progress, row.note]
+
+
+def render_causes(rows: Sequence[CauseRow], *, height: int, cursor: int | None) -> Listing[CauseRow]:
+    def render_cells(row: CauseRow) -> Cells:
+        return [Text(f"{row.tasks:,}", style="red"), render_plain(row.text)]
+
+    return Listing(("failed", ""), rows, render_cells, cursor, "failures by cause", height, min_rows=height)
+
+
+def render_cause_lines(rows: Sequence[CauseRow], *, height: int) -> list[Text]:
+    lines = [Text.assemble((f"{row.tasks:,} failed", "red"), "  ", render_plain(row.text)) for row in rows]
+    return _limit_lines(lines, height, "failures")
+
+
+def render_rate_key_lines(uses: Sequence[ResourceUse], *, height: int) -> list[Text]:
+    lines = [Text.assemble(("rate key ", "cyan"), render_plain(describe_rate_key(use))) for use in uses]
+    return _limit_lines(lines, height, "rates")
+
+
+def _limit_lines(lines: list[Text], height: int, view: str) -> list[Text]:
+    """Keep the first `height` lines, and count the others. `view`: the one that lists them all."""
+    shown = lines[: max(0, height)]
+    if shown and len(lines) > len(shown):
+        shown[-1] = Text.assemble((f"(+{len(lines) - len(shown)} in :{view}) ", "bright_black"), shown[-1])
+    return [Text.assemble(" ", line, no_wrap=True, overflow="ellipsis") for line in shown]
 
 
 def render_streams(rows: Sequence[StreamRow], *, height: int, cursor: int | None) -> Listing[StreamRow]:
@@ -401,6 +465,8 @@ def render_status_line(ui: UiState, snapshot: Snapshot) -> Text:
 
 def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
     """Return the first that applies: a question, the text being typed, a message, or the keys."""
+    if isinstance(ui.unconfirmed, BatchCommand):
+        return f"{_format_batch_question(ui.unconfirmed)}  y: yes, any other key: no"
     if ui.unconfirmed is not None:
         action, refs, site, _ = ui.unconfirmed
         what = f"set {action} for" if "=" in action else action
@@ -413,7 +479,14 @@ def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
         return f"/{ui.typing}▏"
     if ui.command is not None:
         return f":{ui.command}▏"
+    if ui.focus in ("batches", "causes") and ui.page is None:
+        return ui.message or BATCH_KEYS
 
     chosen = {"sort": ui.sort, "filter": ui.filter, "tenant": ui.tenant, "marked": len(ui.marks)}
     parts = ["Esc back"] if ui.page else [f"{name}: {value}" for name, value in chosen.items() if value]
     return ui.message or "   ".join([*parts, "? help", "q quit", "w why", "/ filter", ": views"])
+
+
+def _format_batch_question(command: BatchCommand) -> str:
+    tasks = format_count(command.tasks, "failed task" if command.action == "retry" else "task")
+    return f"{command.action} {tasks} {'with this cause' if command.cause else f'of {command.batch.name}'}?"

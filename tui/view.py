@@ -9,7 +9,8 @@ import msgspec
 
 from collect_node.plugin.faults import name_host
 from collect_node.plurals import format_count
-from collect_node.schema.cluster import Cluster, Node
+from collect_node.schema.batches import BatchStatus
+from collect_node.schema.cluster import Cluster, Node, ResourceUse
 from collect_node.schema.sites import Site
 from collect_node.schema.targets import format_states
 from collect_node.schema.tasks import (
@@ -24,11 +25,13 @@ from collect_node.schema.tasks import (
 from collect_node.site_status import PROBLEM_RULES, describe_task_state, format_summary
 from tui import runs
 
-Screen = Literal["cluster", "nodes", "node", "task", "sites"]
+Screen = Literal["cluster", "nodes", "node", "task", "sites", "batches", "batch"]
 SORTS = ("state", "name", "rate", "progress", "priority")
 STATE_ORDER = (("running",), ("failed", "partial"), ("pending", "paused", "scheduled"), ("succeeded", "cancelled"))
 """The order by state."""
 HISTORY_LENGTH = 48
+STALE_AGE = 8
+"""Seconds after which the age of the data is highlighted. It is longer than any pause between two fetches."""
 LOW_DISK_SHARE = 0.1
 SPARKS = " ▁▂▃▄▅▆▇█"
 
@@ -52,6 +55,28 @@ class ControlCommand(NamedTuple):
     losses: str = ""
 
 
+class BatchRef(NamedTuple):
+    tenant: str
+    name: str
+
+
+class BatchCommand(NamedTuple):
+    """Do `action` to the tasks of a batch: pause, resume, retry, cancel or delete.
+
+    `tasks`: how many that were when the user asked. `cause`: only those that have failed for it.
+    `losses`: as in `ControlCommand`.
+    """
+
+    action: str
+    batch: BatchRef
+    tasks: int
+    cause: str | None = None
+    losses: str = ""
+
+
+Command = ControlCommand | BatchCommand
+
+
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The latest data from the mesh. `fetched`: when, in seconds of the caller's clock; None before the first answer.
 
@@ -59,6 +84,9 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     `url`: the node that answered. `trouble`: why the last attempt failed; None if it succeeded.
     `lines`: the text of `page`. `unsorted`: the nodes have too many tasks to sort them all.
     `sites`: those of the open task, or else all, with problems first.
+    `batches`: the first ones of their list; `are_batches_complete` is false if a node has not answered.
+    `batch`: the open one. `tasks_of`: the `task_scope` for which `tasks` were fetched.
+    `rate_keys`: those with a backlog.
     """
 
     cluster: Cluster | None = None
@@ -75,6 +103,11 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     lines: tuple[str, ...] = ()
     unsorted: bool = False
     sites: tuple[Site, ...] = ()
+    batches: tuple[BatchStatus, ...] = ()
+    are_batches_complete: bool = True
+    batch: BatchStatus | None = None
+    tasks_of: tuple[BatchRef | None, str | None] = (None, None)
+    rate_keys: tuple[ResourceUse, ...] = ()
 
     @property
     def nodes(self) -> list[Node]:
@@ -95,18 +128,20 @@ class UiState(msgspec.Struct, frozen=True, kw_only=True):
     `typing`: the filter as it is being typed, None when it is not. `command`: the same for what follows `:`.
     `unconfirmed`: what the user must confirm. `page`: covers the screen; `scroll` is its first line. `marks`: ids of
     tasks. `mesh`: which of the `meshes` is shown. `cursor_before`: the row of the list to which Esc returns.
+    `batch`: the open batch, from which Esc returns to `screen_before`. `cause`: list only its tasks with this failure.
+    On its screen, the focus "causes" is on the batch itself, or on one cause of its failures.
     """
 
     screen: Screen = "cluster"
     ref: str = ""
-    focus: Literal["members", "tasks", "streams", "sites"] = "tasks"
+    focus: Literal["members", "tasks", "streams", "sites", "batches", "causes"] = "tasks"
     cursor: int = 0
     cursor_before: int = 0
     filter: str = ""
     typing: str | None = None
     sort: str = "state"
     help: bool = False
-    unconfirmed: ControlCommand | None = None
+    unconfirmed: Command | None = None
     command: str | None = None
     page: TextPage | None = None
     scroll: int = 0
@@ -116,6 +151,13 @@ class UiState(msgspec.Struct, frozen=True, kw_only=True):
     readonly: bool = False
     mesh: int = 0
     meshes: int = 1
+    batch: BatchRef | None = None
+    cause: str | None = None
+    screen_before: Screen = "cluster"
+
+    @property
+    def task_scope(self) -> tuple[BatchRef | None, str | None]:
+        return self.batch, self.cause
 
 
 class Tab(NamedTuple):
@@ -164,6 +206,7 @@ class TaskRow(NamedTuple):
 
     `trouble`: a word for a problem that the state does not show: stopped, unusual, or that of a site.
     `route`: `source` and `sink` in short, for a narrow screen. `recent`: the states of the last runs, oldest first.
+    `is_batched`: it is in a batch, and has no name. `name` then says what it fetches.
     """
 
     id: str
@@ -185,6 +228,7 @@ class TaskRow(NamedTuple):
     last_run: str = "-"
     next_run: str = "-"
     recent: tuple[str, ...] = ()
+    is_batched: bool = False
 
 
 class StreamRow(NamedTuple):
@@ -225,7 +269,7 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
     """Build the top lines. Before the first response, they say so."""
     cluster = snapshot.cluster
     age = None if snapshot.fetched is None else max(0.0, now - snapshot.fetched)
-    is_stale = age is None or age > 3 or snapshot.trouble is not None
+    is_stale = age is None or age > STALE_AGE or snapshot.trouble is not None
     header = Header(
         health="no answer yet",
         unhealthy=True,
@@ -347,9 +391,9 @@ def _build_member_row(node: Node) -> MemberRow:
 
 
 def build_task_rows(snapshot: Snapshot, ui: UiState) -> list[TaskRow]:
-    """Return the sorted rows of the tasks that match the filter in their id, name, tenant, state or nodes."""
+    """Return the sorted rows of the tasks that match the filter in their id, name, label, tenant, state or nodes."""
     names = snapshot.node_names
-    matching = list(snapshot.tasks)
+    matching = list(snapshot.tasks) if snapshot.tasks_of == ui.task_scope else []
     if ui.screen == "node":
         matching = [task for task in matching if _concerns_node(task, ui.ref, names.get(ui.ref, ""))]
     for word in ui.filter.lower().split():
@@ -368,9 +412,14 @@ def format_list_title(snapshot: Snapshot, shown: int) -> str:
     return f"tasks  {shown:,} of {max(shown, total):,}{partly}"
 
 
+def name_task(task: Task) -> str:
+    """Return the name of a task, or else what it fetches."""
+    return task.name or task.label or task.id
+
+
 def describe_tasks(snapshot: Snapshot, refs: Sequence[str]) -> str:
     """Return the name of one task, or the number of several."""
-    names = {task.id: task.name for task in snapshot.tasks}
+    names = {task.id: name_task(task) for task in snapshot.tasks}
     names |= {task.task: task.name for site in snapshot.sites for task in site.tasks}
     if len(refs) != 1:
         return f"{len(refs):,} tasks"
@@ -389,7 +438,7 @@ def get_page_lines(snapshot: Snapshot, page: TextPage) -> tuple[str, ...]:
 def _list_searchable_texts(task: Task, names: dict[str, str]) -> tuple[str, ...]:
     steward = names.get(task.steward or "", task.steward or "")
     states = f"{task.state} {task.status} {_get_listed_state(task)}"
-    return tuple(text.lower() for text in (task.id, task.name or "", task.tenant, states, steward, *task.hosts))
+    return tuple(text.lower() for text in (task.id, name_task(task), task.tenant, states, steward, *task.hosts))
 
 
 def _get_listed_state(task: Task) -> str:
@@ -425,9 +474,10 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         route = source = describe_steps(task)
         rate = "-"
 
+    note = _format_task_note(task)
     return TaskRow(
         id=task.id,
-        name=task.name or task.id,
+        name=name_task(task),
         state=task.status or task.state,
         mode=task.mode,
         priority=str(task.priority),
@@ -436,7 +486,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         rate=rate,
         eta=eta,
         steward=_name_node(task.steward, names),
-        note=_format_task_note(task),
+        note=note if task.name else runs.put_reason_first(note),
         trouble=_classify_task_trouble(task),
         source=source,
         sink=sinks,
@@ -445,6 +495,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         last_run=runs.format_last_run(task),
         next_run=runs.format_next_run(task),
         recent=tuple(ended.state for ended in task.recent_runs),
+        is_batched=bool(task.batch) and not task.name,
     )
 
 

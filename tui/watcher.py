@@ -14,14 +14,27 @@ import msgspec
 from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
 from collect_node.plugin.faults import name_hosts
 from collect_node.plurals import format_count
+from collect_node.schema.batches import BatchList
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TASK_STATES, Task
 from collect_node.site_status import sort_sites
+from tui.batches import list_rate_keys
 from tui.pages import MESH_PAGES, SITE_PAGES, TASK_PAGES
-from tui.view import HISTORY_LENGTH, STATE_ORDER, ControlCommand, Snapshot, TextPage, UiState, describe_tasks
+from tui.view import (
+    HISTORY_LENGTH,
+    STATE_ORDER,
+    BatchCommand,
+    Command,
+    Snapshot,
+    TextPage,
+    UiState,
+    describe_tasks,
+)
 
 PAGE_SIZE = 1000
 """Tasks in one answer, at most."""
+FIRST_BATCHES = 8
+"""The batches that the first screen fetches, beyond its cursor."""
 MAX_EVENTS = 500
 EARLIER_TASKS = 20
 """The events begin with the recent runs of this many tasks."""
@@ -67,7 +80,8 @@ class MeshWatcher:
         states = [word for word in words if word in TASK_STATES]
         name = max((word for word in words if word not in states), key=len, default=None)
         # The screen of a node shows only its share of the tasks.
-        wanted = (ui.cursor + rows) * (len(cluster.nodes) if ui.screen == "node" else 1)
+        cursor = ui.cursor if ui.focus == "tasks" else 0
+        wanted = (cursor + rows) * (len(cluster.nodes) if ui.screen == "node" else 1)
 
         by_id, unsorted = await self._fetch_task_pages(ui, states, name and f"*{name}*", wanted)
         # The word may be a task's id or the name of its steward instead.
@@ -81,7 +95,8 @@ class MeshWatcher:
         """Fetch up to `wanted` tasks by id, and whether the nodes had too many to sort."""
         sort = {"state": None, "name": "name"}.get(ui.sort, f"-{ui.sort}")
         # To sort by state, each group of states is asked for in turn.
-        state_groups = [states] if states or sort else STATE_ORDER
+        state_groups = [states] if states or sort or ui.cause else STATE_ORDER
+        tenant, batch = ui.batch or (ui.tenant, None)
 
         by_id = dict[str, Task]()
         unsorted = False
@@ -89,7 +104,14 @@ class MeshWatcher:
             cursor = None
             while (limit := min(PAGE_SIZE, wanted - len(by_id))) > 0:
                 page = await self.client.list_tasks(
-                    state=state_group, name=name, tenant=ui.tenant, sort=sort, limit=limit, cursor=cursor
+                    state=state_group,
+                    name=name,
+                    tenant=tenant,
+                    batch=batch,
+                    error=ui.cause,
+                    sort=sort,
+                    limit=limit,
+                    cursor=cursor,
                 )
                 by_id |= {task.id: task for task in page.items}
                 cursor = page.next
@@ -104,6 +126,8 @@ class MeshWatcher:
             return {"page": ui.page, "lines": tuple(await self._fetch_page_lines(ui.page))}
         if ui.screen == "sites":
             return {"task": None, "sites": tuple(sort_sites(await self.client.list_sites()))}
+        if ui.screen == "batches":
+            return await self._fetch_batches(ui, ui.cursor + rows)
         if ui.screen == "task":
             task = await self.client.get_task(ui.ref)
             if task.sites is not None:
@@ -114,8 +138,31 @@ class MeshWatcher:
                 "streams": tuple(await self.client.get_streams(ui.ref)),
                 "shards": tuple(await self.client.preview_shards(ui.ref)),
             }
+        if ui.screen == "nodes":
+            return {}
+
+        fields: dict[str, Any] = {"task": None, "sites": (), "batch": None}
+        if ui.batch is not None:
+            fields["batch"] = await self.client.get_batch(ui.batch.name, tenant=ui.batch.tenant)
+            fields |= await self._fetch_rate_keys(ui.batch.tenant)
+        elif ui.screen == "cluster":
+            fields |= await self._fetch_batches(ui, FIRST_BATCHES + (ui.cursor if ui.focus == "batches" else 0))
+            fields |= await self._fetch_rate_keys(ui.tenant)
         tasks, unsorted = await self._fetch_tasks(ui, cluster, rows)
-        return {"tasks": tuple(tasks), "unsorted": unsorted, "task": None, "sites": ()}
+        return fields | {"tasks": tuple(tasks), "tasks_of": ui.task_scope, "unsorted": unsorted}
+
+    async def _fetch_batches(self, ui: UiState, wanted: int) -> dict[str, Any]:
+        try:
+            page = await self.client.list_batches(tenant=ui.tenant, limit=min(PAGE_SIZE, wanted))
+        except ProblemError as error:
+            if error.problem.status != 404:
+                raise
+            page = BatchList(items=[])  # a node of version 3.2.0 has no batches
+        return {"batches": tuple(page.items), "are_batches_complete": page.complete}
+
+    async def _fetch_rate_keys(self, tenant: str | None) -> dict[str, Any]:
+        keys = list_rate_keys(await self.client.list_resources(), tenant)
+        return {"rate_keys": tuple(use for use in keys if use.backlog)}
 
     async def _fetch_page_lines(self, page: TextPage) -> list[str]:
         fetch = (TASK_PAGES | SITE_PAGES | MESH_PAGES).get(page.name)
@@ -124,14 +171,35 @@ class MeshWatcher:
         except ProblemError as error:
             return [str(error)]
 
-    async def send_command(self, command: ControlCommand) -> tuple[str, ControlCommand | None]:
+    async def send_command(self, command: Command) -> tuple[str, Command | None]:
         """Carry out a command. Returns the message to show, and the part that waits because it would destroy data."""
+        if isinstance(command, BatchCommand):
+            return await self._control_batch(command)
+
         losses: dict[str, str] = {}
         message = await self.control_tasks(
             command.action, *command.refs, site=command.site, yes=bool(command.losses), on_loss=losses.__setitem__
         )
         waiting = command._replace(refs=tuple(losses), losses="\n".join(losses.values()))
         return message, waiting if losses else None
+
+    async def _control_batch(self, command: BatchCommand) -> tuple[str, BatchCommand | None]:
+        tenant, name = command.batch
+        warnings: list[str] = []
+        try:
+            count = await self.client.control_tasks(
+                command.action,
+                tenant=tenant,
+                batch=name,
+                error=command.cause,
+                yes=bool(command.losses),
+                on_warning=warnings.append,
+            )
+        except Unconfirmed as error:
+            return error.problem.detail, command._replace(losses=error.problem.detail)
+        except (ProblemError, Unreachable) as error:
+            return f"{name}: {error}", None
+        return "; ".join([f"{command.action} {name}: {format_count(count, 'task')}", *warnings]), None
 
     async def control_tasks(
         self,

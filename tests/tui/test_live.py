@@ -260,6 +260,7 @@ async def test_every_page_has_its_text(node: RunningNode) -> None:
         watcher = MeshWatcher(client, ManualClock())
         task = await wait_for_task(client, (await client.submit_task({**TASK, "expect": {"records": 4711}})).id)
         await create_tenant(client, "paged", tasks=711)
+        await client.request("PUT", "/v1/config/rates.paged", dict, body=b'{"value": 711}')
         await client.request("POST", "/v1/alerts", dict, body=b'{"text": "room 711"}')
         for name in TASK_PAGES | MESH_PAGES:
             await watcher.refresh_snapshot(UiState(page=TextPage(name, task.id)), rows=1)

@@ -1,0 +1,222 @@
+"""Batches, rate keys and causes of failures in the live view: on the screen, under the keys, and on a real node."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+from msgspec.json import encode
+from msgspec.structs import replace
+
+from collect_node import AsyncClient
+from collect_node.schema.batches import BatchFailure, BatchStatus
+from collect_node.schema.cluster import ResourceUse
+from tests.node.running import RunningNode, wait_until_ready
+from tests.node.services.tenants.conftest import create_tenant
+from tests.scenarios.mesh import wait_until
+from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task
+from tests.tui.test_frame import render_lines
+from tests.tui.test_keys import type_keys
+from tui.keys import handle_key
+from tui.view import BatchCommand, BatchRef, Snapshot, UiState, build_task_rows
+from tui.watcher import MeshWatcher
+
+IMPORT = BatchRef("default", "import")
+ON_BATCHES = UiState(focus="batches")
+
+
+def make_batch(name: str = "import", **overrides: Any) -> BatchStatus:
+    base: dict[str, Any] = {
+        "tenant": "default",
+        "state": "running",
+        "tasks": {"pending": 37_460, "running": 40, "succeeded": 12_460, "failed": 40},
+        "total": 50_000,
+        "complete": True,
+        "rate": 250.0,
+        "eta_s": 150.0,
+        "created_at": "2026-01-01T00:00:00Z",
+        "failures": [
+            BatchFailure(cause="HTTP …", tasks=33, example="a", summary="HTTP 404"),
+            BatchFailure(cause="timed out", tasks=7, example="b"),
+        ],
+    }
+    return BatchStatus(name=name, **{**base, **overrides})
+
+
+def make_rate_key(name: str) -> ResourceUse:
+    return ResourceUse("target", name, "rate", 49, 50, f"rates.{name}", backlog=37_460)
+
+
+SNAPSHOT = make_snapshot(
+    batches=(make_batch(),),
+    rate_keys=(make_rate_key("shop"),),
+    tasks=(make_task("a", "failed", name=None, label="shop.example/items/7", batch="import", reason="HTTP 404"),),
+)
+
+
+def render_small(snapshot: Snapshot, ui: UiState) -> str:
+    return "\n".join(" ".join(line.split()) for line in render_lines(snapshot, ui, width=80, height=24))
+
+
+def test_a_small_screen_shows_batches_rate_keys_causes_and_what_a_task_fetches() -> None:
+    text = render_small(SNAPSHOT, UiState())
+    assert "import running ━━────── 25% 12,500/50,000 40 250/s 0:02:30" in text
+    assert "rate key shop: 37,460 tasks waiting, 49 of 50 requests/s" in text
+    assert "33 failed HTTP 404\n7 failed timed out" in text
+    assert "shop.example/items/7 failed HTTP 404" in text
+
+
+def test_a_mesh_without_batches_shows_nothing_of_them() -> None:
+    text = render_small(make_snapshot(are_batches_complete=False), UiState())
+    assert "batch" not in text
+    assert "rate key" not in text
+
+
+def test_incomplete_counts_never_look_finished() -> None:
+    batch = make_batch(tasks={"succeeded": 9}, total=9, complete=False, failures=[])
+    snapshot = make_snapshot(batches=(batch,), are_batches_complete=False)
+    for ui in (UiState(), type_keys(ON_BATCHES, "enter", state=snapshot)):
+        text = render_small(snapshot, ui)
+        assert "counts are incomplete" in text
+        assert "9/9+" in text
+        assert "100%" not in text
+
+
+@pytest.mark.parametrize("warnings", [0, 4])
+@pytest.mark.parametrize("keys", [(), ("b",), ("enter",), ("enter", "down", "enter"), ("?",)])
+def test_many_batches_fit_a_small_screen(keys: tuple[str, ...], warnings: int) -> None:
+    failures = [BatchFailure(cause=f"{n} " + "long " * 50, tasks=1, example="a") for n in range(20)]
+    snapshot = replace(
+        SNAPSHOT,
+        cluster=make_cluster(nodes=[make_node(f"n{n}") for n in range(9)], warnings=["w"] * warnings, sites=1),
+        batches=tuple(make_batch(f"{n}-" + "x" * 60, failures=failures) for n in range(40)),
+        rate_keys=tuple(make_rate_key(f"key{n}") for n in range(9)),
+    )
+    lines = render_lines(snapshot, type_keys(ON_BATCHES, *keys, state=snapshot), width=80, height=24)
+    assert len(lines) <= 24
+    assert keys == ("?",) or "12,500/50,000" in "".join(lines)
+
+
+@pytest.mark.parametrize(
+    ("keys", "command"),
+    [
+        (["p"], BatchCommand("pause", IMPORT, 37_500)),
+        (["r"], BatchCommand("retry", IMPORT, 40)),
+        (["enter", "r"], BatchCommand("retry", IMPORT, 40)),
+        (["enter", "down", "down", "r"], BatchCommand("retry", IMPORT, 7, "timed out")),
+        (["enter", "down", "p"], BatchCommand("pause", IMPORT, 37_500)),
+        (["b", "d"], BatchCommand("delete", IMPORT, 50_000)),
+    ],
+)
+def test_keys_ask_before_they_steer_a_batch(keys: list[str], command: BatchCommand) -> None:
+    assert type_keys(ON_BATCHES, *keys, state=SNAPSHOT).unconfirmed == command
+    assert type_keys(replace(ON_BATCHES, readonly=True), *keys, state=SNAPSHOT).unconfirmed is None
+
+
+def test_esc_retraces_the_way_from_a_batch_to_a_task() -> None:
+    snapshot = replace(SNAPSHOT, batches=(make_batch("other"), make_batch()))
+    start = type_keys(UiState(), "b", "down", state=snapshot)
+    on_cause = type_keys(start, "enter", "down", "enter", state=snapshot)
+    assert not build_task_rows(snapshot, on_cause), "these tasks were fetched for another list"
+
+    snapshot = replace(snapshot, tasks_of=(IMPORT, "HTTP …"))
+    assert type_keys(on_cause, "enter", state=snapshot).ref == "local-a"
+    assert type_keys(on_cause, "enter", "esc", state=snapshot) == on_cause
+    back = type_keys(on_cause, "esc", "esc", state=snapshot)
+    assert (back.screen, back.cursor, back.task_scope) == ("batches", 1, (None, None))
+
+
+class Shop(NamedTuple):
+    """A node on which the tenant of `client` has two batches. `broken`: the paths of the API that fail."""
+
+    url: str
+    owner: AsyncClient
+    client: AsyncClient
+    broken: set[str]
+
+
+@asynccontextmanager
+async def open_shop(folder: Path) -> AsyncIterator[Shop]:
+    """The batch "items" has ended with failures of two causes. The batch "slow" waits for its rate key."""
+    broken = {"/gone/1", "/gone/2", "/text"}
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        if request.path not in broken:
+            return web.json_response([{"id": 1}])
+        return web.Response(text="{", content_type="application/json", status=200 if request.path == "/text" else 404)
+
+    def encode_task(path: str, **more: object) -> bytes:
+        source = {"plugin": "http", "url": str(api.make_url(path))}
+        return encode({"source": source, "sink": {"plugin": "discard"}, "retry": {"attempts": 1}, **more})
+
+    with closing(RunningNode(folder, settings={"network.allow": "127.0.0.0/8"})) as node:
+        await wait_until_ready(node.app)
+        async with (
+            RawTestServer(answer) as api,
+            AsyncClient([node.url]) as owner,
+            AsyncClient([node.url], await create_tenant(owner, "sales", networks=["127.0.0.0/8"])) as client,
+        ):
+            await client.submit_bulk(b"\n".join(map(encode_task, ["/good", *sorted(broken)])), batch="items")
+            await client.wait_for_batch("items")
+            limits = {"rate_key": "shop", "rate": 0.01}
+            await client.submit_bulk(b"\n".join(encode_task(f"/{n}", limits=limits) for n in range(40)), batch="slow")
+            yield Shop(node.url, owner, client, broken)
+
+
+async def press(watcher: MeshWatcher, ui: UiState, *keys: str) -> UiState:
+    """Press the keys as the live view would, with a fetch after each."""
+    for key in keys:
+        ui, command = handle_key(ui, key, watcher.snapshot)
+        if isinstance(command, BatchCommand):
+            ui = replace(ui, message=(await watcher.send_command(command))[0])
+        await watcher.refresh_snapshot(ui, rows=24)
+        assert watcher.snapshot.trouble is None
+    return ui
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("is_tenant", [True, False])
+async def test_a_batch_is_watched_paused_and_retried_by_cause(tmp_path: Path, *, is_tenant: bool) -> None:
+    async with open_shop(tmp_path) as shop:
+        watcher = MeshWatcher(shop.client if is_tenant else shop.owner, lambda: 100.0)
+
+        async def has_backlog() -> bool:
+            await watcher.refresh_snapshot(ON_BATCHES, rows=24)
+            return bool(watcher.snapshot.rate_keys)
+
+        await wait_until(has_backlog, "tasks wait for the key")
+        assert "rate key sales:shop: " in render_small(watcher.snapshot, ON_BATCHES)
+
+        await press(watcher, ON_BATCHES, "p", "y")
+        assert (await shop.client.get_batch("slow")).tasks["paused"] >= 30
+        await press(watcher, ON_BATCHES, "r", "y")
+        assert "paused" not in (await shop.client.get_batch("slow")).tasks
+
+        ui = await press(watcher, ON_BATCHES, "down", "enter", "down", "enter")
+        assert sorted(row.name.partition("/")[2] for row in build_task_rows(watcher.snapshot, ui)) == [
+            "gone/1",
+            "gone/2",
+        ]
+        assert "/gone/2 failed 404 Not Found" in render_small(watcher.snapshot, ui)
+
+        shop.broken.clear()
+        ui = await press(watcher, ui, "esc", "down", "r", "y")
+        assert ui.message == "retry items: 2 tasks"
+        assert (await shop.client.wait_for_batch("items")).tasks == {"succeeded": 3, "failed": 1}
+
+
+async def test_a_node_without_batches_is_no_trouble() -> None:
+    answers = {"/v1/cluster": make_cluster(nodes=[]), "/v1/resources": [], "/v1/tasks": {"items": [make_task("a")]}}
+
+    async def answer_as_old_node(request: web.BaseRequest) -> web.Response:
+        if request.path not in answers or "batch" in request.query:
+            raise web.HTTPNotFound
+        return web.Response(body=encode(answers[request.path]), content_type="application/json")
+
+    async with RawTestServer(answer_as_old_node) as node, AsyncClient([str(node.make_url(""))], "") as client:
+        watcher = MeshWatcher(client, lambda: 100.0)
+        await watcher.refresh_snapshot(UiState(), rows=24)
+    assert (watcher.snapshot.trouble, len(watcher.snapshot.tasks)) == (None, 1)

@@ -1,0 +1,105 @@
+"""Puts the progress of batches, their failures and the backlogs of rate keys into words. Pure."""
+
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from collect_node.plurals import format_count
+from collect_node.schema.batches import BatchFailure, BatchStatus
+from collect_node.schema.cluster import ResourceUse
+from collect_node.schema.tasks import TASK_STATES, TERMINAL
+from tui.runs import put_reason_first
+from tui.view import BatchRef, Snapshot, UiState, format_duration, format_number
+
+INCOMPLETE = "counts are incomplete: a node has not answered"
+
+
+class BatchRow(NamedTuple):
+    """`progress`: the share of the tasks that have ended, in whatever state."""
+
+    name: str
+    state: str
+    progress: float
+    ended: str
+    failed: int
+    rate: str
+    eta: str
+    note: str
+
+
+class CauseRow(NamedTuple):
+    """`cause`: the value for the filter `error`; None in the row for the whole batch."""
+
+    cause: str | None
+    tasks: int
+    text: str
+
+
+def build_batch_row(batch: BatchStatus, snapshot: Snapshot) -> BatchRow:
+    ended = sum(count for state, count in batch.tasks.items() if state in TERMINAL)
+    progress = ended / max(1, batch.total)
+    if batch.state != "finished":
+        progress = min(progress, 0.99)  # it would be rounded to 100%
+
+    own_tenant = snapshot.cluster.tenant if snapshot.cluster else None
+    return BatchRow(
+        name=batch.name if batch.tenant in ("default", own_tenant) else f"{batch.tenant}/{batch.name}",
+        state=batch.state,
+        progress=progress,
+        ended=f"{format_number(ended)}/{format_number(batch.total)}{'' if batch.complete else '+'}",
+        failed=count_failed_tasks(batch),
+        rate=f"{format_number(batch.rate)}/s" if batch.rate else "-",
+        eta="-" if batch.eta_s is None else format_duration(batch.eta_s),
+        note=format_batch_states(batch) if batch.complete else INCOMPLETE,
+    )
+
+
+def count_failed_tasks(batch: BatchStatus) -> int:
+    """Count the tasks that a retry of the batch takes."""
+    return batch.tasks.get("failed", 0) + batch.tasks.get("partial", 0)
+
+
+def format_batch_states(batch: BatchStatus) -> str:
+    return "  ".join(f"{batch.tasks[state]:,} {state}" for state in TASK_STATES if batch.tasks.get(state))
+
+
+def get_open_batch(snapshot: Snapshot, ui: UiState) -> BatchStatus | None:
+    """Return the batch that the user has opened. Until it has been fetched, that is its entry in the list."""
+    known = filter(None, (snapshot.batch, *snapshot.batches))
+    return next((batch for batch in known if BatchRef(batch.tenant, batch.name) == ui.batch), None)
+
+
+def build_cause_rows(batch: BatchStatus) -> list[CauseRow]:
+    """Return a row for all failures of a batch, and one for each cause. Without failures, there are none."""
+    if not batch.failures:
+        return []
+    causes = [CauseRow(failure.cause, failure.tasks, _describe_failure(failure)) for failure in batch.failures]
+    return [CauseRow(None, count_failed_tasks(batch), "any cause"), *causes]
+
+
+def sum_causes(batches: Iterable[BatchStatus]) -> list[CauseRow]:
+    """Return the causes of the failures in all these batches, the most common first."""
+    rows: dict[str, CauseRow] = {}
+    for batch in batches:
+        for failure in batch.failures:
+            row = rows.get(failure.cause, CauseRow(failure.cause, 0, _describe_failure(failure)))
+            rows[failure.cause] = row._replace(tasks=row.tasks + failure.tasks)
+    return sorted(rows.values(), key=lambda row: -row.tasks)
+
+
+def _describe_failure(failure: BatchFailure) -> str:
+    return put_reason_first(failure.summary or failure.cause)
+
+
+def list_rate_keys(uses: Iterable[ResourceUse], tenant: str | None = None) -> list[ResourceUse]:
+    """Return the limits of the rate keys, the longest backlog first. `tenant`: None for those of all tenants."""
+    keys = [use for use in uses if use.scope == "target" and tenant in (None, use.tenant)]
+    return sorted(keys, key=lambda use: -(use.backlog or 0))
+
+
+def describe_rate_key(use: ResourceUse) -> str:
+    """Say how many tasks wait for a key, and how much of its limit is used."""
+    unit = "requests/s" if use.resource == "rate" else "requests at once"
+    parts = [f"{format_number(use.used)} of {use.limit:g} {unit}" if use.limit else "it has no limit"]
+    if use.backlog is not None:
+        parts.insert(0, f"{format_count(use.backlog, 'task')} waiting")
+    return f"{use.name}: {', '.join(parts)}"
