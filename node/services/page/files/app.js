@@ -15,6 +15,7 @@ import { card, duration, emptyState, prose } from './show.js';
 const VIEWS = {
   '': ['./overview.js', 'overview'],
   alerts: ['./alerts.js', 'alerts'],
+  batches: ['./batches.js', 'batches'],
   connections: ['./connections.js', 'connections'],
   'dead-letters': ['./dead-letters.js', 'deadLetters'],
   mesh: ['./nodes.js', 'nodes'],

@@ -3,6 +3,7 @@
 import { button, control } from './act.js';
 import { renderAlertHeadline } from './alerts.js';
 import { get, taskPath } from './api.js';
+import { renderBacklog } from './batches.js';
 import { h } from './dom.js';
 import { icon } from './icons.js';
 import { renderConcerns, renderHints } from './nodes.js';
@@ -143,17 +144,19 @@ const renderOtherAlerts = (alerts) => {
 
 /** The view `#/`. The query `check` narrows the list of problems to one check. */
 export const overview = async ({ mesh, query }) => {
-  const [failures, oldest, alerts, chart, temporary] = await Promise.all([
+  const [failures, oldest, alerts, chart, temporary, backlog] = await Promise.all([
     mesh.tasks.failed ? get('/v1/failures') : { groups: [] },
     fetchOldestTasks(mesh),
     get('/v1/alerts'),
     renderThroughput(mesh, query),
     !mesh.tenant && renderTemporarySettings(),
+    renderBacklog(),
   ]);
   const checks = listChecks(mesh);
   const chosen = checks.find(({ id, tasks }) => tasks && id === query.get('check'));
   const data = () => [
     renderVerdict(mesh, checks, chosen?.id),
+    backlog,
     renderProblems(chosen ? [chosen] : checks, failures.groups, mesh),
     renderFreshness(mesh, oldest),
   ];

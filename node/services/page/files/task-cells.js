@@ -33,9 +33,19 @@ export const SITE_TONES = {
 
 const renderNote = (...content) => h('div.note', null, content);
 
+/** Return the name of a task, or else what it fetches. */
+export const nameTask = (task) => task.name || task.label || task.id;
+
+export const formatBatchAddress = (name, tenant) =>
+  `#/batches/${encodeURIComponent(name)}?${new URLSearchParams({ tenant })}`;
+
+/** Show the batch of a task as a link to it. */
+export const renderBatchLink = ({ batch, tenant }) => h('a', { href: formatBatchAddress(batch, tenant) }, batch);
+
 /** Show the name of a task as a link to it. */
 export const renderTaskName = (task) => [
-  h('a.name', { href: `#/tasks/${task.id}` }, task.name ?? task.id),
+  h('a.name', { href: `#/tasks/${task.id}` }, nameTask(task)),
+  task.batch && renderNote('in ', renderBatchLink(task)),
   task.tenant !== 'default' && renderNote(task.tenant),
 ];
 

@@ -7,7 +7,7 @@ import { h } from './dom.js';
 import { readDefinition } from './form.js';
 import { capitalize, card, facts, localTime, number, prose, state, table, tabs, when } from './show.js';
 import { renderTaskSites } from './sites.js';
-import { describeSteps, renderSchedule, renderStatus } from './task-cells.js';
+import { describeSteps, nameTask, renderBatchLink, renderSchedule, renderStatus } from './task-cells.js';
 import { renderComparison } from './task-compare.js';
 import { renderEditor } from './task-edit.js';
 import { hasEnded, saveFile, taskAddress } from './task-parts.js';
@@ -56,10 +56,11 @@ function renderHead(current, mesh) {
   return h('div.task-head', null,
     h('p.quiet', null, h('a', { href: '#/tasks' }, 'Tasks'), tenant, ` / ${current.name ?? current.id}`),
     h('div.title', null,
-      h('div.task-name', null, h('h1', null, current.name ?? current.id), badges),
+      h('div.task-name', null, h('h1', null, nameTask(current)), badges),
       h('div.actions', null, hasRole('operator') && [renderAcceptButton(current), renderButtons(current)])),
     facts([
       ...listWorkFacts(current),
+      ['Batch', current.batch && renderBatchLink(current)],
       ['Schedule', schedule],
       ['Next run', current.next_run_at && when(current.next_run_at)],
     ]));

@@ -1,0 +1,42 @@
+"""A tenant watches and steers its batches on the page."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
+from tests.tui.test_batches import open_shop
+
+
+@NEEDS_BROWSER
+@pytest.mark.costly
+async def test_a_batch_is_watched_paused_and_retried_by_cause(tmp_path: Path) -> None:
+    async with open_shop(tmp_path) as shop, launch_chromium() as browser, new_tab(browser) as tab:
+        await tab.sign_in(shop.url, shop.client)
+        for text in ("4 of 4", "2 failed (and 1 other cause)", "sales:shop", "of 0.01 requests/s"):
+            await tab.wait_for_text(text)
+        await tab.take_picture("batches")
+        await tab.check_phone_width()
+
+        await tab.click("Pause")
+        await tab.wait_for_text("tasks paused.")
+        assert (await shop.client.get_batch("slow")).tasks["paused"] >= 30
+
+        await tab.click("All batches")
+        await tab.wait_for_text("The unfinished ones first")
+        await tab.click("items")
+        await tab.wait_for_text("Failures by cause")
+        await tab.wait_for_text("/good")
+        await tab.take_picture("batch")
+        await tab.check_accessibility()
+        await tab.check_phone_width()
+
+        await tab.click("List them")
+        await tab.page.locator("a.name", has_text="/good").wait_for(state="detached")
+        assert await tab.page.locator("td.col-name a").count() == 2
+
+        shop.broken.clear()
+        await tab.click("Retry 2")
+        await tab.wait_for_text("2 tasks retried.")
+        assert (await shop.client.wait_for_batch("items")).tasks == {"succeeded": 3, "failed": 1}
+        assert tab.complaints == []
