@@ -58,7 +58,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     ("more", "headers"),
     [
         ({}, {}),
-        ({"priority": 7}, {"Idempotency-Key": "mine"}),
+        ({"priority": 7, "retry": {"attempts": 2}}, {"Idempotency-Key": "mine"}),  # a template of its own
         ({"name": "limited", "limits": {"rate": "1000/s"}}, {}),
         ({"name": "live", "expect": {"deadline": "1h"}}, {}),
     ],
