@@ -26,7 +26,6 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, cast, 
 import msgspec
 
 from collect_node.schema.alerts import AlertGroup
-from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import Concern, TaskLag
 from collect_node.schema.tasks import ErrorEntry, Finding, Task
 from node.problems import build_refusal
@@ -181,18 +180,6 @@ class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):
     sort: str
     keys_only: bool = False
     ids: list[str] | None = None
-
-
-class ReadBatch(Call[BatchStatus | None], name="batch"):
-    """Any service -> tasks: count a batch in the whole mesh. None if it surely has no task.
-
-    While the counts are incomplete, even an unknown batch has a status. `before_ms`: count only the submissions that
-    were created up to this time, by the clock of the replica that stored them.
-    """
-
-    tenant: str
-    name: str
-    before_ms: int | None = None
 
 
 class RecordAuditEntry(Call[None], name="audit-record"):

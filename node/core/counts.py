@@ -3,8 +3,7 @@
 Tasks that were queued in bulk are counted by bitmap. A submission that has ended can move from memory to the archive.
 """
 
-from collections.abc import Mapping
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from pyroaring import BitMap

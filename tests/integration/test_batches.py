@@ -17,9 +17,9 @@ from collect_node.schema.backup import ImportRequest, ImportResult, TaskHistory
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import BulkSubmitResult
 from node.app import NodeApp
-from node.calls import ReadBatch
 from node.clock import read_wall_ms
 from node.services.tasks import batches
+from node.services.tasks.batches import ReadBatch
 from sharding.ids import parse_task_id
 from state.replication.replicator import Replicator
 from tests.integration.test_waits import hold_back_jobs

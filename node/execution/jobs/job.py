@@ -67,7 +67,6 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
-from node.execution.jobs.backlog import BacklogJob, measure_backlog
 from node.execution.jobs.inspection import InspectJob, TaskInspector
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.omissions import OmissionsJob, find_differences
@@ -78,10 +77,8 @@ from node.execution.jobs.planning import (
     agree_on_plan,
     narrow_to_only_stream,
 )
-from node.execution.jobs.restoring import take_over_copy
 from node.execution.jobs.sink_changes import SINK_CHANGES
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
-from node.execution.jobs.steps import StepRunner
 from node.execution.jobs.trial import read_short_sample
 from node.execution.jobs.weekly_runs import warn_of_separate_twin
 from node.execution.pipeline.bookmarks import build_bookmark
@@ -244,9 +241,8 @@ class JobRun:
                 return await self._run_inspector(TaskInspector(self.plugins, change.inspection, change))
             case OmissionsJob.kind:
                 return self._describe_result(await find_differences(self.plugins, OmissionsJob.from_job(self.job)))
-            case BacklogJob.kind:
-                self._step = f"source {self.plugins.facts.source}"
-                return self._describe_result(await measure_backlog(self.plugins, BacklogJob.from_job(self.job)))
+            case "backlog":
+                return await self._measure_backlog()
             case "serve":
                 return await self._serve_sink()
             case EraseJob.kind:
@@ -275,6 +271,8 @@ class JobRun:
         `codes`: the errors of the job, which stand unless the node replaces its run.
         """
         if "sink-foreign" in codes:
+            from node.execution.jobs.restoring import take_over_copy
+
             with contextlib.suppress(Permanent, Refused):
                 await take_over_copy(self.plugins)
 
@@ -291,6 +289,12 @@ class JobRun:
         finally:
             self._step = job.step
 
+    async def _measure_backlog(self) -> JobReport:
+        from node.execution.jobs.backlog import BacklogJob, measure_backlog
+
+        self._step = f"source {self.plugins.facts.source}"
+        return self._describe_result(await measure_backlog(self.plugins, BacklogJob.from_job(self.job)))
+
     async def _serve_sink(self) -> JobReport:
         from node.execution.jobs.sink_server import SinkServer
 
@@ -299,6 +303,8 @@ class JobRun:
         return self._describe_end(has_finished=not self.control.stop_reason)
 
     async def _run_steps(self, given: StepsInput) -> JobReport:
+        from node.execution.jobs.steps import StepRunner  # few tasks have steps, and a copy starts faster without them
+
         steps = StepRunner(self.plugins, given, self._emit)
         try:
             finished = await self.control.wait_interruptibly(steps.run_steps)

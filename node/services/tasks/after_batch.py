@@ -12,11 +12,11 @@ from collections.abc import Iterable
 
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TERMINAL, ProblemItem
-from node.calls import ReadBatch
 from node.clock import read_boottime, read_wall_ms
 from node.core.scheduling.task import MAX_CLOCK_SKEW_MS, BatchWait, LiveTask
 from node.problems import Refused, build_validation_error
 from node.service import ServiceHost
+from node.services.tasks.batches import ReadBatch
 from node.spec.check import CheckedSpec
 from state.merge import RunRequest
 

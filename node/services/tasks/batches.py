@@ -16,7 +16,7 @@ from node.api.request import NameParam, OwningTenant, TenantFilter
 from node.api.response import Reply
 from node.api.route import get
 from node.api.signature import Param
-from node.calls import Call, ReadBatch, handles
+from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core.batches import (
     BatchHeader,
@@ -48,6 +48,18 @@ RECOUNT_PAUSE_FACTOR = 20
 """That pause as a multiple of the time that the last count has taken, so that a wait costs little CPU time."""
 INCOMPLETE_PAUSE = 0.25
 """Seconds after which a wait asks again if no node has open tasks, but the counts are incomplete."""
+
+
+class ReadBatch(Call[BatchStatus | None], name="batch"):
+    """This service -> itself: count a batch in the whole mesh. None if it surely has no task.
+
+    While the counts are incomplete, even an unknown batch has a status. `before_ms`: count only the submissions that
+    were created up to this time, by the clock of the replica that stored them.
+    """
+
+    tenant: str
+    name: str
+    before_ms: int | None = None
 
 
 class ListBatchHeaders(Call[list[BatchHeader]], name="batch-headers"):
