@@ -482,7 +482,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     def _open_shard(self, context: SinkContext) -> Checkpoint:
         if context.mode != "append":
             self.may_be_guest = False
-        if self._claim_folder(context.task) != context.task:
+        if self._claim_folder(context.task, replaces=context.mode == "replace") != context.task:
             context = alias_run(read_log(self._store), context)
         self._context = context
         self._chain = CommitChain.for_shard(self._store, context.run, context.shard)
@@ -547,7 +547,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         owner = self._read_owner(self._store).task
         return owner if owner == task or read_guest_identity(self._store, task) else ""
 
-    def _claim_folder(self, task: str, identity: str = "") -> str:
+    def _claim_folder(self, task: str, identity: str = "", *, replaces: bool = False) -> str:
         """Make the task the owner or a guest, and return the owner. Raises Permanent if it can be neither."""
         owned = msgspec.json.encode(FolderOwner(task=task, identity=identity))
         if self._scopes_store is not None:
@@ -558,7 +558,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
 
         owner = self._read_owner(self._store)
         if owner.task != task and not self._admits_guest(owner):
-            _require_owner(owner, self._path, task)
+            _require_owner(owner, self._path, task, suggests_append=replaces and not self.context.scope)
 
         if identity and owner.task != task:
             write_guest_identity(self._store, task, identity)
@@ -813,9 +813,11 @@ def _build_history(log: PublishLog, owner: FolderOwner, task: str) -> SinkHistor
     return msgspec.structs.replace(log.get_history(), identity=owner.identity, bookmarks=bookmarks)
 
 
-def _require_owner(owner: FolderOwner, path: str, task: str) -> None:
+def _require_owner(owner: FolderOwner, path: str, task: str, *, suggests_append: bool = False) -> None:
     if owner.task != task:
         remedy = "choose another path, or move the folder away if its task no longer exists"
+        if suggests_append:
+            remedy += ". To let many tasks write one folder, begin a new one with the write mode append"
         raise OwnedByTask(f"folder {path!r}", owner.task, remedy=remedy, code="folder-taken")
 
 

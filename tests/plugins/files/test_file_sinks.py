@@ -145,7 +145,7 @@ async def test_the_manifest_is_the_same_whoever_writes_it(tmp_path: Path) -> Non
 
 async def test_another_task_cannot_replace(tmp_path: Path) -> None:
     await write_run(tmp_path, R1, ROWS)
-    with pytest.raises(Permanent, match="belongs to task t; choose another path"):
+    with pytest.raises(Permanent, match=r"belongs to task t; choose another path.* with the write mode append"):
         await open_sink(tmp_path, R1, task="other", mode="replace")
     assert count_records(read_published_jsonl(tmp_path / "out")) == count_records(ROWS)
 
