@@ -2,9 +2,10 @@
 
 import asyncio
 import json
+import sqlite3
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
@@ -274,3 +275,70 @@ async def test_counts_follow_commands_for_many_tasks(
     archive_everything(app)
     archived = await client.get_batch("one")
     assert (archived.tasks, archived.records) == (left.tasks, 0)
+
+
+async def test_the_filter_batch_leaves_other_tasks_alone(client: AsyncClient) -> None:
+    await client.create_tenant("sales", {})
+    held = {**SPEC, "schedule": "2999-01-01T00:00"}
+    own = await client.submit_bulk(encode_lines(held, held, {**held, "name": "member"}), batch="one")
+    single = await client.submit_task({**held, "batch": "one"})
+    members = {*own.ids, single.id}
+    await client.submit_bulk(encode_lines(held, held), batch="one-more")
+    await client.submit_bulk(encode_lines({**held, "tenant": "sales"}), batch="one")
+    await client.submit_task(held)
+    await client.submit_task(YEARLY)
+    others = {task.id: task.state async for task in client.iter_tasks() if task.id not in members}
+    assert len(others) == 5
+
+    assert {task.id async for task in client.iter_tasks(batch="one", tenant="default")} == members
+    assert await client.control_tasks("cancel", batch="one", tenant="default", yes=True) == len(members)
+    await finish(client, "one")
+    assert {task.id: task.state async for task in client.iter_tasks()} == others | dict.fromkeys(members, "cancelled")
+
+
+@pytest.mark.parametrize("remedy", [{"key": ["id"]}, {"mode": "append"}], ids=["key", "append"])
+async def test_many_tasks_for_one_table_are_told_how_to_share_it(
+    remedy: dict[str, Any], client: AsyncClient, tmp_path: Path
+) -> None:
+    numbers = range(8)
+    for number in numbers:
+        (tmp_path / f"{number}.csv").write_text(f"id\n{number}\n")
+
+    async def fill_table(batch: str, table: str, options: dict[str, Any]) -> BatchStatus:
+        sink = {"plugin": "sql", "path": "out.db", "table": table, **options}
+        specs = [{"source": {"plugin": "csv", "path": f"{number}.csv"}, "sink": sink} for number in numbers]
+        await client.submit_bulk(encode_lines(*specs), batch=batch)
+        return await finish(client, batch)
+
+    refused = await fill_table("refused", "taken", {})
+    assert refused.tasks == {"succeeded": 1, "failed": len(numbers) - 1}
+    reasons = [task.reason or "" async for task in client.iter_tasks(state=["failed"])]
+    assert len(reasons) == len(numbers) - 1
+    for reason in reasons:
+        assert 'a key or mode = "append"' in reason
+        assert "another sink" not in reason
+
+    assert (await fill_table("shared", "shared", remedy)).tasks == {"succeeded": len(numbers)}
+    with closing(sqlite3.connect(tmp_path / "out.db")) as db:
+        assert [int(number) for (number,) in db.execute("SELECT id FROM shared ORDER BY id")] == list(numbers)
+
+
+async def test_the_counts_of_the_mesh_are_incomplete_while_a_node_is_silent(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with start_mesh(tmp_path, 2) as (asked, silent), AsyncClient(asked.url) as admin:
+        await admin.create_tenant("sales", {})
+        token = (await admin.create_access_token("app", role="viewer", tenant="sales")).token
+
+        async def wait_until_complete(client: AsyncClient) -> None:
+            async with asyncio.timeout(HANG_TIMEOUT):
+                while not (await client.get_cluster()).complete:
+                    await asyncio.sleep(0.05)
+
+        async with AsyncClient(asked.url, token=token) as sales:
+            for client in (admin, sales):
+                await wait_until_complete(client)
+                with monkeypatch.context() as patch:
+                    patch.setattr(silent.driver.rpc, "_send", lambda *_: False)
+                    assert not (await client.get_cluster()).complete
+                await wait_until_complete(client)
