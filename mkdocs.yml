@@ -65,6 +65,7 @@ nav:
           - A source in ten lines of Python: guides/python-source.md
           - Filter, compute and mask: guides/filter-compute-mask.md
           - Scrape a shop: guides/scrape-a-shop.md
+          - Collect 10,000 URLs: guides/many-urls.md
           - Many customer databases: guides/many-databases.md
           - Many hosts: guides/many-hosts.md
           - Sites behind firewalls: sites.md
