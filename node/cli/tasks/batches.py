@@ -1,4 +1,4 @@
-"""`collect batch`: lists batches, shows one, or follows it until it has ended."""
+"""`collect task batch`: lists batches, shows one, or follows it until it has ended."""
 
 import sys
 from contextlib import closing, nullcontext, redirect_stdout
@@ -34,8 +34,8 @@ def show_batches(
 
     For example:
 
-        collect batch
-        collect batch import-7 --wait
+        collect task batch
+        collect task batch import-7 --wait
 
     Args:
         name: The batch to show.
@@ -47,7 +47,7 @@ def show_batches(
     seconds = parse_timeout(timeout, wait=wait)
     if name is None:
         if wait:
-            raise UsageError("--wait needs the name of a batch, such as: collect batch import-7 --wait")
+            raise UsageError("--wait needs the name of a batch, such as: collect task batch import-7 --wait")
         _list_batches(tenant, limit, output, endpoint)
         return OK
 
@@ -97,7 +97,7 @@ def judge_batch(status: BatchStatus) -> int:
     if status.state != "finished":
         raise CommandError(
             f"the time is up, and the batch {status.name} is {status.state}; nothing was cancelled, and "
-            f"`collect batch {status.name}{_format_tenant_option(status)} --wait` waits again"
+            f"`collect task batch {status.name}{_format_tenant_option(status)} --wait` waits again"
         )
     has_failed = "failed" in status.tasks or "cancelled" in status.tasks
     return choose_exit_code(failed=has_failed, partly="partial" in status.tasks)

@@ -43,7 +43,7 @@ class BatchWatcher:
             if name == (checked.spec.batch or batch):
                 raise build_own_batch_error(name)
             if name not in known and await self._rpc.call_local(ReadBatch(checked.tenant, name)) is None:
-                remedy = "submit this task after the tasks of the batch; `collect batch` lists the batches"
+                remedy = "submit this task after the tasks of the batch; `collect task batch` lists the batches"
                 error = ProblemItem(pointer="/after_batch", message="is no known batch", value=name, remedy=remedy)
                 raise build_validation_error([error])
             known.add(name)

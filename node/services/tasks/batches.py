@@ -280,5 +280,7 @@ async def _run_in_turns(steps: Iterator[None]) -> float:
 
 def _require_status(reading: _BatchReading, name: str) -> BatchStatus:
     if reading.status is None:
-        raise build_not_found(f"there is no batch {name!r}, or it has no tasks left; `collect batch` lists the batches")
+        raise build_not_found(
+            f"there is no batch {name!r}, or it has no tasks left; `collect task batch` lists the batches"
+        )
     return reading.status

@@ -268,14 +268,14 @@ def test_bulk_waits_for_its_batch(mesh: RunningNode, capsys: Capture, monkeypatc
         return write_file("lines.ndjson", "\n".join(map(json.dumps, specs)))
 
     answer = json.loads(run_cli(capsys, "submit", "--bulk", write_lines(*[good] * 5), "--wait", "-o", "json")[0])
-    assert "5: 5 succeeded" in run_cli(capsys, "batch", answer["batch"])[0], "three requests, and one batch"
+    assert "5: 5 succeeded" in run_cli(capsys, "task", "batch", answer["batch"])[0], "three requests, and one batch"
 
     out, _ = run_cli(capsys, "submit", "--bulk", write_lines(good, failing), "--batch", "mixed", "--wait", code=1)
     assert "mixed  finished  2/2  1 failed" in out
     assert "expect.records" in out
-    assert "mixed" in run_cli(capsys, "batch")[0]
-    run_cli(capsys, "batch", "mixed", "--wait", code=1)
-    assert "there is no batch" in run_cli(capsys, "batch", "unknown", code=1)[1]
+    assert "mixed" in run_cli(capsys, "task", "batch")[0]
+    run_cli(capsys, "task", "batch", "mixed", "--wait", code=1)
+    assert "there is no batch" in run_cli(capsys, "task", "batch", "unknown", code=1)[1]
 
     # On the second night, the named task is not in the new batch. Its failure still counts.
     nightly = write_lines(good, {**failing, "name": "bulk-nightly"})
