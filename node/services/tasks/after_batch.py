@@ -108,8 +108,11 @@ def _explain_cancel(task: LiveTask, request: RunRequest, name: str, status: Batc
     cancelled_ms = dt.datetime.fromisoformat(status.cancelled_at).timestamp() * 1000
     tolerance_ms = MAX_CLOCK_SKEW_MS if "cancelled" in status.tasks else 0
     submits = [other.at_ms for other in task.desired.requests if other.is_from_submit and other.run <= request.run]
-    if cancelled_ms + tolerance_ms < max(submits, default=task.submission.created_ms):
+    submitted_ms = max(submits, default=task.submission.created_ms)
+    if cancelled_ms + tolerance_ms < submitted_ms:
         return ""
+    if cancelled_ms < submitted_ms:
+        return f"the batch {name} was cancelled just before this submit; give new work a new batch name, or {remedy}"
     return f"the batch {name} was cancelled; {remedy}"
 
 

@@ -25,7 +25,7 @@ from node.services.tasks.control_changer import ControlTask
 from node.services.tasks.control_losses import LossQueries
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.control_tenants import TenantPauses
-from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector
+from node.services.tasks.listing import QueryFilter, TaskLists, TaskSelector, build_empty_filter_error
 from node.services.tasks.replicas import ReadTask, Replicas, TaskRef
 from node.spec.tenant_grants import UPSTREAM
 from sharding.slots import format_slot
@@ -79,6 +79,11 @@ class BulkControls:
 
         Without a filter, `all=true` is required, so that a forgotten filter cannot stop everything.
         """
+        for parameter in ("state", "tenant", "name", "last_run"):
+            # A list ignores these if they are empty. Here an unset variable of a script would change more tasks.
+            if "" in request.query.getall(parameter, ()):
+                raise build_empty_filter_error(parameter)
+
         has_filter = any(selection._replace(tenant=request.query.get("tenant")))  # the token's tenant is no filter
         if not (select_all or has_filter):
             raise build_parameter_error(

@@ -140,11 +140,15 @@ def _read_task_filter(
         raise build_parameter_error("name", f"is longer than {MAX_NAME_PATTERN} characters")
     for parameter, value in (("batch", batch), ("error", error)):
         if value == "":  # an unset variable of a script must not select the tasks of all batches
-            raise build_parameter_error(parameter, "is empty; give a value, or leave the parameter out")
+            raise build_empty_filter_error(parameter)
     return TaskSelector(states, tenant, name, last_run, dead_letters, batch, error)
 
 
 QueryFilter = Annotated[TaskSelector, From(_read_task_filter)]
+
+
+def build_empty_filter_error(parameter: str) -> Refused:
+    return build_parameter_error(parameter, "is empty; give a value, or leave the parameter out")
 
 
 def _check_states(parameter: str, states: Iterable[str], known: Sequence[str]) -> None:

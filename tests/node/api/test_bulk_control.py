@@ -104,6 +104,20 @@ async def test_counts_follow_a_pause_and_a_cancelled_batch_starts_no_callback(cl
     assert "the batch later was cancelled" in (ended.reason or "")
 
 
+@pytest.mark.parametrize("empty", [{"name": ""}, {"last_run": ""}, {"state": [""]}, {"error": ""}])
+async def test_an_empty_filter_does_not_widen_a_delete(
+    node: RunningNode, client: AsyncClient, empty: dict[str, Any]
+) -> None:
+    (parameter,) = empty
+    tenant = f"empty-{parameter}".replace("_", "-")
+    await client.control_tenant(tenant, "pause")
+    node.run(store_batch(node.app, tenant, "kept", [QUICK] * 2))
+
+    with pytest.raises(ProblemError, match=f"{parameter}.* is empty"):
+        await client.control_tasks("delete", tenant=tenant, batch="kept", yes=True, **empty)
+    assert await count_states(client, tenant, "kept") == {"paused": 2}
+
+
 async def test_tasks_with_one_error_are_retried_and_dead_letters_are_not_deleted_unasked(
     node: RunningNode, client: AsyncClient
 ) -> None:
