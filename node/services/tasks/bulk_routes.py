@@ -253,7 +253,7 @@ class BulkSubmits:
     submits: TaskSubmits
     core: Core
 
-    @post("/v1/tasks/batch", name="create_tasks_by_former_route", **_BULK_ROUTE)
+    @post("/v1/tasks/batch", name="create_tasks_by_older_route", **_BULK_ROUTE)
     @post("/v1/tasks/bulk", **_BULK_ROUTE)
     async def create_tasks(
         self,
@@ -269,7 +269,7 @@ class BulkSubmits:
         """Create many tasks, one JSON object per line. An invalid line does not block the others.
 
         The answer is 200, with an id for each accepted line and a problem for each refused one.
-        `/v1/tasks/batch` is the former name of `/v1/tasks/bulk`.
+        `/v1/tasks/batch` is an older name of `/v1/tasks/bulk`.
         """
         if request.content_type != NDJSON:
             raise build_refusal(415, "media-type", f"a bulk submit needs Content-Type: {NDJSON}")

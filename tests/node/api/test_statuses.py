@@ -24,7 +24,7 @@ IMPOSSIBLE_STATUSES = {
     ("allocate_permit", 429): "the refusal of a closed key becomes a wait, or a 409",
     ("create_task", 404): "a key that names no member of a group makes a new task",
     ("create_tasks", 422): "it is what a line of the answer says",
-    ("create_tasks_by_former_route", 422): "it is what a line of the answer says",
+    ("create_tasks_by_older_route", 422): "it is what a line of the answer says",
     ("list_batches", 503): "a node that refuses only makes the counts incomplete",
     ("read_batch", 503): "a node that refuses only makes the counts incomplete",
     ("wait_for_batch", 503): "a node that refuses only makes the counts incomplete",
@@ -39,7 +39,7 @@ IMPOSSIBLE_STATUSES = {
     ("plan_edit", 507): "its check of the edit writes nothing",
 }
 """Statuses that the static analysis reports, but that cannot occur."""
-BULK_ROUTES = ("create_tasks", "create_tasks_by_former_route")
+BULK_ROUTES = ("create_tasks", "create_tasks_by_older_route")
 FORWARDED_STATUSES = {name: {428, 429, 503, 507} for name in BULK_ROUTES}
 """Refusals that a handler gathers first. A bulk submit reports 428 for the line that it concerns."""
 ROUTES_WITHOUT_PARAMETER_CHECK = {"read_openapi", "healthz", "readyz", "read_docs", "read_page", "read_page_file"}
