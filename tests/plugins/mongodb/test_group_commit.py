@@ -5,7 +5,7 @@ import contextlib
 import datetime as dt
 import time
 import uuid
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from plugins.capabilities import RunCommit
 from plugins.mongodb import pool
 from plugins.mongodb.sink import MongoSink
 from plugins.registry import Registry
@@ -167,7 +168,15 @@ async def test_a_group_leaves_the_state_of_a_large_run(worker: Worker, sink: dic
 
 
 @pytest.mark.core
-async def test_for_equal_keys_the_later_row_wins(worker: Worker) -> None:
+async def test_for_equal_keys_the_later_row_wins(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Jobs that start together may end in any order. The later row is that of the later commit."""
+    arrivals, commit_many = list[str](), MongoSink.commit_many
+
+    async def note_arrivals(sink: MongoSink, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
+        arrivals.extend(commit.run.task for commit in commits)
+        return await commit_many(sink, commits)
+
+    monkeypatch.setattr(MongoSink, "commit_many", note_arrivals)
     await worker.run("first", [{"id": 0, "n": -1}])
     worker.items.update_one({"id": 0}, {"$set": {"users": "stays"}})
     tasks: dict[str, list[Record]] = {f"t{n}": [{"id": n % 3, "n": -n}, {"id": n % 3, "n": n}] for n in range(30)}
@@ -177,10 +186,12 @@ async def test_for_equal_keys_the_later_row_wins(worker: Worker) -> None:
         await worker.run_all(tasks)
 
     assert "findAndModify" not in requests  # no task has opened its shard
+    assert sorted(arrivals) == sorted(["first", *tasks])
+    last = {row["id"]: row["n"] for task in arrivals if task.startswith("t") for row in tasks[task]}
     assert worker.list_documents() == [
-        {"id": 0, "n": 27, "users": "stays"},
-        {"id": 1, "n": 28},
-        {"id": 2, "n": 29},
+        {"id": 0, "n": last[0], "users": "stays"},
+        {"id": 1, "n": last[1]},
+        {"id": 2, "n": last[2]},
         {"id": 5, "n": 2, "note": "stays"},
         {"id": 6, "n": 1},
     ]
