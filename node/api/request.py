@@ -118,6 +118,8 @@ Confirmed = Annotated[
 """For a route with `destroys=True`: pass it to `require_confirmation`. Give the argument the default False."""
 NameParam = Annotated[Name, Param(error="is 1 to 63 of a-z, 0-9 and -")]
 """A parameter that holds the name of a tenant, or a name of the same form."""
+FilterText = Annotated[str | None, Param(shape=Annotated[str, Meta(min_length=1)])]
+"""A filter that is either left out or has a value."""
 PageSize = Annotated[int, Meta(ge=1, le=MAX_LIMIT), Param("The maximum number of items in the answer.")]
 PathId = Annotated[str, Param(name="id")]
 """The variable `{id}` of the path, for an argument with a better name."""
@@ -136,7 +138,7 @@ def _ensure_idempotency_key(key: GivenKey = None) -> str:
     return key or uuid.uuid4().hex
 
 
-def _select_tenant(caller: Caller, tenant: str | None = None) -> str | None:
+def _select_tenant(caller: Caller, tenant: FilterText = None) -> str | None:
     """Select the tenant that the request is limited to.
 
     Args:

@@ -21,7 +21,7 @@ from collect_node.grouping import group_by
 from collect_node.schema.tasks import TASK_STATES, TERMINAL, FailureGroup, FailureSummary, Task, TaskPage
 from gossip.identity import NodeId
 from node.api.context import Caller
-from node.api.request import PageSize, TenantFilter
+from node.api.request import FilterText, PageSize, TenantFilter
 from node.api.response import JSON, NDJSON, respond_json, respond_list, wants_ndjson
 from node.api.route import get
 from node.api.signature import From, Param
@@ -114,11 +114,11 @@ def _read_task_filter(
     tenant: TenantFilter,
     *,
     state: _States = "",
-    name: str | None = None,
+    name: FilterText = None,
     last_run: _RunEnd = None,
     dead_letters: bool = False,
-    batch: str | None = None,
-    error: str | None = None,
+    batch: FilterText = None,
+    error: FilterText = None,
 ) -> TaskSelector:
     """Read the filter from the query.
 
