@@ -165,7 +165,8 @@ async def shared(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[dict[Any, Any
     objects: dict[Any, Any] = {}
     yield objects
     for item in reversed(objects.values()):
-        await item.close()
+        if hasattr(item, "close"):  # the threads and queries of transforms end when they are dropped
+            await item.close()
 
 
 @pytest.fixture(params=SERVERS)
