@@ -282,8 +282,12 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
             await run_collect(a, line)
 
     await finish_upgrade(pair, b, programs[1])
-    for line, _ in commands:
-        await run_collect(a, line)
+    for line, pointer in commands:
+        if pointer == "/batch" and line.startswith("task apply"):  # only a new task can join a batch
+            with pytest.raises(AssertionError, match="exists without a batch"):
+                await run_collect(a, line)
+        else:
+            await run_collect(a, line)
 
 
 async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str) -> None:
