@@ -112,7 +112,7 @@ def _explain_cancel(task: LiveTask, request: RunRequest, name: str, status: Batc
     if cancelled_ms + tolerance_ms < submitted_ms:
         return ""
     if cancelled_ms < submitted_ms:
-        return f"the batch {name} was cancelled just before this submit; give new work a new batch name, or {remedy}"
+        return f"the batch {name} was cancelled just before this submit; use a new batch for new work. {remedy}"
     return f"the batch {name} was cancelled; {remedy}"
 
 
