@@ -1,6 +1,6 @@
 """What lists and counts need to know about the tasks of one submission. It is derived from the facts, and not stored.
 
-A task has a row if it has facts of its own, or is live. All others are bulk tasks, which are only bits in bitmaps.
+A task has a row if it has facts of its own, is live, or recurs. All others are bulk tasks: only bits in bitmaps.
 Methods that read tasks are generators. They yield after each task, so that the caller can let other work run.
 """
 
@@ -19,6 +19,7 @@ from node.core.counts import split_bulk_tasks
 from node.core.machine import Core
 from node.core.task_view import FAILING, TaskReader, format_timestamp
 from node.error_summary import normalize_error
+from node.spec.effective import is_recurring_spec
 from sharding.ids import TaskId
 from state import merge
 from state.entries import SubmissionFacts
@@ -91,8 +92,8 @@ class SubmissionRows:
     """
 
     __slots__ = (
-        "_individual", "_leased", "_option_groups", "_unread", "batch", "bulk", "counts", "id_prefix", "is_stale",
-        "rankings", "rows", "slot", "states", "submission", "tasks",
+        "_individual", "_leased", "_option_groups", "_recurring", "_unread", "batch", "bulk", "counts", "id_prefix",
+        "is_stale", "rankings", "rows", "slot", "states", "submission", "tasks",
     )  # fmt: skip
 
     def __init__(self, slot: int, submission: str, facts: SubmissionFacts, live: Iterable[int] = ()) -> None:
@@ -116,6 +117,8 @@ class SubmissionRows:
         self._leased = BitMap()
         """Those of them that had a leased job when they were read."""
         self._option_groups: list[BitMap] | None = None
+        self._recurring: BitMap | None = None
+        """See `_find_recurring_tasks`. None until the first refresh."""
 
     def mark_changed(self, indices: Iterable[int] = ()) -> None:
         """Note that these tasks may have changed, and so may the bulk tasks."""
@@ -127,6 +130,10 @@ class SubmissionRows:
     def refresh(self, core: Core, ledger: Ledger) -> Iterator[None]:
         """Read the tasks that have changed. It stays stale if the submission leaves the ledger meanwhile."""
         facts = ledger.submissions[self.submission]
+        if self._recurring is None:
+            self._recurring = self._find_recurring_tasks(core, ledger)
+            self._unread |= self._recurring
+
         # No event tells of a job's progress or of the end of its lease, so leased tasks are read by every search.
         self._unread |= self._leased
         for index in self._unread.copy():
@@ -143,6 +150,17 @@ class SubmissionRows:
         groups = core.scheduler.bulk.get((self.slot, self.submission), ())
         self.is_stale = bool(self._leased) or any(group.leased for group in groups)
 
+    def _find_recurring_tasks(self, core: Core, ledger: Ledger) -> BitMap:
+        """Find the recurring tasks that have no facts yet. They are live only on a steward that has adopted them."""
+        facts = ledger.submissions[self.submission]
+        unstarted = list(facts.present - facts.done - BitMap(facts.tasks))
+        if facts.batch or not unstarted:  # a batch has no recurring task
+            return BitMap()
+
+        specs = ledger.get_specs(self.submission, unstarted)
+        core.scheduler.trim_spec_cache(self.slot)
+        return BitMap(index for index, spec in zip(unstarted, specs, strict=True) if is_recurring_spec(spec))
+
     def _update_row(self, core: Core, ledger: Ledger, index: int) -> bool:
         """Replace or remove the row of a task. Returns whether the task was read, which a bulk task is not."""
         self._unread.discard(index)
@@ -151,7 +169,8 @@ class SubmissionRows:
         self.rows.pop(index, None)
 
         facts = ledger.submissions[self.submission]
-        is_bulk = index not in facts.tasks and (self.slot, self.submission, index) not in core.scheduler.tasks
+        is_live = (self.slot, self.submission, index) in core.scheduler.tasks
+        is_bulk = not (is_live or index in facts.tasks or index in (self._recurring or ()))
         if is_bulk or index not in facts.present:
             return False
 

@@ -53,6 +53,7 @@ _decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_table = msgspec.json.Decoder(PluginTable).decode
 
 _SECRET_REFERENCE = re.compile(rb'\{"secret":"[^"]*"\}')
+_RECURRING_KEY = re.compile(rb'"(?:schedule|after|sites)":')
 _NO_EXPECTATIONS = Expectations()
 _DEFAULT_ERRORS = ErrorPolicy()
 _ANYWHERE = PlacementSpec()
@@ -102,6 +103,11 @@ def derive_templates(specs: list[bytes]) -> list[bytes]:
     # An option that names a secret is not plain: a node may lack that secret.
     references = (b"".join(_SECRET_REFERENCE.findall(spec)) for spec in specs)
     return [template + names for template, names in zip(templates, references, strict=True)]
+
+
+def is_recurring_spec(raw: bytes) -> bool:
+    """Check a canonical spec for `TaskSpec.is_recurring`. Most specs need not be decoded for that."""
+    return _RECURRING_KEY.search(raw) is not None and decode_spec(raw).is_recurring
 
 
 def can_queue_in_bulk(spec: TaskSpec) -> bool:

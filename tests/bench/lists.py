@@ -1,7 +1,7 @@
 """`make bench ONLY=lists`: the CPU time of a real node for lists, counts and failures among many tasks.
 
-It fails if a filtered or sorted page among the schedules costs more than twice a plain one, or if one round of the
-requests that `collect top` repeats every second takes more than a tenth of a second.
+It fails if a filtered or sorted page among the schedules costs more than twice a plain one, or if one refresh of
+`collect top`, which happens at most once a second, takes more than a tenth of a second.
 """
 
 import asyncio
@@ -20,6 +20,8 @@ import structlog
 from collect_node import AsyncClient
 from node.tuning import tune_interpreter
 from tests.node.running import RunningNode, wait_until_ready
+from tui.view import UiState
+from tui.watcher import MeshWatcher
 
 TASK = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 PAGES: list[dict[str, Any]] = [
@@ -32,6 +34,7 @@ PAGES: list[dict[str, Any]] = [
 MAX_PAGE_RATIO = 2.0
 MAX_WATCH_SECONDS = 0.1
 ROUNDS = 7
+SCREEN_ROWS = 50
 
 
 async def measure_cpu(node: RunningNode, request: Callable[[], Awaitable[object]]) -> float:
@@ -49,12 +52,6 @@ async def measure_cpu(node: RunningNode, request: Callable[[], Awaitable[object]
     return sorted(times)[ROUNDS // 2]
 
 
-async def watch_mesh(client: AsyncClient) -> None:
-    await client.get_cluster()
-    await client.list_tasks(sort="-updated", limit=40)
-    await client.summarize_failures()
-
-
 async def measure_lists(title: str, specs: list[dict[str, Any]]) -> tuple[float, float]:
     """Print the figures. Returns the worst ratio of a page to a plain one, and the seconds for one round of `top`."""
     with tempfile.TemporaryDirectory() as folder, closing(RunningNode(Path(folder))) as node:
@@ -70,8 +67,10 @@ async def measure_lists(title: str, specs: list[dict[str, Any]]) -> tuple[float,
             for query in PAGES:
                 ratios.append(await measure_cpu(node, functools.partial(client.list_tasks, **query)) / plain)
                 print(f"  {query!s:<40}{ratios[-1]:>6.2f} times")
-            watching = await measure_cpu(node, functools.partial(watch_mesh, client))
-            print(f"  {'counts, a sorted page and failures':<40}{watching * 1000:>6.1f} ms", flush=True)
+            watcher = MeshWatcher(client, time.monotonic)
+            watching = await measure_cpu(node, functools.partial(watcher.refresh_snapshot, UiState(), SCREEN_ROWS))
+            assert watcher.snapshot.tasks, watcher.snapshot.trouble
+            print(f"  {'one refresh of collect top':<40}{watching * 1000:>6.1f} ms", flush=True)
     return max(ratios), watching
 
 

@@ -294,11 +294,12 @@ def _list_sort_keys(tasks: Iterable[Task], order: str) -> list[tuple[Any, str]]:
 
 
 def _sort_by_value(items: list[Sortable], order: str) -> list[Sortable]:
-    """Sort tuples that begin with a sort value and an id. Those without a value come last, by id."""
+    """Sort tuples that begin with a sort value and an id. Those without a value come last. Ids decide ties."""
+    is_descending = order.startswith("-")
     with_value = [item for item in items if item[0] is not None]
     without_value = [item for item in items if item[0] is None]
-    with_value.sort(key=itemgetter(0, 1), reverse=order.startswith("-"))
-    without_value.sort(key=itemgetter(1))
+    with_value.sort(key=itemgetter(0, 1), reverse=is_descending)
+    without_value.sort(key=itemgetter(1), reverse=is_descending)
     return with_value + without_value
 
 
@@ -346,10 +347,10 @@ class _FirstTasks:
             return False
         best = ranking.highest if self._is_descending else ranking.lowest
         last_value, last_prefix = self._last
-        if best is None:
-            return last_value is not None or id_prefix > last_prefix
-        if last_value is None:
-            return False
+        if best is None and last_value is None:
+            return id_prefix < last_prefix if self._is_descending else id_prefix > last_prefix
+        if best is None or last_value is None:
+            return best is None
         return (best, id_prefix) < self._last if self._is_descending else (best, id_prefix) > self._last
 
     def add(self, match: _Match, ranking: Ranking) -> None:
@@ -377,8 +378,7 @@ class _FirstTasks:
         self.trim()
         left = self._limit
         for value, _, indices, entry in self._groups:
-            is_descending = value is not None and self._is_descending
-            for index in sorted(indices, reverse=is_descending)[:left]:
+            for index in sorted(indices, reverse=self._is_descending)[:left]:
                 yield value, entry, index
             left -= len(indices)
 

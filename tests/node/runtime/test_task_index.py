@@ -165,3 +165,18 @@ async def test_a_repeated_search_reads_only_the_tasks_of_its_answer(
     monkeypatch.setattr(TaskReader, "__init__", count_reader)
     await watch()
     assert len(opened) == 6
+
+
+async def test_a_schedule_that_no_steward_has_adopted_is_not_pending(tmp_path: Path) -> None:
+    """A replica answers for a steward that is down, and has neither facts nor a live task for a new schedule."""
+    harness = CoreHarness()
+    harness.set_members()
+    harness.core.executor.set_paused(paused=True)
+    async with open_host(harness, tmp_path) as host:
+        harness.submit(make_spec("solo"), make_spec("solo", schedule="0 0 1 1 *"), make_spec("solo", schedule="manual"))
+        harness.advance()
+        slots = list(harness.core.scheduler.owned_slots)
+        for slot in slots:
+            harness.core.steward._release_slot(slot)
+
+        assert compare_index(TaskIndex(host.driver.compactor), slots) == {("t", "pending"): 1, ("t", "scheduled"): 2}
