@@ -44,6 +44,7 @@ PART = re.compile(r"(<!-- generated: (?P<name>[\w -]+) -->\n).*?(<!-- end -->)",
 EXPLAINED = (
     r"\A.*?(?=\*\*Commands\*\*)",
     r"\n\*\*Connection\*\*:\n.*?(?=\n#|\Z)",
+    r"```console\n[a-z -]+(COMMAND )?\[OPTIONS\]( \[ARGS\])?\n```\n",
     r"\n\* `--output, -o CHOICE`[^\n]*",
     r"\n\* `ID`: (The task: its id|Tasks, each by id)[^\n]*",
     r"(?<=\n)\*\*Commands\*\*:\n\n(\* [^\n]*\n)+",
