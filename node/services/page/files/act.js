@@ -148,6 +148,12 @@ export const control = async (action, ids, body = {}) => {
   }
 };
 
+/** Apply an action to all tasks that match a filter of `/v1/tasks`, and report the result. `undo`: see `say`. */
+export const controlMatching = async (action, filter, undo) => {
+  const { told, warnings = [] } = await post(`/v1/tasks:${action}?${new URLSearchParams(filter)}`);
+  say([`${count(told, 'task')} ${PAST_TENSE[action]}.`, ...warnings].join(' '), { bad: warnings.length > 0, undo });
+};
+
 /** Cancel one run of a task. `run`: its id; by default the current one. */
 export const cancelRun = async (id, run) => {
   const question = 'Cancel this run? The task keeps its schedule, and its next run collects what is missing.';

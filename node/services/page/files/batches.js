@@ -1,7 +1,7 @@
 // Batches: their progress, their failures by cause, and the backlogs of rate keys.
 
-import { button, confirmed, say } from './act.js';
-import { get, post } from './api.js';
+import { button, confirmed, controlMatching } from './act.js';
+import { get } from './api.js';
 import { h } from './dom.js';
 import {
   amount, bar, capitalize, card, count, duration, emptyState, facts, formatError, number, pageTitle, prose, state,
@@ -11,7 +11,6 @@ import { findRemark, formatBatchAddress, nameTask, renderStatus } from './task-c
 import { changeQuery, renderChip, renderPaging } from './tasks.js';
 
 const ENDED_STATES = ['succeeded', 'partial', 'failed', 'cancelled'];
-const PAST_TENSE = { pause: 'paused', resume: 'resumed', retry: 'retried', cancel: 'cancelled' };
 const OVERVIEW_BATCHES = 5;
 const PAGE_SIZE = 50;
 
@@ -44,9 +43,7 @@ const renderIncomplete = ({ complete }) =>
 const controlBatch = async (action, { name, tenant }, error) => {
   const question = `Cancel the batch ${name}? Its remaining tasks do not run. Data that was already written is kept.`;
   if (action === 'cancel' && !(await confirmed(question, 'Cancel the batch', 'Keep the batch'))) return;
-  const query = new URLSearchParams({ batch: name, tenant, ...(error && { error }) });
-  const { told, warnings = [] } = await post(`/v1/tasks:${action}?${query}`);
-  say([`${count(told, 'task')} ${PAST_TENSE[action]}.`, ...warnings].join(' '), { bad: warnings.length > 0 });
+  await controlMatching(action, { batch: name, tenant, ...(error && { error }) });
 };
 
 const renderAction = (label, action, batch, { error, kind } = {}) =>

@@ -1,6 +1,6 @@
 // The overview answers "is my data complete and fresh?" first, and "are the nodes well?" second.
 
-import { button, control } from './act.js';
+import { button, controlMatching } from './act.js';
 import { renderAlertHeadline } from './alerts.js';
 import { get, taskPath } from './api.js';
 import { renderBacklog } from './batches.js';
@@ -9,12 +9,13 @@ import { icon } from './icons.js';
 import { renderConcerns, renderHints } from './nodes.js';
 import { renderTemporarySettings } from './settings.js';
 import { bar, card, count, formatError, nameHosts, number, pageTitle, prose, state, table, when } from './show.js';
-import { MAX_SORTED_TASKS, renderNoTasks, renderTaskTable } from './tasks.js';
+import { renderNoTasks, renderTaskTable } from './tasks.js';
 import { renderThroughput } from './throughput.js';
 import { countTasks, judgeNodes, listChecks } from './verdict.js';
 
 const MAX_NAMES = 5; // in one problem
 const MAX_ROWS = 6;
+const MANY_TASKS = 2000;
 const VERDICT_ICONS = { good: 'check', failed: 'failed', warning: 'warning', paused: 'clock', idle: 'clock' };
 const RULE_TABS = { dead_letters: '/dead-letters', diff: '/compare', stopped: '/streams' };
 const RULE_LABELS = {
@@ -49,7 +50,9 @@ const renderProblemRow = (key, badge, content, action) =>
   h('div.cause.problem', { 'data-key': key }, h('span', null, badge), h('div', null, content), action);
 
 const renderTaskLinks = (tasks, total, moreAddress) => {
-  const shown = tasks.slice(0, MAX_NAMES);
+  // Ids tell a reader nothing, so one is enough as an example.
+  const named = tasks.filter(([id, name]) => name !== id);
+  const shown = named.length ? named.slice(0, MAX_NAMES) : tasks.slice(0, 1);
   const more = total > shown.length && ` and ${number(total - shown.length)} more`;
   return [
     shown.map(([id, name], index) => [index > 0 && ', ', h('a.name', { href: `#/tasks/${id}` }, name)]),
@@ -57,14 +60,13 @@ const renderTaskLinks = (tasks, total, moreAddress) => {
   ];
 };
 
-const renderFailure = ({ cause, summary, last_at: lastAt, tasks, hosts }) => {
+const renderFailure = ({ cause, summary, count: total, last_at: lastAt, tasks, hosts }) => {
   const text = nameHosts(summary || cause, hosts);
-  const ids = Object.keys(tasks);
-  const links = renderTaskLinks(Object.entries(tasks), ids.length, `#/tasks?${new URLSearchParams({ cause })}`);
-  const label = ids.length > 1 ? `Retry all ${number(ids.length)}` : 'Retry';
+  const links = renderTaskLinks(Object.entries(tasks), total, `#/tasks?${new URLSearchParams({ cause })}`);
+  const label = total > 1 ? `Retry all ${number(total)}` : 'Retry';
   return renderProblemRow(cause, state('failing'),
     [h('p', null, links, h('span.quiet', null, ' · ', when(lastAt))), h('p.quiet', null, prose(formatError(text)))],
-    button(label, () => control('retry', ids), { role: 'operator' }));
+    button(label, () => controlMatching('retry', { state: 'failed', error: cause }), { role: 'operator' }));
 };
 
 const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
@@ -88,7 +90,8 @@ const renderCheckRows = (check, failures, mesh) => {
   if (check.id !== 'failing') return check.problems.map((problem) => renderProblem(problem, check.tone));
   const listed = new Set(failures.flatMap(({ tasks }) => Object.keys(tasks)));
   const others = check.problems.filter(({ examples }) => examples.some(({ task }) => !listed.has(task)));
-  const hidden = failures.length > MAX_ROWS || (mesh.tasks.failed ?? 0) > listed.size;
+  const counted = failures.reduce((sum, failure) => sum + failure.count, 0);
+  const hidden = failures.length > MAX_ROWS || (mesh.tasks.failed ?? 0) > counted;
   return [
     ...failures.slice(0, MAX_ROWS).map(renderFailure),
     ...others.slice(0, MAX_ROWS).map((problem) => renderProblem(problem, check.tone)),
@@ -101,9 +104,9 @@ const renderProblems = (checks, failures, mesh) => {
   return rows.length > 0 && card('Needs attention', rows);
 };
 
-/** In a large mesh the nodes cannot sort all tasks, but their scans know which are furthest behind. */
+/** Most of many tasks run only once and have no freshness. The nodes' scans know which others are furthest behind. */
 const fetchOldestTasks = async (mesh) => {
-  if (countTasks(mesh) <= MAX_SORTED_TASKS) return (await get('/v1/tasks', { sort: '-lag', limit: MAX_ROWS })).items;
+  if (countTasks(mesh) <= MANY_TASKS) return (await get('/v1/tasks', { sort: '-lag', limit: MAX_ROWS })).items;
   const answers = await Promise.allSettled(mesh.behind.slice(0, MAX_ROWS).map(({ id }) => get(taskPath(id))));
   return answers.flatMap(({ value }) => value ?? []); // a task may have been deleted since the scan
 };

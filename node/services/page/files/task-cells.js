@@ -132,7 +132,8 @@ export const renderStatus = (task, mesh) => {
   const isOutdated = ['healthy', 'streaming'].includes(task.status) && (differs || isLate);
   const stopped = task.changes?.tables.filter((table) => table.state === 'stopped').length;
   const warnings = listWarnings(task).length;
-  const hasReason = task.reason && task.reason_code !== 'last-run' && describeReason(task) !== findRemark(task);
+  const isReasonShown = [task.status, findRemark(task)].includes(describeReason(task));
+  const hasReason = task.reason && task.reason_code !== 'last-run' && !isReasonShown;
   return [
     h('div.badges', null,
       !isOutdated && state(task.status),

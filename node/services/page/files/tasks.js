@@ -1,9 +1,9 @@
 // The list of tasks. The nodes filter and sort it, and one request fills a whole page.
 
-import { button, confirmed, control, say, slowDown } from './act.js';
-import { get, hasRole, post } from './api.js';
+import { button, confirmed, control, controlMatching, slowDown } from './act.js';
+import { get, hasRole } from './api.js';
 import { h } from './dom.js';
-import { capitalize, card, count, emptyState, number, pageTitle, renderRemarkRow } from './show.js';
+import { capitalize, card, emptyState, number, pageTitle, renderRemarkRow } from './show.js';
 import {
   findRemark, renderFreshness, renderRoute, renderRunStrip, renderSchedule, renderStatus, renderTaskName,
 } from './task-cells.js';
@@ -25,9 +25,6 @@ const STATE_LABELS = {
 const ACTIONS = ['pause', 'resume', 'retry', 'cancel'];
 const PAGE_SIZE = 50;
 const MAX_CAUSES = 10;
-
-/** A node cannot sort more tasks than this, so the page asks for an order only if the user does. */
-export const MAX_SORTED_TASKS = 2000;
 
 const marked = new Set();
 
@@ -63,13 +60,6 @@ export const changeQuery = (view, query, changes) => {
     else next.delete(name);
   }
   location.hash = `#/${view}?${next}`;
-};
-
-/** The nodes know the causes of the 1000 tasks that failed last. `ids` lists all of them that have this cause. */
-const fetchFailedTasks = async (group, query) => {
-  const page = await get('/v1/tasks', { ...query, last_run: 'failed', sort: query.sort || '-updated', limit: 1000 });
-  const items = page.items.filter(({ id }) => group?.tasks[id]);
-  return { ...page, next: null, items: items.slice(0, PAGE_SIZE), ids: items.map(({ id }) => id) };
 };
 
 /** Show a filter that is on or off. */
@@ -110,14 +100,9 @@ const renderCauses = (groups, chosen, go) => h('div.chips', null,
   groups.slice(0, MAX_CAUSES).map(({ cause, summary }) =>
     renderChip(summary || cause, cause === chosen, () => go({ cause }), summary || cause)));
 
-const controlMatching = async (action, query, undo) => {
-  const { told } = await post(`/v1/tasks:${action}?${new URLSearchParams(query)}`);
-  say(`${count(told, 'task')} changed.`, { undo });
-};
-
 /** Apply an action to the marked tasks, or without any to all that match the filter. */
-const applyAction = async (action, page, filter) => {
-  if (marked.size || page.ids) return control(action, marked.size ? [...marked] : page.ids);
+const applyAction = async (action, filter) => {
+  if (marked.size) return control(action, [...marked]);
   const given = Object.fromEntries(Object.entries(filter).filter(([, value]) => value));
   const isFiltered = Object.keys(given).length > 0;
   const label = `${capitalize(action)} all ${isFiltered ? 'matching tasks' : 'tasks'}`;
@@ -128,7 +113,7 @@ const applyAction = async (action, page, filter) => {
 };
 
 const renderActions = (page, filter, refresh) => {
-  const all = page.next ? 'All that match:' : `All ${number((page.ids ?? page.items).length)}:`;
+  const all = page.next ? 'All that match:' : `All ${number(page.items.length)}:`;
   const markedTasks = page.items.filter(({ id }) => marked.has(id));
   const unmark = () => {
     marked.clear();
@@ -136,7 +121,7 @@ const renderActions = (page, filter, refresh) => {
   };
   return h('div.actions.toolbar', null,
     h('span.quiet', null, marked.size ? `${number(marked.size)} marked:` : all),
-    ACTIONS.map((action) => button(capitalize(action), () => applyAction(action, page, filter), { kind: 'small' })),
+    ACTIONS.map((action) => button(capitalize(action), () => applyAction(action, filter), { kind: 'small' })),
     marked.size > 0 && button('Slow down', () => slowDown(markedTasks), { kind: 'small' }),
     marked.size > 0 && h('button.plain.small', { onclick: unmark }, 'Unmark'));
 };
@@ -178,12 +163,11 @@ const renderList = (page, { mesh, filter, sort, go, refresh }) => {
 /** The view `#/tasks`. Its filters, its order and its page are kept in the address. */
 export const tasks = async ({ mesh, query, refresh }) => {
   const filter = Object.fromEntries(['state', 'name', 'tenant', 'last_run'].map((key) => [key, query.get(key)]));
-  const sort = query.get('sort') ?? (countTasks(mesh) > MAX_SORTED_TASKS ? '' : 'name');
+  const sort = query.get('sort') ?? 'name';
   const cause = query.get('cause');
   const groups = cause || filter.last_run || filter.state === 'failed' ? (await get('/v1/failures')).groups : [];
-  const page = cause
-    ? await fetchFailedTasks(groups.find((group) => group.cause === cause), { ...filter, sort })
-    : await get('/v1/tasks', { ...filter, sort, limit: PAGE_SIZE, cursor: query.get('cursor') });
+  const selection = cause ? { ...filter, last_run: 'failed', error: cause } : filter;
+  const page = await get('/v1/tasks', { ...selection, sort, limit: PAGE_SIZE, cursor: query.get('cursor') });
   for (const id of marked) if (!page.items.some((task) => task.id === id)) marked.delete(id);
   const title = pageTitle('Tasks', 'What is copied from where to where, and how fresh it is.');
   if (!page.items.length && !countTasks(mesh)) return [title, renderNoTasks()];
@@ -194,7 +178,7 @@ export const tasks = async ({ mesh, query, refresh }) => {
     (cause || groups.length > 0) && renderCauses(groups, cause, go),
     page.unsorted && h('p.notice', null, 'Too many tasks match to sort them all. Filter them to see the right order.'),
     page.partial && h('p.notice', null, 'Tasks may be missing, because some nodes did not answer.'),
-    renderList(page, { mesh, filter, sort, go, refresh }),
+    renderList(page, { mesh, filter: selection, sort, go, refresh }),
     renderPaging(page, query, go),
   ];
 };
