@@ -32,7 +32,7 @@ export PYTHONDONTWRITEBYTECODE =
 .PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts
 
 help:
-	@echo "make demo      start three nodes here, collect real data, kill one node, and compare the result"
+	@echo "make demo      start three nodes here, collect a batch of URLs and a file, kill one node, and compare"
 	@echo "make demo-sites  let three shops deliver to one warehouse, cut a link, and compare the result"
 	@echo "make test      run the quick tests, which need no server and no root"
 	@echo "make test-newest  run the quick tests with Python $(NEWEST_VERSION) from conda-forge (needs micromamba)"

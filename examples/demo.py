@@ -1,8 +1,9 @@
 """`make demo`: three nodes on this host collect real input, one is killed, the result is compared.
 
-Three nodes find free ports, keep their data in a temporary folder, and share the folder they work in. Two
-collections of a year of weather are throttled so that there is something to see. The node that is killed
-holds a running shard at that moment. At the end every published row is compared with the source.
+Three nodes find free ports, keep their data in a temporary folder, and share the folder they work in. First they
+collect a batch of small tasks; see demo_batch.py. Then two collections of a year of weather are throttled so that there
+is something to see. The node that is killed holds a running shard at that moment. Every published row is compared with
+its source.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from rich.console import Console
 from collect_node import AsyncClient
 from collect_node.schema.tasks import TERMINAL, Shard, Task
 from examples.bars import Bars
+from examples.demo_batch import DATABASE, collect_prices
 from examples.nodes import STEP_TIMEOUT, DemoError, Mesh, Node
 
 HERE = Path(__file__).parent
@@ -67,6 +69,9 @@ class Demo:
             self.console.print(f"  node {node.name}  {node.url}  pid {node.pid}")
         async with AsyncClient([node.url for node in self.mesh.nodes]) as client:
             await self.mesh.ready(client)
+            self.print_heading("Collecting a batch: one task for each product of a sample API")
+            await collect_prices(self.console, client, self.work)
+
             self.print_heading("Submitting two collections of a year of weather, throttled")
             tasks = {name: await client.submit_task(spec) for name, spec in SPECS.items()}
             for name, task in tasks.items():
@@ -147,6 +152,7 @@ class Demo:
         OUT.parent.mkdir(exist_ok=True)
         shutil.copytree(self.work / "published", OUT)
         self.console.print("\nThe published rows are in:")
+        self.console.print(f"  {OUT / Path(DATABASE).name}")
         for name in SPECS:
             self.console.print(f"  {OUT / name}/")
 

@@ -52,7 +52,7 @@ BLOCKS = {
     ("writing-plugins.md", "toml pyproject"): 2,  # below
 }
 FILES = (
-    r"(__init__|demo|demo_sites|nodes|bars)\.py",  # make demo demo-sites
+    r"(__init__|demo|demo_batch|demo_sites|nodes|bars)\.py",  # make demo demo-sites
     r"helpdesk\.py",  # test_tutorials.py
     r"(airflow_dag|dagster_asset)\.py",  # make orchestrators
     r"dlt_step\.py",  # make interop
