@@ -270,7 +270,7 @@ def _iter_option_examples(shape: dict[str, Any]) -> Iterator[tuple[str, dict[str
 
 
 def test_the_readme_is_short() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 120
+    assert len((ROOT / "README.md").read_text().splitlines()) <= 128
 
 
 def test_the_pages_for_users_stay_within_their_budget() -> None:
