@@ -28,8 +28,9 @@ class TimeFilter:
     """Keeps the records with a `field` between `since` and `until`. Without a field it keeps all records.
 
     `is_open_ended`: up to now, so the highest value becomes the next cursor. `server_filters`: the requests name the
-    bounds. Then records without the field are kept, because the API has selected them. `layout`: the format of the
-    field; "": not known yet, or the standard form. `has_future_records`: some were left out until their time comes.
+    bounds. Then records without the field are kept, because the API has selected them. They are also kept if
+    every sink has a key. `layout`: the format of the field; "": not known yet, or the standard form.
+    `has_future_records`: some were left out until their time comes.
     """
 
     def __init__(
@@ -148,9 +149,9 @@ class TimeFilter:
         record_filter = selection.build_record_filter(self._context, lambda field: get_column(records, field), layouts)
         assert record_filter is not None
         self.layout = record_filter.layout.name
-        keep = record_filter.keep
-        if self._server_filters and keep is not None:
-            record_filter.keep = lambda value: value is None or keep(value)
+        since = self._context.request.since
+        if self._server_filters or (since is not None and since.keyed):
+            record_filter.keep_missing_values()
         return record_filter
 
 

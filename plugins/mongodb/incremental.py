@@ -4,6 +4,9 @@ The bound is the highest value of the cursor field at planning time, in the orde
 BSON orders values differently: by type first, and text without regard to what it means. Documents above the bound were
 written during the run, and the next run collects them. `plugins.shared.reading.boundary` explains what happens to those
 at the bound.
+
+No cursor tells which documents without a value are new. If every sink has a key, each run collects all of them.
+Otherwise only the first run does, and later runs report those that have appeared since.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -29,7 +32,8 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
 
     `bound`: the highest one; None if the plan found no value. `below`: the bound itself belongs to another shard.
     `max_time`: times from this one on cannot become the cursor. `future_apart`: these belong to another shard. `group`:
-    collect these documents only. `horizon`: the cursor must not rise above this value.
+    collect these documents only. `horizon`: the cursor must not rise above this value. `left_out`: how many
+    documents without a value no run has copied; None: the shard counts all that have no value.
     """
 
     bound: Any
@@ -38,11 +42,13 @@ class CursorWindow(msgspec.Struct, omit_defaults=True, rename={"max_time": "late
     future_apart: bool = False
     group: KeyGroup | None = None
     horizon: Any = None
+    left_out: int | None = None
 
     def build_filter(self, since: Since) -> MongoFilter:
         """Return a filter for at least the documents of the shard."""
         if self.group is None:
-            return match_range_superset(since.field, since.value)
+            newer = match_range_superset(since.field, since.value)
+            return {"$or": [newer, {since.field: None}]} if since.keyed else newer
         if self.group.value is None:
             return match_range_superset(since.field, self.max_time)
         return match_range_superset(since.field, self.group.first_value, self.group.value)

@@ -71,6 +71,8 @@ FIRST_BATCH_SIZE = 100
 ID_ORDER = [("_id", 1)]
 FIRST_SHARD = "0000"
 """The shard that reports the documents that no shard can select."""
+NO_VALUE_SUFFIX = "\nno value"
+"""After the name of a collection, in the source state: what the first run has copied without a cursor value."""
 SAMPLE_DOCUMENTS = 1000
 SAMPLE_BYTES = 4 << 20
 """The types of a collection are inferred from a random sample of at most this size."""
@@ -199,8 +201,9 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         is_new = top is not None and ordering.build_cursor_filter(since.value)(ordering.unwrap_cursor(top))
         window = CursorWindow(top if is_new else since.value, max_time)
         if since.keyed:
-            return [msgspec.structs.replace(window, horizon=highest.find_cursor_limit(since))]
+            return [msgspec.structs.replace(window, horizon=highest.find_cursor_limit(since), left_out=0)]
 
+        window.left_out = await self._count_left_out(collection, request, since)
         documents = BoundaryRows(since, window.bound, last, highest.find_overlap_start(since))
         await find_boundary_documents(collection, self._user_filter, since.field, documents, max_time)
         boundary = plan_boundary(since, documents, last)
@@ -212,6 +215,27 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             window, bound=boundary.end, below=boundary.covers_bound, future_apart=boundary.state.null_cursor is not None
         )
         return [ordinary, *(msgspec.structs.replace(window, group=group) for group in boundary.groups)]
+
+    async def _count_left_out(self, collection: Collection, request: CollectRequest, since: Since) -> int:
+        """Count the documents without a cursor value that the first run has not copied. That run notes its own."""
+        key = collection.name + NO_VALUE_SUFFIX
+        query = self._match_missing_values(since.field)
+        count = await collection.count_documents(query)
+        if since.value is None:
+            last = await collection.find_one(query, {"_id": 1}, sort=[("_id", -1)]) if count else None
+            if last is not None or key in request.source_state:
+                self.source_state[key] = last and [count, to_position(last["_id"])]
+            return 0
+
+        if not (count and request.source_state.get(key)):
+            return count
+        # The count alone would miss a new document if another one was deleted.
+        copied, last_id = request.source_state[key]
+        newer = await collection.count_documents({"$and": [query, match_id_range(from_position(last_id), None)]})
+        return max(newer, count - int(copied))
+
+    def _match_missing_values(self, field: str) -> MongoFilter:
+        return {"$and": [self._user_filter, {field: None}]}
 
     async def _find_highest_value(
         self, collection: Collection, since: Since, max_time: str, last: BoundaryState
@@ -284,6 +308,8 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
         is_group = window is not None and window.group is not None
         is_first_shard = context.shard.key == FIRST_SHARD
         selection = None if is_group else build_record_filter(context, reports=is_first_shard)
+        if selection is not None and since is not None and since.keyed:
+            selection.keep_missing_values()
         position = context.resume
         stream = context.request.stream or self.options.stream
         if snapshot is not None and snapshot.last:  # the last shard of a snapshot has no upper end
@@ -294,9 +320,11 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
             # The first shard begins by reporting the documents that no shard selects. That batch needs a position.
             if selection is not None and selection.keep and position is None and is_first_shard:
                 position = to_position(MinKey())
-                missing = await _count_missing_values(
-                    collection, selection.field, expected=context.request.range is None
-                )
+                count = window.left_out if window else None
+                if count is None:
+                    count = await collection.count_documents(self._match_missing_values(selection.field))
+                reason = f"no value in {selection.field!r}"
+                missing = [Dropped(reason, count, expected=context.request.range is None)] if count else []
                 yield Batch(stream=stream, records=[], start=None, end=position, dropped=missing)
 
             start = context.shard.start if position is None else position
@@ -469,12 +497,6 @@ async def _check_field_exists(collection: Collection, field: str) -> None:
     sample = await collection.find_one()
     if sample and await collection.find_one({field: {"$exists": True}}, {"_id": 1}) is None:
         check_field_exists(field, list(sample), collection.name)
-
-
-async def _count_missing_values(collection: Collection, field: str, *, expected: bool) -> list[Dropped]:
-    """Count the documents that no range and no cursor can select, because the field has no value."""
-    count = await collection.count_documents({field: None})
-    return [Dropped(f"no value in {field!r}", count, expected=expected)] if count else []
 
 
 def _decode_typed_documents(page: bytes, decoded: Sequence[Record], kept: Sequence[Record]) -> list[Record]:

@@ -50,6 +50,11 @@ class RecordFilter(msgspec.Struct):
         top = max((key for key in keys if key is not None), default=None)
         return None if top is None else ordering.from_sort_key(top)
 
+    def keep_missing_values(self) -> None:
+        """Also keep the records that have no value in the field."""
+        if (keep := self.keep) is not None:
+            self.keep = lambda value: value is None or keep(value)
+
     def filter_records(self, records: list[Record]) -> tuple[list[Record], list[Dropped]]:
         """Return the records that the shard keeps, and why it drops the others."""
         if self.keep is None:

@@ -8,7 +8,7 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Since
-from tests.plugins.http_server import FakeApi, serve_api
+from tests.plugins.http_server import FakeApi, respond_with, serve_api
 
 FIRST_RUN = {"mode": "incremental", "since": Since("at", "2023-11-02T00:00:00Z", inclusive=True, keyed=True)}
 PARAMS = {"since": "{since}", "page": "{page}"}
@@ -52,3 +52,12 @@ async def test_standard_times_cost_no_further_request(api: FakeApi) -> None:
     serve_times(api, "%Y-%m-%dT%H:%M:%S.000Z")
     assert await api.collect_ids(request=FIRST_RUN, params=PARAMS) == WANTED
     assert [request.query["page"] for request in api.requests] == ["1", "2", "3", "4", "5"]
+
+
+@pytest.mark.parametrize("keyed", [True, False])
+async def test_a_row_without_a_time_is_copied_again_only_by_key(api: FakeApi, keyed: bool) -> None:
+    api.handler = respond_with(lambda: web.json_response([{"id": 1}, {"id": 2, "at": "2024-01-01T00:00:00Z"}]))
+    request = {"mode": "incremental", "since": Since("at", "2023-11-02T00:00:00Z", keyed=keyed)}
+    (batch,) = await api.collect_batches(request=request)
+    assert [row["id"] for row in batch.records] == ([1, 2] if keyed else [2])
+    assert [drop.reason for drop in batch.dropped] == ([] if keyed else ["no value in 'at'"])
