@@ -22,7 +22,7 @@ If the task does not say where the rows and the next page are:
     lists       finds the list that holds the rows
     conventions lists the usual ways of paging that fit a response
     probing     tests them with a few requests
-    advice      writes the options that the user must set, as for a POST
+    advice      writes the options that the user must set
 
 Below them:
 

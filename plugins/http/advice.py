@@ -1,11 +1,11 @@
-"""Writes the options for a way of paging that the source does not apply by itself, as for a POST."""
+"""Writes the options for a way of paging that the source does not apply by itself, as for numbers in a POST."""
 
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from plugins.http.conventions import Convention
+from plugins.http.conventions import BODY, Convention
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import is_graphql_request
 from plugins.http.selector import Selector
@@ -16,16 +16,17 @@ _OPERATION = re.compile(rf"\s*(?:query\b\s*(\w*){_ARGUMENTS}\s*)?\{{")
 
 def format_options(options: Mapping[str, Any]) -> str:
     """Write options with dotted keys, which both a task file and `--set` take."""
-    return " and ".join(_list_settings(options, ""))
+    return " and ".join(f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in list_settings(options))
 
 
-def _list_settings(options: Mapping[str, Any], prefix: str) -> Iterator[str]:
+def list_settings(options: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield the dotted key and the value of each option."""
     for name, value in options.items():
         key = prefix + (name if re.fullmatch(r"[\w-]+", name) else json.dumps(name))
         if isinstance(value, dict):
-            yield from _list_settings(value, f"{key}.")
+            yield from list_settings(value, f"{key}.")
         else:
-            yield f"{key} = {json.dumps(value, ensure_ascii=False)}"
+            yield key, value
 
 
 def propose_body_options(
@@ -37,18 +38,14 @@ def propose_body_options(
         has_query = isinstance(body, dict) and isinstance(body.get("query"), str)
         return _page_connection(body["query"], keys) if has_query and len(keys) > 1 else {}
 
-    if not conventions or not conventions[0].is_named:
-        return {}
-    best = conventions[0]
-    token = Selector(best.next).extract_value(response)
-    if best.kind == "link" and isinstance(token, dict) and len(token) == 1:  # such as `paging.next.after`
-        (name,) = token
-        best = Convention("token", name, f"{best.next}.{name}")
+    best = next((each for each in conventions if each.is_named and each.kind != "link"), None)
+    if best is None:
+        return conventions[0].options if conventions and conventions[0].is_named else {}
 
-    options = best.options
-    if "params" in options and isinstance(body, dict) and best.parameter not in response.request.url.query:
-        options["body"] = options.pop("params")
-    return options
+    is_number_in_body = best.kind != "token" and isinstance(body, dict)
+    if is_number_in_body and best.parameter not in response.request.url.query:
+        best = best._replace(place=BODY)
+    return best.options
 
 
 def _page_connection(query: str, keys: list[str]) -> dict[str, Any]:

@@ -5,6 +5,8 @@ page, and holds for the rest of the run: for later parents and windows and, thro
 
 A list of a usual page size that says nothing of further pages may be complete, or cut off. If no request tells which,
 that is a note and not a warning, because most such lists are complete.
+
+A POST is sent again only if its response has a token for further rows, which shows that it is a search.
 """
 
 import asyncio
@@ -15,8 +17,8 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Permanent
-from plugins.http.advice import format_options, propose_body_options
-from plugins.http.conventions import asks_for_count, asks_for_one_page, list_conventions, looks_full
+from plugins.http.advice import format_options, list_settings, propose_body_options
+from plugins.http.conventions import Convention, asks_for_count, asks_for_one_page, list_conventions, looks_full
 from plugins.http.envelope import Envelope, Hint
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import is_graphql_request
@@ -29,15 +31,23 @@ from plugins.http.selector import Selector
 from plugins.http.template import PAGING_PLACEHOLDERS, find_placeholders
 
 MAX_DOUBTFUL_CONVENTIONS = 3
-"""The conventions to try if a page only looks full, or if an uncertain hint comes again for another parent."""
+"""The conventions to try in each place if a page only looks full, or a later parent repeats an uncertain hint."""
 MIN_LARGE_PAGE = 100
 """A page with this many rows seldom looks full by chance, so all conventions are tried."""
 _PAGING_VALUES = '"{page}", "{page:0}" or "{offset}"'
+_STORED_BODY = "body_fields"
+"""The key of a chosen `body` in a position. Version 3.2.0 would send a `body` in place of the stated one."""
 
 
 def add_options(endpoint: Endpoint, options: Mapping[str, Any]) -> Endpoint:
-    params = {**endpoint.params, **options.get("params", {})}
-    return msgspec.structs.replace(endpoint, **{**options, "params": params})
+    merged = {name: _merge_values(getattr(endpoint, name), value) for name, value in options.items()}
+    return msgspec.structs.replace(endpoint, **merged)
+
+
+def _merge_values(stated: Any, chosen: Any) -> Any:
+    if not (isinstance(stated, dict) and isinstance(chosen, dict)):
+        return chosen
+    return stated | {name: _merge_values(stated.get(name), value) for name, value in chosen.items()}
 
 
 def list_open_forms(table: dict[str, Any]) -> list[dict[str, Any]]:
@@ -86,6 +96,13 @@ class Choices:
         self.paging = Paginator(self.endpoint, is_chosen="params" in options)
         self.path = Selector(self.endpoint.records)
 
+    def encode_options(self) -> dict[str, Any]:
+        """Return the chosen options as a position stores them."""
+        return {_STORED_BODY if name == "body" else name: value for name, value in self.options.items()}
+
+    def restore_options(self, stored: Mapping[str, Any]) -> None:
+        self.set_options({"body" if name == _STORED_BODY else name: value for name, value in stored.items()})
+
     @property
     def plain_options(self) -> dict[str, Any]:
         return {**self.options, "next": self._link_option} if self._link_option else self.options
@@ -98,6 +115,8 @@ class Choices:
         pages = self.options.get("next", self._link)
         for name, placeholder in self.options.get("params", {}).items():
             pages = f"{pages} as {name}" if pages else f"{name}={placeholder}"
+        for name, _ in list_settings(self.options.get("body", {}), "body."):
+            pages = f"{pages} as {name}"
         if pages:
             labels.append(f"pages: {pages}")
         elif self._caveat and with_caveats:
@@ -168,12 +187,18 @@ class Choices:
             if hint is None and (not is_full or asks_for_one_page(response)):
                 return None
 
-            if fetch is not None:
-                return await self._search(first, fetch, envelope, hint)
-            if hint is None:
+            conventions = list_conventions(response, content, envelope, self.path)
+            is_get = response.request.method == "GET"
+            trials = conventions if is_get else [each for each in conventions if each.kind in ("token", "link")]
+            if fetch is not None and (is_get or trials):
+                if second := await self._search(first, fetch, trials, hint):
+                    return second
+                conventions = [each for each in conventions if each not in trials]
+            elif hint is None:
                 self._note_full_page(first)
-            elif response.request.method != "GET":
-                self._write_advice(first, envelope)
+
+            if hint is not None and not self.advice:
+                self._write_advice(response, conventions, envelope.find_token())
             return None
 
     def _note_full_page(self, first: Sample) -> None:
@@ -201,26 +226,31 @@ class Choices:
         elif not prober.has_found_end:
             self._note_full_page(first)
 
-    def _write_advice(self, first: Sample, envelope: Envelope) -> None:
-        conventions = list_conventions(*first, envelope, self.path)
-        if options := propose_body_options(first.response, conventions, body=self._stated.body, records=self.path):
-            self.advice = first.response.request.mask_credentials(format_options(self.options | options))
-            if not is_graphql_request(first.response.request):
-                self.advice += ". The API's documentation may give the parameter another name"
+    def _write_advice(self, response: HttpResponse, untested: list[Convention], token: Hint | None) -> None:
+        request = response.request
+        if request.method != "GET":
+            options = propose_body_options(response, untested, body=self._stated.body, records=self.path)
+            if options:
+                self.advice = request.mask_credentials(format_options(self.options | options))
+                if not is_graphql_request(request):
+                    self.advice += ". The API's documentation may give the parameter another name"
+                return
+
+        path = token.find_selector(response) if token is not None and token.certain else None
+        if path is not None and not is_graphql_request(request):
+            place = "body" if isinstance(self._stated.body, dict) else "params"
+            settings = format_options({"next": path, place: {"NAME": "{cursor}"}})
+            self.advice = f"{settings}, where NAME is the parameter in the API's documentation"
 
     async def _search(
-        self, first: Sample, fetch: FetchSample, envelope: Envelope, hint: Hint | None
+        self, first: Sample, fetch: FetchSample, conventions: list[Convention], hint: Hint | None
     ) -> HttpResponse | None:
         response, content = first
-        conventions = list_conventions(response, content, envelope, self.path)
-        # A parameter of the task, such as `start` for a date, keeps its value. Only a first number is worth a test.
-        conventions = [
-            each for each in conventions if response.request.url.query.get(each.parameter, "0") in ("0", "1")
-        ]
         is_certain = hint is not None and hint.certain
         is_first_suspicion = (hint is not None or content.count >= MIN_LARGE_PAGE) and not self._has_searched
         if not is_certain and not is_first_suspicion:
-            conventions = conventions[:MAX_DOUBTFUL_CONVENTIONS]
+            places = {each.place for each in conventions}
+            conventions = conventions[: MAX_DOUBTFUL_CONVENTIONS * len(places)]
         self._has_searched = True
 
         prober = Prober(first, fetch)
@@ -231,7 +261,9 @@ class Choices:
             return None
 
         options = proof.convention.options
-        is_page_stated = asks_for_one_page(response) or proof.convention.parameter in response.request.url.query
+        # An empty or a first token in the request, as in `cursor=*`, is how some APIs are asked to begin.
+        is_number_stated = proof.convention.kind != "token" and proof.convention.parameter in response.request.url.query
+        is_page_stated = is_number_stated or (asks_for_one_page(response) and not proof.convention.first_token)
         is_count_stated = hint is None and asks_for_count(response, content.count)
         if not is_page_stated and not is_count_stated:
             self.set_options(self.options | options)

@@ -1,27 +1,37 @@
 """Lists the usual ways to ask for the page after a given one, the most likely first. Pure.
 
 A response often tells the name of its parameter: `nextPageToken` goes into `pageToken`, and an envelope that repeats
-`startAt` takes `startAt`. Such names come first, and then the few that most APIs use.
+`startAt` takes `startAt`. Such names come first, and then the few that most APIs use. A POST may take a token in its
+body or in its query, so both are listed.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
-from plugins.http.envelope import Envelope, Hint, Kind, is_link, normalize_name
-from plugins.http.fetch import HttpResponse
+from plugins.http.envelope import PAGING_OBJECT, Envelope, Hint, Kind, is_link, is_token_name, normalize_name
+from plugins.http.fetch import HttpRequest, HttpResponse
+from plugins.http.graphql import is_graphql_request
 from plugins.http.records import PageContent
 from plugins.http.selector import Selector
 
 USUAL_PAGE_SIZES = frozenset(
     {10, 12, 15, 20, 24, 25, 30, 40, 50, 60, 100, 150, 200, 250, 300, 500, 1000, 2000, 5000, 10_000}
 )
+MAX_AMBIGUOUS_NAMES = 3
+"""The parameters to try for a field that may be no token at all. The remaining requests are left to page numbers."""
+QUERY = ("params",)
+BODY = ("body",)
 
 _PAGE_NAME = re.compile(r"(current)?page(number|num|no|index)?")
 _OFFSET_NAME = re.compile(r"(page|result)?offset|skip|start(at|index|position|row)?")
 _PAGE_SIZE_NAME = re.compile(r"(items|results|hits)?perpage|page(size|len|limit)")
 _LIMIT_NAME = re.compile(r"limit|top|count|size|rows|take|first|max(results|items|records)?")
 _TOKEN_PARAMETERS = ("cursor", "after", "page_token", "pageToken", "pagination_token", "start_cursor", "token", "start")
+_SYNONYMS = {"cursor": ("start cursor",), "token": ("page token", "pagination token", "next token")}
+"""By the last word in the name of a token: other names for its parameter, which can mean nothing but paging."""
+_FIRST_TOKENS = ("0", "-1", "*")
+"""The values with which some APIs expect to be asked for the first page."""
 _LAST_ID_PARAMETERS = ("starting_after", "after", "after_id")
 _OFFSET_PARAMETERS = ("offset", "skip", "start", "startAt", "$skip")
 
@@ -35,6 +45,8 @@ class Convention(NamedTuple):
         next: Where the response has the token, the id or the link.
         first: The number or offset of the first page.
         is_named: The response itself suggests the name of the parameter.
+        place: The option that holds the parameter, followed by the keys of any nested objects.
+        first_token: What the task sends for the first page; "" if it sends nothing.
 
     """
 
@@ -43,6 +55,8 @@ class Convention(NamedTuple):
     next: str = ""
     first: int = 0
     is_named: bool = False
+    place: tuple[str, ...] = QUERY
+    first_token: str = ""
 
     @property
     def placeholder(self) -> str:
@@ -50,7 +64,7 @@ class Convention(NamedTuple):
             return "{page}" if self.first else "{page:0}"
         if self.kind == "offset":
             return "{offset:1}" if self.first else "{offset}"
-        return "{cursor}"
+        return f"{{cursor:{self.first_token}}}" if self.first_token else "{cursor}"
 
     @property
     def options(self) -> dict[str, Any]:
@@ -59,7 +73,10 @@ class Convention(NamedTuple):
         if self.next:
             options["next"] = self.next
         if self.parameter:
-            options["params"] = {self.parameter: self.placeholder}
+            setting: dict[str, Any] = {self.parameter: self.placeholder}
+            for key in reversed(self.place):
+                setting = {key: setting}
+            options |= setting
         return options
 
 
@@ -71,7 +88,10 @@ def list_conventions(
     token = envelope.find_token()
     if token is not None:
         conventions += _list_for_token(token, response)
+    elif possible := envelope.find_possible_token():
+        conventions += _list_for_token(possible, response, max_names=MAX_AMBIGUOUS_NAMES)
     if content.entries:
+        conventions += _list_sort_values(response, content, envelope, path)
         conventions += _list_repeated_numbers(envelope, response)
         conventions += _list_usual_numbers(envelope, _find_last_id(response, path))
 
@@ -79,9 +99,10 @@ def list_conventions(
     prefers_numbers = token is not None and str(token.value).isdigit() and len(str(token.value)) < 6
     conventions.sort(key=lambda each: (not each.is_named, prefers_numbers and each.kind == "token"))
 
-    unique: dict[tuple[str, str], Convention] = {}
+    unique: dict[object, Convention] = {}
     for convention in conventions:
-        unique.setdefault((convention.kind, convention.parameter), convention)
+        if _is_parameter_free(convention, response.request):
+            unique.setdefault((convention.kind, convention.parameter, convention.place), convention)
     return list(unique.values())
 
 
@@ -115,33 +136,144 @@ def asks_for_count(response: HttpResponse, count: int) -> bool:
     return any(_LIMIT_NAME.fullmatch(normalize_name(name)) and value == str(count) for name, value in query.items())
 
 
-def _list_for_token(token: Hint, response: HttpResponse) -> Iterator[Convention]:
+def _get_sent_fields(request: HttpRequest, place: tuple[str, ...]) -> Mapping[str, Any]:
+    """Return the parameters that a request has in this place."""
+    if place == QUERY:
+        return request.url.query
+    fields = request.body or {}
+    for key in place[1:]:
+        fields = fields.get(key) or {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def _is_parameter_free(convention: Convention, request: HttpRequest) -> bool:
+    """Check that the task sends no value, or only that of a first page. Its `start` for a date must keep its value."""
+    sent = _get_sent_fields(request, convention.place).get(convention.parameter)
+    if convention.kind == "token":
+        return sent in (None, "") or bool(convention.first_token)
+    return sent is None or sent in ("0", "1")
+
+
+def _list_for_token(token: Hint, response: HttpResponse, *, max_names: int | None = None) -> Iterator[Convention]:
+    request = response.request
     path = token.find_selector(response)
     if path is None:
         return
-    if isinstance(token.value, dict) or is_link(token):
-        yield Convention("link", next=path, is_named=True)
+    if request.method != "GET" and is_graphql_request(request):
+        yield from _list_graphql_variable(path, request)
         return
 
+    if is_link(token):
+        yield Convention("link", next=path, is_named=True)
+    elif isinstance(token.value, dict):
+        yield from _list_for_object(token.value, path, request)
+    else:
+        suggested = _suggest_parameters(path, request)
+        for name in list(dict.fromkeys([*suggested, *_TOKEN_PARAMETERS]))[:max_names]:
+            for place in _list_places(request):
+                sent = str(_get_sent_fields(request, place).get(name))
+                first_token = sent if sent in _FIRST_TOKENS else ""
+                yield Convention("token", name, path, is_named=name in suggested, place=place, first_token=first_token)
+
+
+def _list_for_object(token: dict[str, Any], path: str, request: HttpRequest) -> Iterator[Convention]:
+    """Yield the ways to send an object: its fields as the query, or in a body one of its fields or all of it."""
+    yield Convention("link", next=path, is_named=True)
+
+    paths = {key: f"{path}.{key}" for key in token if is_token_name(key) and key.isidentifier()}
     for name in _derive_parameters(path):
-        yield Convention("token", name, path, is_named=True)
-    for name in _TOKEN_PARAMETERS:
-        yield Convention("token", name, path)
+        paths.setdefault(name, path)
+    for place in _list_places(request):
+        if place != QUERY:
+            yield from (Convention("token", name, paths[name], is_named=True, place=place) for name in paths)
+
+
+def _list_graphql_variable(path: str, request: HttpRequest) -> Iterator[Convention]:
+    """Yield the variable that a query passes as the argument `after`. The query itself is never changed."""
+    body = _get_sent_fields(request, BODY)
+    variables = re.findall(r"\bafter\s*:\s*\$(\w+)", str(body.get("query")))
+    if len(variables) == 1 and isinstance(body.get("variables", {}), dict):
+        yield Convention("token", variables[0], path, is_named=True, place=(*BODY, "variables"))
+
+
+def _list_sort_values(
+    response: HttpResponse, content: PageContent, envelope: Envelope, records: Selector
+) -> Iterator[Convention]:
+    """Yield the convention of search engines, whose rows each have the values by which they are sorted.
+
+    It skips rows with equal values at the end of a page. So it needs an exact total, which would reveal that.
+    """
+    values = [entry.get("sort") if isinstance(entry, dict) else None for entry in content.entries]
+    if BODY not in _list_places(response.request) or not all(isinstance(value, list) for value in values):
+        return
+    total = envelope.find_total(above=content.count)
+    is_total_exact = total is not None and total.find_selector(response) is not None
+    if is_total_exact and len(set(map(str, values))) == len(values):
+        path = f"{records.find_origin(response.document).path}[-1].sort"
+        yield Convention("token", "search_after", path, is_named=True, place=BODY)
+
+
+def _list_places(request: HttpRequest) -> list[tuple[str, ...]]:
+    """List where a request may take a token. In a body, that is an object about paging, or else the top."""
+    if request.method == "GET" or not isinstance(request.body, dict | None):
+        return [QUERY]
+    nested = [
+        (*BODY, key)
+        for key, value in _get_sent_fields(request, BODY).items()
+        if isinstance(value, dict) and PAGING_OBJECT.fullmatch(normalize_name(key))
+    ]
+    return [*nested[:1], BODY, QUERY]
+
+
+def _suggest_parameters(path: str, request: HttpRequest) -> list[str]:
+    """Return the parameters that the request and the name of a token suggest, in the spelling of that name."""
+    names = [
+        name
+        for place in _list_places(request)
+        for name, value in _get_sent_fields(request, place).items()
+        if is_token_name(name) and (value in (None, "") or str(value) in _FIRST_TOKENS)
+    ]
+    derived = _derive_parameters(path)
+    names += derived
+
+    own_name = max(derived, key=len)
+    for last_word, synonyms in _SYNONYMS.items():
+        if own_name.lower().endswith(last_word):
+            names += [_spell_like(synonym, own_name) for synonym in synonyms]
+    return names
+
+
+def _spell_like(words: str, example: str) -> str:
+    """Join words as `page_token`, `pageToken` or `PageToken`."""
+    if example.islower():
+        return words.replace(" ", "_")
+    name = words.title().replace(" ", "")
+    return name if example[0].isupper() else name[0].lower() + name[1:]
 
 
 def _derive_parameters(path: str) -> list[str]:
     """Return the parameters that the name of a token suggests: `pageToken` and itself for `nextPageToken`."""
-    name = path.rpartition(".")[2]
+    name = path.rpartition(".")[2].lstrip("_@")
     if path.startswith("header:"):
         name = path.removeprefix("header:").lower().removeprefix("x-").replace("-", "_")
     if normalize_name(name) in ("endcursor", "aftercursor"):
         return ["after", "cursor"]
+    if normalize_name(name) in ("lastevaluatedkey", "lastkey"):
+        return [_spell_like("exclusive start key", name), _spell_like("start key", name), name]
+    if name == "end":
+        return ["from", "start"]
 
     stem = re.sub(r"^next[_-]?", "", name, flags=re.IGNORECASE)
     if name[:1].islower():
         stem = stem[:1].lower() + stem[1:]
     # A bare `token` or `key` is more often a credential, which must not be the first guess.
-    return [name, stem or "cursor"] if stem.lower() in ("", "token", "key") else [stem, name]
+    names = [name, stem or "cursor"] if stem.lower() in ("", "token", "key") else [stem, name]
+
+    if "-" in stem:
+        names.append(_spell_like(stem.replace("-", " "), "camelCase"))
+    if stem.lower().endswith("offset"):
+        names.append("offset")
+    return names
 
 
 def _list_repeated_numbers(envelope: Envelope, response: HttpResponse) -> Iterator[Convention]:

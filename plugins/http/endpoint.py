@@ -79,6 +79,8 @@ class EndpointReader:
         self.is_paging_unstated = self.choices.paging.is_unstated
         self.placeholders = endpoint.placeholders
         self.repeatable = endpoint.method == "GET"
+        # The POST of a parent may order a report. The POST for the records counts as a search.
+        self._is_read_only = self.repeatable or (endpoint.method == "POST" and endpoint is options)
 
     async def read_page(
         self, state: PageState, values: TemplateValues, response: HttpResponse | None = None
@@ -108,7 +110,7 @@ class EndpointReader:
 
         second = None
         if not state:
-            may_probe = self.repeatable and self._is_at_home(response.request.url)
+            may_probe = self._is_read_only and self._is_at_home(response.request.url)
             probe = functools.partial(self._probe, values) if may_probe else None
             second = await choices.choose_paging(Sample(response, content), probe)
         page = self._build_page(state, values, Sample(response, content))

@@ -76,6 +76,8 @@ UNRELATED_OBJECT = re.compile(
 """Objects that count something other than records, or that repeat the request."""
 BUSINESS_FIELD = re.compile(r"number|currency(code)?|subtotal|tax|customer|(order|invoice|cart|receipt)(id|no|number)?")
 """Fields which show that their object is a thing such as an order, whose `total` is a price."""
+_POSSIBLE_TOKEN = re.compile(r".*offset|token|end")
+"""Names that mostly mean something else, but may be the token if more rows are promised and nothing else leads on."""
 _ID_FIELD = re.compile(r"id|uuid|guid")
 _AMOUNT_FIELD = re.compile(r".*(amount|price|total|cost|sum|quantity|qty)")
 RESULT_LISTS = frozenset({"results", "data", "records", "rows", "hits", "nodes", "edges", "entry", "entries", "value"})
@@ -130,13 +132,15 @@ class Envelope:
         self._has_page_links = not response.links.keys().isdisjoint({"first", "last", "prev"})
         self.numbers: dict[str, int] = {}
         """The integers beside the records, by name. They often repeat the parameters of the request."""
+        self._places: list[_Place] = []
 
         hints = list(_read_headers(response, content.count))
         if content.is_whole_document:
             hints += _read_whole_document(response.document)
         else:
             hints += _read_failed_shards(response.document)
-            for place in _walk_envelope(response.document, content, cursor_holder):
+            self._places = list(_walk_envelope(response.document, content, cursor_holder))
+            for place in self._places:
                 hints += _read_object(place, content.name, content.count)
                 self.numbers |= {key: value for key, value in place.fields.items() if type(value) is int}
 
@@ -212,6 +216,18 @@ class Envelope:
         # An uncertain token, such as `cursor`, counts for less than a certain total or an empty page.
         has_total = any(hint.certain for hint in self._select_hints(Kind.TOTAL))
         return None if has_total or not self._count else token
+
+    def find_possible_token(self) -> Hint | None:
+        """Return a field that may lead to the promised rows, although it is too ambiguous for `find_token`."""
+        if not self.find_promise():
+            return None
+        tokens = [hint for hint in self._hints if hint.kind is Kind.TOKEN and hint.value]
+        for place in self._places:
+            for key, value in place.fields.items():
+                is_position = type(value) in (int, str) and str(value) not in ("", "-1", "0", "1")
+                if is_position and _POSSIBLE_TOKEN.fullmatch(normalize_name(key)):
+                    tokens.append(Hint(Kind.TOKEN, place.prefix + key, value, certain=False))
+        return next(iter(tokens), None)
 
 
 def find_partial_list(content: PageContent) -> Hint | None:
@@ -494,6 +510,12 @@ def classify_name(name: str, list_name: str) -> tuple[tuple[Kind, bool], ...]:
     kinds = {kind: False for kind, pattern in _UNCERTAIN_NAMES.items() if re.fullmatch(pattern, name)}
     kinds |= {kind: True for kind, pattern in _CERTAIN_NAMES.items() if re.fullmatch(pattern, name)}
     return tuple(kinds.items())
+
+
+def is_token_name(key: str) -> bool:
+    """Check whether a field or a parameter of this name may hold the token of a page."""
+    name = normalize_name(key)
+    return name == "startcursor" or any(kind is Kind.TOKEN for kind, _ in classify_name(name, ""))
 
 
 def normalize_name(key: str) -> str:

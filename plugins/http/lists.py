@@ -38,6 +38,7 @@ _IDENTITY_FIELD = re.compile(r"id|uuid|guid|key|slug|sku|name|title|email|login|
 _STATUS_FIELD = re.compile(
     r"ok|success|status(code)?|code|message|msg|kind|object|type|etag|url|href|self|(api)?version|(request|trace)id"
     r"|took|time(stamp)?|(generated|servertime).*|query|size|start|prev.*|odata.*|.*complete|done|limits"
+    r"|err(code|msg)"
 )
 """Fields which describe a response, and not a thing."""
 

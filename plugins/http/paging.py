@@ -500,6 +500,14 @@ class Paginator:
         """Check a page that names no further page, or `repeats` its own cursor: it must not say that there is more."""
         envelope = page.envelope
         first = not page.state
+        # Some APIs report an error with status 200, and with a code of their own in place of the page.
+        is_no_page = page.response.document and page.content.source is None and not envelope.is_complete
+        if is_no_page and page.state.get("promised"):
+            page.report_loss(
+                f"the page before said that there is more, but the response is no page: {page.response.excerpt}",
+                certain=True,
+            )
+
         token = envelope.find_token()
         hints = [envelope.find_flag(Kind.MORE), self._read_more_flag(page.response)]
         if first:

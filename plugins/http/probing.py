@@ -9,6 +9,7 @@ servers send other rows each time. So each test has a second request, which must
     token      the request without it gives rows of the first page
 """
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from typing import NamedTuple
 
@@ -20,7 +21,7 @@ from plugins.http.records import PageContent
 from plugins.http.selector import Selector
 
 MAX_TRIALS = 8
-"""After this many requests, no further convention is tried."""
+"""After this many requests with a parameter in one place, such as the query, no further one is tried there."""
 
 
 class Sample(NamedTuple):
@@ -52,7 +53,7 @@ class Prober:
         self._first = first
         self._rows = first.rows
         self._fetch = fetch
-        self._trials = 0
+        self._trials = Counter[tuple[str, ...]]()
         self._effective_parameter = ""
         self.has_found_end = False
 
@@ -65,8 +66,8 @@ class Prober:
             "link": self._test_token,
         }
         for convention in conventions:
-            if self._trials >= MAX_TRIALS:
-                break
+            if self._trials[convention.place] >= MAX_TRIALS:
+                continue
             if proof := await tests[convention.kind](convention):
                 return proof
         return None
@@ -82,7 +83,7 @@ class Prober:
         return self._effective_parameter if again is not None and self._is_mostly_known(again) else ""
 
     async def _request_page(self, convention: Convention, state: PageState) -> Sample | None:
-        self._trials += 1
+        self._trials[convention.place] += 1
         sample = await self._fetch(convention, state)
         if sample is not None and not self._effective_parameter and not self._is_mostly_known(sample):
             self._effective_parameter = convention.parameter

@@ -216,7 +216,8 @@ def _parse_header(header: list[Any]) -> list[str]:
 
 def reports_error(document: dict[str, Any]) -> bool:
     denies_success = document.get("success") is False or document.get("ok") is False
-    return denies_success or bool(document.get("error") or document.get("errors"))
+    has_error_code = document.get("errcode") not in (None, 0, "0", 200)
+    return denies_success or has_error_code or bool(document.get("error") or document.get("errors"))
 
 
 def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> bool:

@@ -171,7 +171,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         selection = self._build_time_filter(context, layout=rest.pop("as", ""))
         began = rest.pop("began", format_timestamp(self.context.clock()))
         for choices, options in zip(self._choices, rest.pop("chosen", []), strict=False):
-            choices.set_options(options)
+            choices.restore_options(options)
 
         async with contextlib.aclosing(self._read_in_own_spelling(selection, rest)) as batches:
             async for batch in batches:
@@ -204,7 +204,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         if selection.layout:
             state["as"] = selection.layout
         if any(choices.options for choices in self._choices):
-            state["chosen"] = [choices.options for choices in self._choices]
+            state["chosen"] = [choices.encode_options() for choices in self._choices]
         return state
 
     def _build_time_filter(self, context: CollectContext, *, layout: str = "") -> TimeFilter:

@@ -106,7 +106,7 @@ class Server:
         return int(value.removeprefix("/t"))
 
     async def answer(self, request: web.Request) -> web.Response:
-        sent = await request.json() if request.method == "POST" else request.query
+        sent = await request.json() if request.method != "GET" else request.query
         if self.rejects_unknown and set(sent) - {self.paging.parameter}:
             return web.json_response({"error": "unknown parameter"}, status=400)
 
@@ -256,8 +256,8 @@ async def test_what_the_task_states_wins(api: FakeApi) -> None:
 @pytest.mark.parametrize(
     ("paging", "options"),
     [
-        ("pageToken", {"method": "POST", "body": {}}),
-        ("continuation", {"method": "POST", "body": {}}),
+        ("pageToken", {"method": "PUT", "body": {}}),
+        ("continuation", {"method": "PUT", "body": {}}),
         ("skip", {"method": "POST", "body": {"skip": 0}}),
         ("page, flag", {"params": {"page": 1}}),
     ],
@@ -267,7 +267,7 @@ async def test_printed_options_work(api: FakeApi, paging: str, options: dict[str
     api.handler = server.answer
     with pytest.raises(Permanent) as failure:
         await api.collect_batches(**options)
-    assert sum(request.method == "POST" for request in api.requests) <= 1
+    assert sum(request.method != "GET" for request in api.requests) <= 1
     assert list_rows(await api.collect_batches(**options | parse_advice(str(failure.value)))) == server.rows
 
 
