@@ -31,12 +31,12 @@ from node.copy.job import CopyJob, prepare_jobs
 from node.copy.messages import ARGUMENT_WORDING
 from node.copy.session import resolve_addresses
 from node.core.scheduling.eligibility import find_secret_names
-from node.logins.hosts import find_host, list_private_addresses
 from node.logins.local_connections import read_local_connections
 from node.spec import addresses
 from node.spec.addresses import STANDARD_STREAM
 from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
+from node.spec.hosts import find_host, list_private_addresses
 from node.spec.masks import hides_cursor, list_mask_secrets
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import MARK

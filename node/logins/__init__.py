@@ -3,5 +3,4 @@
 local_connections  the user's own connections, and those of local nodes
 passwords          the user's passwords and defaults for a URL
 ssh                the key and the checked host key of an SSH tunnel or an SFTP server
-hosts              the server that a source or sink names, and its private addresses
 """

@@ -4,6 +4,7 @@ A task that passes has one canonical form: equal tasks have equal bytes. A task 
 all of them at once, each with its JSON pointer, the value, what is allowed and a remedy.
 
     addresses    turns a path or URL into a source or a sink
+    hosts        finds the server that a source or sink names, and its private addresses
     check        checks a task and returns its canonical form, or all of its errors
     model        what a check needs to know about the mesh; the base class of request bodies
     rules        rules that involve several fields or the mesh

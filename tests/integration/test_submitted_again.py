@@ -68,7 +68,7 @@ async def test_a_task_that_is_replaced_says_what_becomes_of_its_rows(tmp_path: P
         other = {**spec, "source": {**spec["source"], "stream": "label"}}
         (warning,) = (await client.replace_task("put", other, yes=True)).warnings
         assert "replaces everything collected" in warning
-        source = {"plugin": "http", "url": "http://127.0.0.1:9/"}
+        source = {"plugin": "http", "url": "http://api.invalid/"}
         await client.replace_task("put", {**spec, "source": source}, yes=True)
         assert (
             await client.replace_task("put", {**spec, "source": {**source, "timeout": 60}}, yes=True)

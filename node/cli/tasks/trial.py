@@ -98,7 +98,7 @@ def _allow_sendable_functions(config: "Config", label: str, spec: dict[str, Any]
 
 def _allow_source_host(config: "Config", source: dict[str, Any]) -> "Config":
     """Allow the private addresses of the source, as `collect copy` does, and say that a node would not."""
-    from node.logins.hosts import find_host, list_private_addresses
+    from node.spec.hosts import find_host, list_private_addresses
     from node.spec.target_templates import has_variable_host
     from plugins.shared.network.net import METADATA_NETWORKS, NetworkRules
 

@@ -9,6 +9,7 @@ roots.py         finds the folders that a task uses
 local_paths.py   finds the hosts of these folders, and decides whether an edit moves them
 path_index.py    knows which tasks on this node name a path
 home_node.py     chooses the host of a new task, and warns of a path that is on two hosts
+addresses.py     warns of a host that no node may reach
 node_dependents.py  lists the tasks that cannot run without a node
 code_usage.py    finds the code that tasks still name
 preview.py       says what a submit would do, and reads the first records of a task

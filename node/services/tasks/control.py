@@ -160,6 +160,7 @@ class TaskControls:
         if hides_values(spec.spec):  # its functions may have printed the values that it now hides
             await self._ask(ExpireMeshLogs(reply.value.id))
         reply.value.warnings += [*spec.hints, *warnings.values()]
+        reply.value.warnings += await self._submits.addresses.fetch_warnings(spec.spec)
         is_unchanged = reply.value.revision == change.if_match
         if not is_unchanged:  # `collect apply` sends all its tasks each time
             reply.value.warnings += await self._submits.homes.fetch_warnings(reply.value, spec.spec)

@@ -67,6 +67,7 @@ class TaskEdits:
 
         async with self.submits.upstream.check_dependencies([checked]) as upstream_warnings:
             warnings = [*checked.hints, *upstream_warnings.values(), *list_credential_warnings(after)]
+        warnings += await self.submits.addresses.fetch_warnings(after)
         choice = await self.submits.homes.choose_home([checked])
         move = await self.submits.homes.fetch_move(current, checked, choice.home)
         with refuse_invalid_spec():

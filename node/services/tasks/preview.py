@@ -102,6 +102,7 @@ class TaskPreviews:
         )
         choice = await self._submits.homes.choose_home([checked])
         plan.warnings += self._submits.homes.list_new_warnings(spec, choice)
+        plan.warnings += await self._submits.addresses.fetch_warnings(spec)
         self._add_placement(plan, checked, choice.home)
 
         collected = None

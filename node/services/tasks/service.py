@@ -102,6 +102,7 @@ class TaskService(Service):
         self.parts = (
             self.submits,
             self.submits.upstream,
+            self.submits.addresses,
             self.reads,
             RunWaits(replicas, store, host.rpc, TaskWatches(host.core)),
             LogReads(host, replicas, store, self.reads),

@@ -29,6 +29,7 @@ from node.problems import Refused, build_refusal, build_validation_error, requir
 from node.runtime.quotas import build_quota_error
 from node.security.keyring import KeyRing
 from node.service import ServiceHost
+from node.services.tasks.addresses import AddressChecks
 from node.services.tasks.after_batch import BatchWatcher
 from node.services.tasks.companions import update_companions
 from node.services.tasks.dependencies import UpstreamReader
@@ -141,6 +142,7 @@ class TaskSubmits:
         self.roots = homes.roots
         self.upstream = UpstreamReader(host, replicas)
         self.batches = BatchWatcher(host)
+        self.addresses = AddressChecks(host)
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
         self._groups = GroupCommitter(self._write_group)
@@ -171,6 +173,9 @@ class TaskSubmits:
         """
         specs, has_sinks = await self._check_submit_body(request, await read_body(request), caller.tenant)
         submitted = await self.submit_tasks(specs, key=key, durability=durability, force=force, confirmed=confirmed)
+        for task, checked in zip(submitted.tasks, specs, strict=False):
+            task.warnings += await self.addresses.fetch_warnings(checked.spec)
+
         status = 201 if submitted.created else 200
         headers = {"Idempotency-Key": submitted.key, "X-Collect-Durability": str(submitted.durability)}
         if has_sinks:
