@@ -28,6 +28,7 @@ summary       adds a run to the result
 state_folder  decides whether the state and the staged rows stay
 follower      `--follow` for a source of changes
 target_copier `--targets`
+merging       turns several tables into the targets of one
 target_follower  `--targets` with `--follow`
 repeater      `--follow` for a log of messages
 printer       a copy of a queue to standard output

@@ -282,6 +282,21 @@ def build_task(
     return draft
 
 
+def asks_for_merge(arguments: CopyArguments, connections: dict[str, ConnectionSpec]) -> bool:
+    """Check for several tables and one `--sink-table`, between ends that can merge them; see `node.copy.merging`."""
+    names_several = len(arguments.tables) > 1 or any(map(is_stream_pattern, arguments.tables))
+    names_one = arguments.sink_table and STREAM_PLACEHOLDER not in arguments.sink + arguments.sink_table
+    has_conflicting_option = arguments.targets or arguments.follow or arguments.query or arguments.limit is not None
+    if not (names_several and names_one) or has_conflicting_option:
+        return False
+
+    source = _build_endpoint("source", connections["source"], arguments.source_format)
+    sink = get_traits(_build_endpoint("sink", connections["sink"], arguments.sink_format))
+    is_single_file = arguments.sink == addresses.STANDARD_STREAM or addresses.split_suffix(arguments.sink)[0]
+    takes_targets = sink.has_dialect or (sink.is_file and not is_single_file)
+    return takes_targets and find_table_option(source["plugin"]) in ("table", "collection")
+
+
 def _route_tables(task: Table, arguments: CopyArguments, stem: str, *, address: str) -> tuple[str, CopyArguments]:
     """Tell the source which tables to read, and the sink at `address` where they go. Raises UsageError.
 
@@ -819,7 +834,7 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
     is_file = get_traits(sink).is_file
     holds_one_table = STREAM_PLACEHOLDER not in name or (is_file and is_single)
     if is_several and holds_one_table and STREAM_PLACEHOLDER not in address:
-        raise _explain_single_destination(arguments.sink_table)
+        raise _explain_single_destination(arguments)
 
     if option := find_table_option(sink["plugin"]):
         _name_sink_table(sink, option, name, arguments)
@@ -831,11 +846,23 @@ def _name_destination(sink: Table, table: str, arguments: CopyArguments, *, addr
         raise UsageError("--sink-table needs a database or a folder as the sink")
 
 
-def _explain_single_destination(sink_table: str) -> UsageError:
+def _explain_single_destination(arguments: CopyArguments) -> UsageError:
     """Return the error for several tables that would go into one destination."""
-    place = f"--sink-table {sink_table}" if sink_table else "the sink"
-    remedy = "or put {stream} into the name" if sink_table else "or copy into a folder, such as lake/"
-    return UsageError(f"{place} can hold only one table; choose one with --table, {remedy}")
+    if not arguments.sink_table:
+        return UsageError(
+            "the sink can hold only one table; choose one with --table, or copy into a folder, such as lake/"
+        )
+
+    if arguments.targets:
+        merging = "To merge tables, give each a row in the list, and use --table '{target.table}'"
+    elif not arguments.tables:
+        merging = "To merge all tables, add --table '*'"
+    else:
+        merging = "Only a copy without --follow and --limit merges tables, from a database into SQL or a folder"
+    return UsageError(
+        f"--sink-table {arguments.sink_table} can hold only one table; choose one with --table, "
+        f"or put {STREAM_PLACEHOLDER} into the name. {merging}"
+    )
 
 
 def _name_sink_table(sink: Table, option: str, name: str, arguments: CopyArguments) -> None:

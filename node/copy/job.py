@@ -76,6 +76,7 @@ class CopyOptions:
         streams: The only tables of a change stream to which `full_refresh` applies.
         targets: The ids of the only targets to copy.
         bare_patterns: The patterns of `--table`, if the user has named no schema.
+        merged_tables: The tables that have become the targets; see `node.copy.merging`.
         on_progress: Gets the numbers of finished tables and of rows as a text, several times a second.
     """
 
@@ -89,6 +90,7 @@ class CopyOptions:
     streams: Sequence[str] = ()
     targets: tuple[str, ...] = ()
     bare_patterns: tuple[str, ...] = ()
+    merged_tables: Sequence[str] = ()
     on_progress: Callable[[str], None] | None = None
 
 

@@ -23,6 +23,7 @@ from node.copy.arguments import (
     CopyArguments,
     DraftTask,
     Table,
+    asks_for_merge,
     build_task,
     list_endpoint_options,
     to_task_name,
@@ -281,6 +282,11 @@ def save_task(arguments: CopyArguments, file: Path, *, yes: bool) -> None:
 
     registry = Registry.from_entry_points()
     connections = resolve_addresses(arguments)
+    if asks_for_merge(arguments, connections):
+        from node.copy.merging import turn_tables_into_targets  # it imports the node
+
+        arguments, _ = turn_tables_into_targets(arguments, connections["source"], registry)
+        print_warning("the task merges the tables that match now; add later ones to its [targets]")
     draft, job = _prepare_saved_task(arguments, connections, registry)
 
     # A sink knows a copy by its name, so use the one that the command uses. The command adds a digest if the copy has

@@ -30,6 +30,7 @@ from node.copy.arguments import (
     CopyArguments,
     DraftTask,
     apply_setting,
+    asks_for_merge,
     build_task,
     resolve_address,
     split_by_table,
@@ -261,6 +262,11 @@ def _copy_addresses(
 
     for prompts in range(MAX_PROMPTS + 1):
         try:
+            if asks_for_merge(arguments, connections):
+                from node.copy.merging import turn_tables_into_targets  # it imports the node
+
+                arguments, tables = turn_tables_into_targets(arguments, connections["source"], registry)
+                options = dataclasses.replace(options, merged_tables=tables)
             return _run_jobs_for_source(prepare, registry, options, result, is_endless=arguments.follow)
         except CopyFailed as error:
             role = (error.fault and error.fault.side) or "source"

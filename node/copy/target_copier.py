@@ -2,9 +2,10 @@
 
 from msgspec.structs import replace
 
+from collect_node.plugin.context import TARGET
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plurals import format_count
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, Task
 from node.copy.copier import Copier
@@ -44,6 +45,8 @@ class TargetCopier(Copier):
         self._call.run = ""  # a failed target keeps what it has committed
         self._outcome.code = ""
         await self._report_targets(task, code)
+        if self._call.options.merged_tables:
+            await self._report_merge()
 
     def _check_options(self) -> None:
         if self._call.options.streams:
@@ -134,6 +137,19 @@ class TargetCopier(Copier):
         if totals.list_error:
             self.result.warnings = [text for text in self.result.warnings if not text.endswith(totals.list_error)]
             raise CopyFailed(f"the previous list of targets was used: {totals.list_error}", "targets")
+
+    async def _report_merge(self) -> None:
+        names = abbreviate_names(self._call.options.merged_tables)
+        self.result.notes.append(f"Merged {names}. The column {TARGET} names the table of each row.")
+        if self._call.job.adds_records:  # such a copy keeps deleted rows anyway
+            return
+
+        report = await self._ask_sink(InspectTargetsJob(lists_leftovers=True))
+        if leftovers := InspectTargetsJob.read_result(report).leftovers:
+            self.result.warnings.append(
+                f"the copy still has the rows of {abbreviate_names(leftovers)}, which --table no longer matches; "
+                f"to remove them, delete them from the sink by their {TARGET}"
+            )
 
     async def _list_failed_targets(self) -> list[TargetItem]:
         call = ListTargetsJob(state="failed", limit=MAX_FAILURES)

@@ -28,10 +28,14 @@ MAX_SAMPLES = 10
 
 
 class TargetInspection(msgspec.Struct):
-    """The tables of the targets. `has_new_list`: the list differs from the stored one."""
+    """The tables of the targets.
+
+    `has_new_list`: the list differs from the stored one. `leftovers`: the targets that have left it, but have rows.
+    """
 
     streams: list[InspectedStream]
     has_new_list: bool
+    leftovers: list[str] = []
 
 
 class InspectTargetsJob(JobCall[TargetInspection]):
@@ -40,6 +44,7 @@ class InspectTargetsJob(JobCall[TargetInspection]):
     kind: ClassVar[str] = "inspect-targets"
 
     compares_list: bool = False
+    lists_leftovers: bool = False
     targets: tuple[str, ...] = ()
     count: bool = False
 
@@ -49,6 +54,7 @@ async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
     call = InspectTargetsJob.from_job(plugins.facts.job)
     stored = await TargetStore(plugins).read_targets()
     previous = [listed.target for listed, _ in stored if not listed.is_missing]
+    missing = [listed.target.id for listed, _ in stored if listed.is_missing]
     if call.targets or call.count:
         chosen = await _choose_targets(plugins, call.targets, previous)
         stored = [(listed, status) for listed, status in stored if listed.target.id in chosen]
@@ -63,7 +69,13 @@ async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
             if not merge_stream_rules(spec, name).skip
         ],
         has_new_list=call.compares_list and hash_list(await read_targets(plugins)) != hash_list(previous),
+        leftovers=await _list_targets_with_rows(plugins, missing) if call.lists_leftovers else [],
     )
+
+
+async def _list_targets_with_rows(plugins: JobPlugins, targets: list[str]) -> list[str]:
+    """Look into the sink of a task that has a single table."""
+    return [name for name in sorted(targets) if (await enter_scope(plugins, name).read_sink_content(0)).has_records]
 
 
 async def _choose_targets(plugins: JobPlugins, names: Sequence[str], previous: list[Target]) -> set[str]:

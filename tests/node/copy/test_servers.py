@@ -112,6 +112,46 @@ def test_rows_pass_through_sqlite_mongodb_and_redis(mongodb: str, redis: str) ->
         assert cache.hget(f"{name}:699", "note") == "é699".encode()
 
 
+@pytest.mark.parametrize("has_key", [True, False])
+def test_documents_without_a_cursor_value_are_copied_or_reported(mongodb: str, has_key: bool) -> None:
+    name = f"t{uuid.uuid4().hex}"
+    server, _, options = mongodb.partition("?")
+    url = f"{server.rstrip('/')}/{name}?{options}".rstrip("?")
+    command = (url, "out.duckdb" if has_key else "lake/", "--table", "rows", "--incremental", "n")
+
+    def read_ids() -> list[int]:
+        with duckdb.connect("out.duckdb") as db:
+            table = "rows" if has_key else "'lake/rows/**/*.parquet'"
+            return [key for (key,) in db.execute(f"SELECT _id FROM {table} ORDER BY 1").fetchall()]
+
+    with pymongo.MongoClient[dict[str, object]](url) as client:
+        rows = client[name].rows
+        rows.insert_many([{"_id": 1}, {"_id": 2, "n": None}, {"_id": 3, "n": 1}])
+        read_result(*command)
+        rows.insert_one({"_id": 4, "n": 2})
+        assert read_result(*command).warnings == []
+        assert read_ids() == [1, 2, 3, 4]
+
+        rows.delete_one({"_id": 1})
+        rows.insert_one({"_id": 5})
+        warnings = read_result(*command).warnings
+    assert warnings == ([] if has_key else ["1 left out: no value in 'n'"])
+    assert read_ids() == ([1, 2, 3, 4, 5] if has_key else [1, 2, 3, 4])
+
+
+def test_sharded_tables_are_merged_after_a_login(postgresql: str) -> None:
+    schema = f"s{uuid.uuid4().hex}"
+    shard = "CREATE TABLE {0}.order_{1} AS SELECT 1 AS id, {1} AS shard"
+    run_psql(postgresql, "; ".join([f"CREATE SCHEMA {schema}", shard.format(schema, 0), shard.format(schema, 1)]))
+    merge = ("--table", f"{schema}.order_*", "--sink-table", f"{schema}.merged", "--key", "id")
+    assert read_error(re.sub(r"://[^@]*@", "://nobody:wrong@", postgresql), postgresql, *merge)[0] == "credentials"
+
+    read_result(postgresql, postgresql, *merge)
+    rows = run_psql(postgresql, f"SELECT _target, id, shard FROM {schema}.merged ORDER BY 1")
+    assert rows == [f"{schema}.order_0|1|0", f"{schema}.order_1|1|1"]
+    run_psql(postgresql, f"DROP SCHEMA {schema} CASCADE")
+
+
 def test_another_table_of_the_same_database_is_another_source(postgresql: str) -> None:
     shop = create_database(
         postgresql, f"{ORDERS}; CREATE TABLE t (a int); CREATE SCHEMA hr CREATE TABLE orders (a int)"
