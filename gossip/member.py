@@ -47,6 +47,8 @@ class Meta(msgspec.Struct, frozen=True):
     plugins: hash of the plugin list.
     http, join: advertised addresses, "host:port".
     stopping: whether it is handing over its data and its vote before it exits. None: its version cannot do that.
+    busy: whether its event loop has been late recently, so that it should not get the slots of a slow node.
+    overloaded: whether its event loop is so late that submits are throttled.
     """
 
     name: str
@@ -64,6 +66,8 @@ class Meta(msgspec.Struct, frozen=True):
     reason: str = ""
     oldest: int = 1
     stopping: bool | None = None
+    busy: bool = False
+    overloaded: bool = False
 
 
 class Member(msgspec.Struct, frozen=True):

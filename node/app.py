@@ -361,7 +361,7 @@ class NodeApp(LocalNode):
             )
 
             meta = self.health.run_checks(membership.last_heard_at)
-            if membership.record_heartbeat() or meta != gossiped:
+            if membership.record_heartbeat(keeps_slots=self.health.keeps_slots) or meta != gossiped:
                 gossiped = meta
                 membership.set_meta(meta)
             await asyncio.sleep(CHECK_INTERVAL)

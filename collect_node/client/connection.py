@@ -6,11 +6,11 @@ aiohttp is imported by the first request, because importing it takes longer than
 import asyncio
 import errno
 import io
-import itertools
+import random
 import ssl
 import time
 import uuid
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self, TypedDict, TypeVar, Unpack
@@ -53,6 +53,10 @@ DISK_FULL = 507
 """Waiting does not help after this status, but another node may have space."""
 NOT_BEGUN = (":stopping", ":busy", ":no-api")
 """The problem types which mean that the node refused the request before acting on it."""
+OVERLOADED = ":overloaded"
+"""The problem type with which an overloaded node refuses a submit, before acting on it. Its status is 429."""
+OVERLOAD_PATIENCE = 600.0
+"""Seconds for which a submit is repeated while the nodes are overloaded."""
 NDJSON = "application/x-ndjson"
 
 
@@ -65,16 +69,24 @@ class _NoResponse(Exception):
 
 
 class _FailedAttempts:
-    """What the nodes have answered to one request so far. `full_disks`: how many had no space in this round."""
+    """What the nodes have answered to one request so far.
+
+    `full_disks`: how many had no space in this round. `overload`: the refusal of an overloaded node in this round.
+    """
 
     def __init__(self, method: str) -> None:
         self.full_disks = 0
+        self.overload: ProblemError | None = None
         self._method = method
         self._last_refusal: ProblemError | None = None
         self._silence_reason = ""
         self._unsure = set[str]()
         """The nodes that may have carried out the request."""
         self._not_found = dict[str, ProblemError]()
+
+    def begin_round(self) -> None:
+        self.full_disks = 0
+        self.overload = None
 
     def add_silence(self, url: str, error: _NoResponse) -> None:
         """Note that a node has not answered."""
@@ -84,6 +96,11 @@ class _FailedAttempts:
 
     def add_refusal(self, url: str, error: ProblemError) -> bool:
         """Note that a node has refused the request. Returns whether that is final, so that no other node is asked."""
+        if error.problem.type.endswith(OVERLOADED):
+            self._last_refusal = error
+            self.overload = error
+            return False
+
         status = error.problem.status
         if status in FAILOVER_STATUSES:
             self._last_refusal = error
@@ -141,7 +158,8 @@ class Connection:
 
     If a node does not answer, or cannot serve the request now, the request goes to the next node. A change carries
     the same Idempotency-Key in every attempt, so it takes effect only once. If several nodes are known, a change is
-    retried for up to 20 seconds, which outlasts a restart of all of them.
+    retried for up to 20 seconds, which outlasts a restart of all of them. If the nodes are overloaded, a submit
+    waits as long as their Retry-After says, and is repeated for up to ten minutes.
 
     Args:
         urls: The URL of one node, or the URLs of several nodes in the order in which to try them. By default, as for
@@ -194,6 +212,8 @@ class Connection:
         """The id of the node that answered last."""
         self.staleness: int | None = None
         """Seconds for which changes on other nodes may be missing from the last answer. None if that is unknown."""
+        self.on_overload: Callable[[ProblemError], None] | None = None
+        """Called with the refusal each time that a submit begins to wait for overloaded nodes."""
 
     @property
     def _headers(self) -> dict[str, str]:
@@ -256,9 +276,12 @@ class Connection:
         """Try all nodes in turn, for several rounds, and return the body of the first successful response."""
         attempts = _FailedAttempts(method)
         outlasts_restart = method != "GET" and len(self._urls) > 1
-        deadline = time.monotonic() + (self._retry_period if outlasts_restart else 0.0)
-        for rounds in itertools.count(1):
-            attempts.full_disks = 0
+        retry_period = self._retry_period if outlasts_restart else 0.0
+        deadline = time.monotonic() + retry_period
+        overload_deadline = time.monotonic() + OVERLOAD_PATIENCE
+        rounds = 0
+        while True:
+            attempts.begin_round()
             for url in self.urls:
                 try:
                     with _translate_errors():
@@ -274,11 +297,27 @@ class Connection:
                     self._try_first(url)
                     return content
 
+            if attempts.overload is not None:
+                if time.monotonic() >= overload_deadline:
+                    break
+                await self._wait_for_overload(attempts.overload)
+                # A node has answered, so the request gets its full time again if they all fall silent later.
+                deadline = time.monotonic() + retry_period
+                rounds = 0
+                continue
+
+            rounds += 1
             delay = compute_retry_delay(rounds, deadline - time.monotonic())
             if delay is None or attempts.full_disks == len(self._urls):
                 break
             await asyncio.sleep(delay)
         raise attempts.build_error(self._urls)
+
+    async def _wait_for_overload(self, refusal: ProblemError) -> None:
+        """Wait for the refusal's Retry-After, and a random part more, so that not all clients return together."""
+        if self.on_overload is not None:
+            self.on_overload(refusal)
+        await asyncio.sleep((refusal.retry_after or RETRY_DELAY) * random.uniform(1, 1.5))
 
     async def _send_request(
         self, method: str, url: str, headers: dict[str, str], body: bytes | None = None, *, idle: float = 0.0

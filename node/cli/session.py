@@ -25,7 +25,7 @@ from node.terminal.failures import (
     format_problem,
 )
 from node.terminal.inputs import confirm_losses
-from node.terminal.output import OutputFormat
+from node.terminal.output import OutputFormat, print_warning
 from node.terminal.startup import wait_for_local_node
 
 if TYPE_CHECKING:
@@ -130,6 +130,12 @@ def call_mesh(endpoint: Endpoint, action: Callable[[AsyncClient], Awaitable[T]],
     client = AsyncClient(
         endpoint.url or None, token_file=endpoint.token_file, context=endpoint.context, timeout=timeout
     )
+
+    def report_overload(_: ProblemError) -> None:
+        client.on_overload = None  # once is enough
+        print_warning("the mesh is overloaded, and accepts new tasks only slowly; waiting for it")
+
+    client.on_overload = report_overload
 
     async def run_with_client() -> T:
         async with client:

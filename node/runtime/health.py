@@ -2,17 +2,24 @@
 
 A node that answers pings but cannot work gives up its slots automatically. Each check collects the current causes of
 trouble. A cause counts once it has lasted for `HealthIssue.grace` seconds. The node is fit again after `RECOVERY_DELAY`
-seconds without a cause. A node that cannot use its disk always steps back. A node that is merely slow does so only
-while most other nodes of its region are fit: if all are slow, the work stays where it is. Taking over many slots can
-itself make a node slow, so each repetition doubles the delay, as in route flap damping (RFC 2439). Two busy nodes
-then hand the slots to each other less often.
+seconds without a cause. A node that cannot use its disk always steps back.
+
+A node that is merely slow is a different case, because a hand-over is itself work, and the load moves with the slots.
+Three rules keep busy nodes from handing the slots to each other for ever:
+
+- Each node announces whether it is busy. A slow node steps back only if most others of its region are ready and not
+  busy.
+- Each repetition makes it stay away longer, as in route flap damping (RFC 2439).
+- If it is slow again after the longest delay, stepping back is no cure. It then keeps its slots until it has recovered.
+
+An overloaded node admits new tasks only slowly: see `SubmitThrottle`.
 """
 
 import asyncio
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from collect_node.schema.cluster import NODE_ROLES
@@ -40,9 +47,10 @@ from state.storage.durable import replace_file
 
 RECOVERY_DELAY = 2.0
 """Seconds without a cause until the node takes slots again. With less, an intermittent fault moves slots to and fro."""
-MAX_RECOVERY_DELAY = 64.0
+FLAP_DELAYS = (RECOVERY_DELAY, 8.0, 32.0)
+"""That delay for the first, second and third time that a node steps back in one period of trouble."""
 FLAP_WINDOW = 120.0
-"""Seconds. If a slow node steps back again within this time, its delay doubles."""
+"""Seconds without an issue that end a period of trouble."""
 
 GOSSIP_SILENCE_LIMIT = 6.0
 """Seconds; in the slowest profile a member is probed every five seconds."""
@@ -56,33 +64,57 @@ class HealthIssue(NamedTuple):
     """A problem that may make this node unfit.
 
     `grace`: seconds until it counts. `fatal`: it counts even if the other nodes are unfit too.
+    `is_slowness`: it may come from the load, so it counts only if the other nodes are better off.
     """
 
     kind: str
     text: str
     grace: float
     fatal: bool
+    is_slowness: bool = False
 
 
 class FitnessTracker:
-    """Decides from its issues whether this node is fit. `reason`: why the node is not fit, "" while it is."""
+    """Decides from its issues whether this node is fit.
+
+    Attributes:
+        reason: Why the node is not fit, "" while it is.
+        keeps_slots: Whether the node has had trouble lately, and would not step back for being slow.
+
+    """
 
     def __init__(self) -> None:
         self.reason = ""
+        self.keeps_slots = False
         self._since: dict[str, float] = {}
         self._last_issue_at = 0.0
-        self._last_slow_at = -math.inf
         self._delay = RECOVERY_DELAY
+        self._trouble_ends_at = -math.inf
+        self._step_backs = 0
+        """In the present period of trouble. Those for a fatal issue do not count."""
 
-    def evaluate_issues(self, issues: Iterable[HealthIssue], now: float, *, others_fit: bool) -> str:
-        """Update `reason` from the current issues, and return it. `others_fit`: see `are_others_fit`."""
+    def evaluate_issues(
+        self, issues: Sequence[HealthIssue], now: float, *, others_fit: bool, others_better_off: bool
+    ) -> str:
+        """Update `reason` from the current issues, and return it. See `are_others_fit` and `are_others_better_off`."""
+        if now >= self._trouble_ends_at:
+            self._step_backs = 0
+        if any(not issue.fatal for issue in issues):
+            self._trouble_ends_at = now + FLAP_WINDOW
+        may_hand_over = others_better_off and self._step_backs < len(FLAP_DELAYS)
+        self.keeps_slots = now < self._trouble_ends_at and not may_hand_over
+
+        # A node that has already stepped back stays away while it is slow. Its return would be one more hand-over.
+        if self.keeps_slots and not self.reason:
+            issues = [issue for issue in issues if not issue.is_slowness]
+
         by_kind = {issue.kind: issue for issue in issues if issue.fatal or others_fit}
         self._since = {kind: self._since.get(kind, now) for kind in by_kind}
         counting = [issue for issue in by_kind.values() if now - self._since[issue.kind] >= issue.grace]
         if counting:
             worst = max(counting, key=lambda issue: issue.fatal)
             if not self.reason:
-                self._choose_delay(worst, now)
+                self._choose_delay(worst)
             self.reason = worst.text
 
         # The node is fit again after a delay without issues, or at once if the others are not fit either.
@@ -92,17 +124,23 @@ class FitnessTracker:
             self.reason = ""
         return self.reason
 
-    def _choose_delay(self, cause: HealthIssue, now: float) -> None:
-        is_flapping = not cause.fatal and now - self._last_slow_at < FLAP_WINDOW
-        self._delay = min(2 * self._delay, MAX_RECOVERY_DELAY) if is_flapping else RECOVERY_DELAY
-        if not cause.fatal:
-            self._last_slow_at = now
+    def _choose_delay(self, cause: HealthIssue) -> None:
+        if cause.fatal:
+            self._delay = RECOVERY_DELAY
+        else:
+            self._delay = FLAP_DELAYS[min(self._step_backs, len(FLAP_DELAYS) - 1)]
+            self._step_backs += 1
 
 
 def are_others_fit(others: Sequence[Meta], region: str) -> bool:
     """Check whether most other live nodes are fit. Slots stay in a region, so only its nodes count, if it has any."""
     compared = [meta for meta in others if meta.region == region] or others
     return 2 * sum(meta.ready for meta in compared) > len(compared)
+
+
+def are_others_better_off(peers: Sequence[Meta]) -> bool:
+    """Check whether most of the nodes that would get this node's slots are ready and not busy."""
+    return 2 * sum(meta.ready and not meta.busy for meta in peers) > len(peers)
 
 
 def is_work_port_silent(now: float, *, gossip: float, work: float) -> bool:
@@ -115,22 +153,83 @@ def is_work_port_silent(now: float, *, gossip: float, work: float) -> bool:
 
 
 class LoopLagMeter:
-    """The loop's worst delay in the last `WINDOW` seconds, measured by checks that should be `interval` apart."""
+    """Measures the delay of the event loop, by checks that should be `interval` seconds apart.
+
+    Attributes:
+        is_busy: Whether the loop has been late so much that this node could not relieve another.
+        is_overloaded: Whether the loop has been late for several seconds, and still is.
+
+    """
 
     WINDOW = 2.0
+    MEAN_PERIOD = 10.0
+    """Seconds: the time constant of the mean delay."""
+    MAX_SAMPLE = 2.0
+    """Seconds that one delay adds to the mean at most. A host that was suspended once is not overloaded."""
 
     def __init__(self, interval: float) -> None:
+        self.is_busy = False
+        self.is_overloaded = False
         self._interval = interval
         self._last: float | None = None
         self._worst: tuple[float, float] = (0.0, 0.0)
+        self._mean = 0.0
+        self._last_late_at = -math.inf
 
     def measure_lag(self, now: float) -> float:
+        """Record a check, and return the worst delay of the last `WINDOW` seconds."""
         late = 0.0 if self._last is None else max(0.0, now - self._last - self._interval)
         self._last = now
+        self._judge_load(late, now)
+
         measured_at, worst = self._worst
         if late >= worst or now - measured_at > self.WINDOW:
             self._worst = (now, late)
         return self._worst[1]
+
+    def _judge_load(self, late: float, now: float) -> None:
+        """Update both verdicts. Each ends later than it begins, because every change is gossiped to the whole mesh."""
+        sample = min(late, self.MAX_SAMPLE)
+        weight = 1 - math.exp(-(sample + self._interval) / self.MEAN_PERIOD)
+        self._mean += weight * (sample - self._mean)
+        if late > MAX_LOOP_LAG:
+            self._last_late_at = now
+
+        self.is_busy = self._mean > (BUSY_LAG / 2 if self.is_busy else BUSY_LAG)
+        is_still_late = now - self._last_late_at < LOOP_LAG_GRACE
+        self.is_overloaded = is_still_late and (self.is_overloaded or self._mean > OVERLOAD_LAG)
+
+
+class SubmitThrottle:
+    """Back-pressure: during an overload this node admits `RATE` new tasks a second, and refuses the other submits.
+
+    A request is admitted or refused as a whole, before anything is stored. A large one is paid for afterwards, by the
+    requests that follow it. `cause`: what is overloaded; "" while all submits are admitted.
+    """
+
+    RATE = 20.0
+    RETRY_AFTER = 3.0
+    """Seconds. The allowance of this time may be used at once."""
+    MAX_DEBT = 30.0
+    """Seconds for which one large request holds back the next at most."""
+
+    def __init__(self) -> None:
+        self.cause = ""
+        self._paid_at = -math.inf
+
+    def admit_submit(self) -> None:
+        """Admit a request, and charge for one task. Raises Refused 429."""
+        if self.cause and read_boottime() < self._paid_at:
+            detail = f"{self.cause}, so new tasks are accepted only slowly; send the request again in a few seconds"
+            raise build_refusal(429, "overloaded", detail, retry_after=self.RETRY_AFTER)
+        self.charge_tasks(1)
+
+    def charge_tasks(self, count: int) -> None:
+        """Charge for further tasks of a request that was admitted."""
+        if self.cause:
+            now = read_boottime()
+            paid_at = max(self._paid_at, now - self.RETRY_AFTER) + count / self.RATE
+            self._paid_at = min(paid_at, now + self.MAX_DEBT)
 
 
 log = get_logger(__name__)
@@ -141,6 +240,11 @@ CHECK_INTERVAL = 0.1
 MAX_LOOP_LAG = 1.0
 LOOP_LAG_GRACE = 5.0
 """A loop that is over a second late for five seconds should not hold leases that others wait for."""
+BUSY_LAG = 0.25
+OVERLOAD_LAG = 0.5
+"""Seconds of mean delay from which a node is busy, and overloaded. A node is busy well before it would step back, so
+slots move only to nodes that are clearly better off.
+"""
 SILENT_PORT_GRACE = 5.0
 """Seconds allowed for the first messages from other members to reach a new member."""
 MAX_REPLICATION_LAG = 5000
@@ -202,6 +306,9 @@ class NodeHealth:
         self.synced = False
         self.loop_lag = 0.0
         """The event loop's worst delay in the last `LoopLagMeter.WINDOW` seconds, in seconds."""
+        self.keeps_slots = False
+        """Whether giving up the slots would be no cure for a slow loop, so that only a long hang is a reason for it."""
+        self.throttle = SubmitThrottle()
         self._fitness = FitnessTracker()
         self._lag_meter = LoopLagMeter(CHECK_INTERVAL)
 
@@ -340,6 +447,8 @@ class NodeHealth:
             protocol=self._core.config.protocol,
             oldest=FORMAT_PROTOCOL if self._data.format >= FORMAT else OLDEST_PROTOCOL,
             stopping=self._core.copies.stopping,
+            busy=self._lag_meter.is_busy,
+            overloaded=self._lag_meter.is_overloaded,
         )
 
     @property
@@ -365,20 +474,45 @@ class NodeHealth:
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]
         alive = [member for member in others if member.state in LIVE]
         metas = [member.meta for member in alive]
+        region = self._config.node.region
+        peers = [meta for meta in metas if meta.region == region]
         before = self._fitness.reason
         issues = self._collect_issues(now)
-        if not any(meta.region == self._config.node.region for meta in metas):  # no other node could take its slots
+        if not peers:  # no other node could take its slots
             issues = [issue for issue in issues if issue.fatal]
         if alive and is_work_port_silent(now, gossip=gossip, work=self._driver.last_heard_at):
             text = "no member reaches its work port, mesh.bind + 1"
             issues.append(HealthIssue("deaf", text, SILENT_PORT_GRACE, fatal=False))
 
-        reason = self._fitness.evaluate_issues(issues, now, others_fit=are_others_fit(metas, self._config.node.region))
+        # Nodes without slots say nothing about the load on those that have some.
+        stores = [meta for meta in peers if meta.weight]
+        reason = self._fitness.evaluate_issues(
+            issues, now, others_fit=are_others_fit(metas, region), others_better_off=are_others_better_off(stores)
+        )
+        self.keeps_slots = self._fitness.keeps_slots or not peers
         if reason and not before:
             log.warning(GIVES_UP_SLOTS_MESSAGE, reason=reason)
         elif before and not reason:
             log.info("this node takes slots again")
-        return self.build_gossip_meta()
+
+        own = self.build_gossip_meta()
+        self._update_throttle(own, stores)
+        return own
+
+    def _update_throttle(self, own: Meta, other_stores: list[Meta]) -> None:
+        """Throttle submits if this node is overloaded, or most nodes of its region that would store the tasks are."""
+        stores = [*other_stores, own] if own.weight else other_stores
+        cause = ""
+        if own.overloaded:
+            cause = f"node {own.name} is overloaded"
+        elif 2 * sum(meta.overloaded for meta in stores) > len(stores):
+            cause = "most nodes are overloaded"
+
+        if cause and not self.throttle.cause:
+            log.warning("this node accepts new tasks only slowly", reason=cause)
+        elif self.throttle.cause and not cause:
+            log.info("this node accepts new tasks at full speed again")
+        self.throttle.cause = cause
 
     def _track_upgrade(self, now: float) -> None:
         """Hold back new features while a member is outdated. Then raise the format, which keeps such nodes out."""
@@ -420,9 +554,10 @@ class NodeHealth:
         late = self.loop_lag = self._lag_meter.measure_lag(now)
         if late > MAX_LOOP_LAG:
             grace = 0.0 if late > LOOP_LAG_GRACE else LOOP_LAG_GRACE
-            issues.append(HealthIssue("loop", "its loop is late", grace, fatal=False))
+            issues.append(HealthIssue("loop", "its loop is late", grace, fatal=False, is_slowness=True))
         if self._core.replication_lag.count_missing_envelopes(now) > MAX_REPLICATION_LAG:
-            issues.append(HealthIssue("behind", "is far behind the other replicas", REPLICATION_LAG_GRACE, fatal=False))
+            text = "is far behind the other replicas"
+            issues.append(HealthIssue("behind", text, REPLICATION_LAG_GRACE, fatal=False, is_slowness=True))
         return issues
 
     def explain_disk_problem(self) -> str | None:

@@ -30,6 +30,7 @@ FLAGS = {name for name, key in KEYS.items() if key.flag}
 # These nodes share the interpreter with the tests, whose imports and computations delay their loops for seconds on a
 # busy host. These two watchdogs would then make a node give up its slots and restart its runs in the middle of a test.
 health.MAX_LOOP_LAG = NEVER
+health.BUSY_LAG = NEVER
 membership.HEARTBEAT_CHECK_INTERVAL = NEVER
 
 

@@ -140,13 +140,13 @@ class Membership:
         encode_meta(meta)
         self._post_to_loop(self._driver.handle_event, SetMeta(meta))
 
-    def record_heartbeat(self) -> bool:
-        """Report that the main loop runs.
+    def record_heartbeat(self, *, keeps_slots: bool = False) -> bool:
+        """Report that the main loop runs. `keeps_slots`: the next beat may take `LONG_HANG_TIMEOUT` seconds.
 
         Returns True if the membership thread has declared this node not ready since the last beat.
         Then call `set_meta` again.
         """
-        return self._heartbeat.record_beat(read_boottime())
+        return self._heartbeat.record_beat(read_boottime(), keeps_slots=keeps_slots)
 
     def propose_addresses(self, *addresses: str) -> None:
         """Try to join a node that may be at one of these addresses. Cheap for known addresses and recent attempts."""

@@ -68,21 +68,25 @@ class LoopHeartbeat:
 
     HANG_TIMEOUT = 5.0
     """Seconds without a beat until the node is declared not ready. Less would hit long turns of a busy loop."""
+    LONG_HANG_TIMEOUT = 30.0
+    """That time for a node that keeps its slots although it is slow. Its turns may take many seconds."""
 
     def __init__(self) -> None:
         self._last_beat_at: float | None = None
+        self._timeout = self.HANG_TIMEOUT
         self._declared = False
 
-    def record_beat(self, now: float) -> bool:
+    def record_beat(self, now: float, *, keeps_slots: bool = False) -> bool:
         """Record a beat. Returns whether the node was declared not ready since the last one."""
         self._last_beat_at = now
+        self._timeout = self.LONG_HANG_TIMEOUT if keeps_slots else self.HANG_TIMEOUT
         declared = self._declared
         self._declared = False
         return declared
 
     def detect_hang(self, now: float) -> bool:
         """Check whether to declare the node not ready now. True once for each time that the loop hangs."""
-        if self._declared or self._last_beat_at is None or now - self._last_beat_at < self.HANG_TIMEOUT:
+        if self._declared or self._last_beat_at is None or now - self._last_beat_at < self._timeout:
             return False
         self._declared = True
         return True

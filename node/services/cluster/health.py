@@ -93,7 +93,7 @@ class HealthReport:
                     yield Concern(id=cause, what=f"node {members[node].meta.name}: {warning}")
 
     def _check_members(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
-        """Report each member that is dead, does not answer, or is not ready."""
+        """Report each member that is dead, does not answer, is not ready, or is overloaded."""
         for node, member in sorted(self._core.ownership.members.items()):
             name = member.meta.name
             if member.state is MemberState.DEAD:
@@ -116,6 +116,13 @@ class HealthReport:
             elif not self._core.ownership.is_node_ready(node):
                 reason = f": {member.meta.reason}" if member.meta.reason else ""
                 yield Concern(id=f"unready {node}", what=f"node {name} is not ready{reason}", effect="it takes no work")
+            elif member.meta.overloaded:
+                yield Concern(
+                    id=f"overloaded {node}",
+                    what=f"node {name} is overloaded",
+                    effect="it answers late, and accepts new tasks only slowly",
+                    remedy="lower resources.concurrency, give it more CPU, or add a node",
+                )
 
     def _check_mesh(self) -> Iterator[Concern]:
         """Report slots without a steward, mixed protocols, and nodes that share a name."""

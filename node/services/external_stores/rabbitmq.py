@@ -40,6 +40,8 @@ MAX_PROBLEM_BYTES = 32_000
 """Bytes. All headers must fit into one frame of 128 kB."""
 REQUEUE_DELAY = 1.0
 """Seconds before a task goes back to the queue because the mesh cannot take it now."""
+MAX_REQUEUE_DELAY = 5.0
+"""The longest such wait for a refusal's `retry_after`. The messages of other tenants wait behind the task."""
 
 
 class _BrokerOptions(RabbitOptions):
@@ -94,7 +96,7 @@ class Broker:
                 await self._host.rpc.call_local(submit)
             except Refused as refused:
                 if _should_requeue_message(refused):
-                    await asyncio.sleep(REQUEUE_DELAY)
+                    await asyncio.sleep(min(max(REQUEUE_DELAY, refused.retry_after or 0), MAX_REQUEUE_DELAY))
                     await channel.basic_nack(message.delivery_tag, requeue=True)
                     continue
                 await _publish_refusal(channel, message, refused.problem)

@@ -31,6 +31,7 @@ from node.api.route import post
 from node.api.signature import Param
 from node.core.machine import Core
 from node.problems import Refused, build_refusal, build_validation_error
+from node.runtime.health import SubmitThrottle
 from node.services.tasks.roots import may_have_paths
 from node.services.tasks.submit import Durability, Force, TaskSubmits
 from node.spec.check import CheckedSpec
@@ -252,6 +253,7 @@ class BulkSubmits:
 
     submits: TaskSubmits
     core: Core
+    throttle: SubmitThrottle
 
     @post("/v1/tasks/batch", name="create_tasks_by_older_route", **_BULK_ROUTE)
     @post("/v1/tasks/bulk", **_BULK_ROUTE)
@@ -273,6 +275,7 @@ class BulkSubmits:
         """
         if request.content_type != NDJSON:
             raise build_refusal(415, "media-type", f"a bulk submit needs Content-Type: {NDJSON}")
+        self.throttle.admit_submit()
         submit = BulkSubmit(
             self.submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant,
             batch=self._choose_batch(batch, key),
@@ -280,6 +283,7 @@ class BulkSubmits:
         try:
             async with contextlib.aclosing(read_line_groups(request)) as groups:
                 async for lines in groups:
+                    self.throttle.charge_tasks(len(lines))
                     await submit.add_lines(lines)
             return Reply(await submit.collect_results(), {"Idempotency-Key": key})
         finally:

@@ -171,7 +171,9 @@ class TaskSubmits:
         201 with the task; 200 if it already exists under the same key or name. With `sinks`, the answer is a list with
         one task per sink. Either all of them are created, or none.
         """
-        specs, has_sinks = await self._check_submit_body(request, await read_body(request), caller.tenant)
+        body = await read_body(request)
+        self._host.health.throttle.admit_submit()
+        specs, has_sinks = await self._check_submit_body(request, body, caller.tenant)
         submitted = await self.submit_tasks(specs, key=key, durability=durability, force=force, confirmed=confirmed)
         for task, checked in zip(submitted.tasks, specs, strict=False):
             task.warnings += await self.addresses.fetch_warnings(checked.spec)
@@ -185,6 +187,7 @@ class TaskSubmits:
 
     @handles
     async def _submit_task_file(self, call: SubmitTaskFile) -> list[str]:
+        self._host.health.throttle.admit_submit()
         specs = await self.check_task_file(call.task)
         return (await self.submit_tasks(specs, key=call.key, durability=None, message_id=call.message_id)).ids
 

@@ -30,14 +30,14 @@ from tests.node.core.harness import CoreHarness, make_member, make_spec
 from tests.node.host import open_host
 
 DISK_FAULT = HealthIssue("disk", "no disk", 0.0, fatal=True)
-SLOW_LOOP = HealthIssue("loop", "late", 5.0, fatal=False)
+SLOW_LOOP = HealthIssue("loop", "late", 5.0, fatal=False, is_slowness=True)
 
 
 def run_checks(fitness: FitnessTracker, *causes: HealthIssue, start: float, end: float, others_fit: bool = True) -> str:
     """The reason after a check every 0.1 s in which these causes hold."""
     at = start
     while at <= end + 1e-9:
-        fitness.evaluate_issues(causes, at, others_fit=others_fit)
+        fitness.evaluate_issues(causes, at, others_fit=others_fit, others_better_off=others_fit)
         at += 0.1
     return fitness.reason
 
@@ -75,11 +75,20 @@ def test_a_node_that_is_slow_again_and_again_stays_away_longer() -> None:
     def measure_absence(start: float) -> float:
         assert run_checks(fitness, SLOW_LOOP, start=start, end=start + 6) == "late"
         return next(
-            wait for wait in range(1, 100) if not fitness.evaluate_issues([], start + 6.1 + wait, others_fit=True)
+            wait for wait in range(1, 100) if not run_checks(fitness, start=start + 6.1 + wait, end=start + 6.1 + wait)
         )
 
-    assert [measure_absence(start) for start in range(0, 700, 100)] == [2, 4, 8, 16, 32, 64, 64]
+    assert [measure_absence(start) for start in (0, 100, 200)] == [2, 8, 32]
+    assert run_checks(fitness, SLOW_LOOP, start=300, end=320) == "", "stepping back has been no cure"
     assert measure_absence(1000) == RECOVERY_DELAY
+
+
+def test_a_deaf_node_steps_back_however_busy_the_others_are() -> None:
+    fitness = FitnessTracker()
+    deaf = HealthIssue("deaf", "deaf", 0.0, fatal=False)
+    for now in range(0, 500, 100):
+        assert fitness.evaluate_issues([deaf], now, others_fit=True, others_better_off=False) == "deaf"
+        assert fitness.evaluate_issues([], now + 50, others_fit=True, others_better_off=False) == ""
 
 
 def test_a_slow_node_keeps_its_slots_while_most_others_are_slow() -> None:

@@ -16,7 +16,7 @@ from pymongo import MongoClient
 
 from collect_node import AsyncClient
 from collect_node.plugin import Permanent
-from collect_node.schema.tasks import Finding
+from collect_node.schema.tasks import Finding, Task
 from node.app import NodeApp
 from node.config.config import ConfigError, load_config
 from node.config.stores import StoreConfig
@@ -24,9 +24,11 @@ from node.execution.host.roots import build_roots
 from node.services.external_stores import mirror, service
 from node.services.external_stores.rows import LETTERS, RUNS, TASKS
 from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
+from tests.node.services.tasks.test_back_pressure import Overload
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.queues import ScratchQueue
+from tests.scenarios.mesh import wait_until
 from tests.support.relay import Relay
 
 # pymongo leaves a socket to the garbage collector if a client is closed while its monitor connects
@@ -259,6 +261,26 @@ async def test_tasks_from_a_queue_and_events_outlast_an_outage(rabbitmq: str, tm
             await put(json.dumps({**SMALL_TASK, "tenant": "spent"}).encode())
             about = (await asyncio.wait_for(refused.get(), 120)).header.properties
             assert json.loads(about.headers["problem"])["status"] == 429
+
+
+async def test_a_task_stays_in_the_queue_while_the_node_is_overloaded(
+    rabbitmq: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    queue = ScratchQueue(rabbitmq)
+    async with queue.open_channel() as channel:
+        await channel.queue_declare("collect.tasks", durable=True, arguments={"x-max-length": 100})
+
+    async with queue.open_channel() as channel, run_node(tmp_path, "a", rabbitmq=rabbitmq) as (app, client):
+        overload = Overload(app, monkeypatch)
+        await overload.begin()
+        await channel.basic_publish(json.dumps(SMALL_TASK).encode(), routing_key="collect.tasks")
+        await overload.end(after_refusals=2)
+
+        async def list_succeeded() -> list[Task]:
+            return (await client.list_tasks(state=["succeeded"])).items
+
+        await wait_until(list_succeeded, "the task has run")
+        assert len((await client.list_tasks()).items) == 1
 
 
 @pytest.mark.parametrize(
