@@ -29,7 +29,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo demo-sites test test-newest test-core test-all check fmt docs docs-serve servers sim chaos bench
 .PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop check-platforms
-.PHONY: upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts
+.PHONY: stress upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts
 
 help:
 	@echo "make demo      start three nodes here, collect a batch of URLs and a file, kill one node, and compare"
@@ -161,13 +161,16 @@ sim-limits: $(VENV)/ready
 sim-mutants: $(VENV)/ready
 	$(BIN)/python -m tests.sim.mutation --cap $(CAP) --processes $(WORKERS)
 
-chaos: $(VENV)/ready demo-sites
-	CAMPAIGN=1 $(PYTEST) -m campaign
+chaos: $(VENV)/ready demo-sites stress
+	CAMPAIGN=1 $(PYTEST) -m campaign --ignore=tests/scenarios/test_overload.py
 	CAMPAIGN=1 $(PYTEST) tests/sim/test_simulation.py tests/sim/test_drain.py tests/sim/test_regions.py tests/sim/test_regions_pause.py
 	CAMPAIGN=1 CHAOS_ROUNDS=20 CHAOS_SECONDS=$(CHAOS_SECONDS) SITE_CUT_SECONDS=150 $(BIN)/python -m pytest -q -s \
 		tests/scenarios/test_site_network.py tests/scenarios/test_many_tables.py \
 		tests/node/migrate/test_verdicts.py tests/node/migrate/kill_chaos.py \
 		tests/scenarios/test_chaos.py tests/scenarios/test_kill.py tests/scenarios/far_chaos.py tests/scenarios/bundle_chaos.py
+
+stress: $(VENV)/ready
+	CAMPAIGN=1 $(BIN)/python -m pytest -q -s tests/scenarios/test_overload.py $(PYTEST_ARGS)
 
 fuzz: $(VENV)/ready
 	$(PYTEST) -m hypothesis --hypothesis-profile=explore $(PYTEST_ARGS)
