@@ -88,6 +88,18 @@ async def test_the_client_continues_with_another_node(nodes: Nodes) -> None:
         assert client.answered_by == "a"
 
 
+@pytest.mark.costly
+async def test_a_submit_goes_to_a_node_that_is_not_overloaded(nodes: Nodes) -> None:
+    overloaded, other = nodes
+    overloaded.host.health.throttle.cause = "node a is overloaded"
+    overloaded.host.health.throttle.charge_tasks(100_000)
+    waits: list[ProblemError] = []
+    async with AsyncClient([overloaded.url, other.url]) as client:
+        client.on_overload = waits.append
+        await client.submit_task(VALID_TASK)
+        assert (client.answered_by, waits) == ("b", [])
+
+
 @pytest.mark.parametrize("url", ["http://[::1", "localhost:99999", "localhost:http"])
 @pytest.mark.parametrize("token", [None, "t"])
 def test_a_malformed_url_is_invalid_input(url: str, token: str | None) -> None:
