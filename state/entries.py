@@ -1,12 +1,14 @@
 """Holds the facts of a slot, grouped by submission, task and run.
 
 `FactIndex` fills these records and `merge` reads them. A bulk task that ended without incident costs one bit in a
-bitmap. Only a task with more to record has a `TaskFacts`.
+bitmap. Only a task with more to record has a `TaskFacts`. Its old runs are kept encoded; see `RunHistory`.
 """
 
 import functools
+from bisect import bisect_left
+from collections.abc import Hashable, Iterator, KeysView, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from pyroaring import BitMap
 
@@ -40,6 +42,167 @@ class RunFacts:
     """The authors of all these facts, each with the ids of its dead letters."""
 
 
+class EncodedRun(Protocol):
+    """A run that is decoded whenever it is read; see `state.index.PackedRun`."""
+
+    @property
+    def data(self) -> bytes: ...
+    @property
+    def shard_count(self) -> int: ...
+    def decode_run(self) -> RunFacts: ...
+    def decode_run_facts(self) -> dict[Writer, RunFact]: ...
+
+
+@functools.lru_cache(maxsize=1)
+def _get_read_cache(_history_id: int) -> dict[EncodedRun, RunFacts]:
+    """Return the packed runs that were decoded for a task. They are dropped when those of another task are read."""
+    return {}
+
+
+class RunHistory(Mapping[str, RunFacts]):
+    """The kept runs of a task by id, oldest first. Only `FactIndex` changes them.
+
+    Compaction packs the old runs, and reading one decodes it. So do not walk all runs for each run or request. Use
+    the attributes, or `reversed` with an early exit, or `merge.fold_runs`.
+
+    Attributes:
+        newest: The id of the last run; "" if there is none.
+        scheduled_times: The distinct `scheduled_ms` of all facts, sorted. It may include some of pruned runs.
+        last_load_ms: The highest `load_ms` that any fact has had.
+        late_changes: Counts the facts about the state of a run that came after its end, or after a later run.
+        folds: The cache of `merge.fold_runs`: key -> (the id of the last run that the value includes, the value).
+
+    """
+
+    __slots__ = (
+        "_is_sorted",
+        "_runs",
+        "_unsettled",
+        "folds",
+        "last_load_ms",
+        "late_changes",
+        "newest",
+        "scheduled_times",
+    )
+
+    def __init__(self, runs: Mapping[str, RunFacts] | None = None) -> None:
+        self._runs: dict[str, RunFacts | EncodedRun] = {name: runs[name] for name in sorted(runs)} if runs else {}
+        self._is_sorted = True
+        self._unsettled = dict.fromkeys(self._runs)
+        self.newest = max(self._runs, default="")
+        self.scheduled_times: list[int] = []
+        self.last_load_ms = 0
+        self.late_changes = 0
+        self.folds: dict[Hashable, tuple[str, Any]] = {}
+
+    # ---- reading
+
+    def __getitem__(self, name: str) -> RunFacts:
+        run = self._runs[name]
+        if isinstance(run, RunFacts):
+            return run
+        cache = _get_read_cache(id(self))
+        return cache.get(run) or cache.setdefault(run, run.decode_run())
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._runs
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.keys())
+
+    def __reversed__(self) -> Iterator[str]:
+        self._sort_runs()
+        return reversed(self._runs)
+
+    def __len__(self) -> int:
+        return len(self._runs)
+
+    def keys(self) -> KeysView[str]:
+        self._sort_runs()
+        return self._runs.keys()
+
+    def _sort_runs(self) -> None:
+        """Restore the order. That is not done for each new run, because a snapshot brings many in any order."""
+        if not self._is_sorted:
+            self._runs = {name: self._runs[name] for name in sorted(self._runs)}
+            self._is_sorted = True
+
+    def list_unsettled(self) -> list[tuple[str, RunFacts]]:
+        """List the runs that may need attention, oldest first.
+
+        All others are *settled*: they have ended, have no successor, and have neither stored nor cleared dead letters.
+        """
+        return [(name, self[name]) for name in sorted(self._unsettled)]
+
+    def read_run_facts(self, name: str) -> Mapping[Writer, RunFact]:
+        """Return `RunFacts.facts`, without decoding the shards of a packed run. Empty if the run is unknown."""
+        if (run := self._runs.get(name)) is None:
+            return {}
+        return run.facts if isinstance(run, RunFacts) else run.decode_run_facts()
+
+    def count_ended_shards(self, name: str) -> int:
+        run = self._runs[name]
+        return len(run.ended) if isinstance(run, RunFacts) else run.shard_count
+
+    def find_packed(self, name: str) -> EncodedRun | None:
+        run = self._runs.get(name)
+        return None if isinstance(run, RunFacts) else run
+
+    def list_packed_data(self) -> list[bytes]:
+        return [run.data for run in self._runs.values() if not isinstance(run, RunFacts)]
+
+    def can_pack(self, name: str) -> bool:
+        """Check whether the run is decoded and settled. The newest run is read often, so it stays decoded."""
+        return isinstance(self._runs.get(name), RunFacts) and name not in self._unsettled and name != self.newest
+
+    # ---- changing
+
+    def open_run(self, name: str) -> RunFacts:
+        """Return a run in order to change it. It must not be packed. Creates it if it is new."""
+        if name not in self._runs:
+            self._runs[name] = RunFacts()
+            if name > self.newest:
+                self.newest = name
+            else:
+                self._is_sorted = False
+        self.unsettle(name)
+        run = self._runs[name]
+        assert isinstance(run, RunFacts)
+        return run
+
+    def add_times(self, fact: RunFact) -> None:
+        """Update `scheduled_times` and `last_load_ms`."""
+        position = bisect_left(self.scheduled_times, fact.scheduled_ms)
+        if self.scheduled_times[position : position + 1] != [fact.scheduled_ms]:
+            self.scheduled_times.insert(position, fact.scheduled_ms)
+        self.last_load_ms = max(self.last_load_ms, fact.load_ms)
+
+    def settle(self, name: str) -> None:
+        self._unsettled.pop(name, None)
+
+    def unsettle(self, name: str) -> None:
+        """Note that the run changes, and drop the cached values that include it."""
+        self._unsettled[name] = None
+        if self.folds and name != self.newest:
+            self.folds = {key: fold for key, fold in self.folds.items() if fold[0] < name}
+
+    def replace_form(self, name: str, run: RunFacts | EncodedRun) -> None:
+        """Pack or unpack a run."""
+        self._runs[name] = run
+        _get_read_cache.cache_clear()
+
+    def remove(self, name: str) -> None:
+        del self._runs[name]
+        if name == self.newest:
+            self.newest = max(self._runs, default="")
+        self._unsettled.pop(name, None)
+
+    def forget_pruned_runs(self, due_ms: int) -> None:
+        """Drop what was derived from the runs before a new summary. `due_ms`: that of the summary."""
+        self.folds = {}
+        del self.scheduled_times[: bisect_left(self.scheduled_times, due_ms)]
+
+
 @dataclass(slots=True, eq=False)
 class TaskFacts:
     """The facts about one task, except its spec and a first run that ended without incident."""
@@ -47,21 +210,18 @@ class TaskFacts:
     erased: frozenset[str] = frozenset()
     """Ids of the dead letters that were erased."""
     commands: list[CommandFact] = field(default_factory=list)
-    runs: dict[str, RunFacts] = field(default_factory=dict)
+    runs: RunHistory = field(default_factory=RunHistory)
     summaries: tuple[PrunedRunsSummary, ...] = ()
     old_letters: dict[tuple[str, Writer], dict[str, LetterFact]] = field(default_factory=dict)
     """The dead letters of runs that a summary has replaced."""
+    forecast: object = None
+    """What this node has learned from the runs, kept for the next reader; see `find_past_runs`."""
 
     def collect_letters(self) -> dict[tuple[str, str], LetterFact]:
         """Return all dead letters by run and id, including those that are no longer listed."""
         old = ((key[0], self.old_letters[key]) for key in sorted(self.old_letters))
-        new = ((name, run.letters) for name, run in self.runs.items() if run.letters)
+        new = ((name, run.letters) for name, run in self.runs.list_unsettled() if run.letters)
         return {(name, letter.id): letter for name, by_id in (*old, *new) for letter in by_id.values()}
-
-    def ensure_run(self, name: str) -> RunFacts:
-        if name not in self.runs:
-            self.runs[name] = RunFacts()
-        return self.runs[name]
 
 
 class BulkOutcome(NamedTuple):

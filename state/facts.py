@@ -355,6 +355,10 @@ class HostFailure(Fact, frozen=True, array_like=True):
     succeeded_on: tuple[str, ...] = ()
 
 
+RESTARTED = "restarted"
+"""The error code of a run that has a successor; see `node.core.scheduling.restarts`."""
+
+
 class RunFact(Fact, frozen=True, array_like=True):
     """A run as one steward saw it. state: running, succeeded, partial, failed, cancelled.
 
@@ -744,6 +748,11 @@ def decode_fact(key: str, value: bytes, check: FactValidator = skip_validation) 
     fact = decoder.decode(value)
     check(fact)
     return fact
+
+
+def decode_checked_fact(key: str, value: bytes) -> Any:
+    """Decode a fact again that `decode_fact` has accepted, or that this node has written."""
+    return _decoders[key[0]].decode(value)
 
 
 def make_fact_key(kind: str, *parts: object) -> str:

@@ -1,16 +1,18 @@
 """Finds the facts about a submission, a task or a run."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
 
 import msgspec
 from pyroaring import BitMap
 
 from sharding.ownership import NO_TOKEN, Token
-from state import facts, summaries
-from state.entries import BulkCommand, BulkOutcome, RunFacts, SubmissionFacts, TaskFacts
+from state import facts, merge, summaries
+from state.entries import BulkCommand, BulkOutcome, RunFacts, RunHistory, SubmissionFacts, TaskFacts
 from state.envelope import SegmentId, Writer, get_writer_boot, get_writer_node
 from state.facts import (
     MAX_INDEX,
+    RESTARTED,
     ClearedLetters,
     CommandFact,
     FactFragment,
@@ -26,10 +28,13 @@ from state.facts import (
     SubmitPart,
     assemble_fragments,
 )
-from state.merge import merge_bulk_commands, pick_shard_outcome
+from state.snapshot import StoredFact, pack_facts, unpack_facts
 
 DECODE_ERRORS = (msgspec.DecodeError, ValueError, IndexError, OverflowError, RecursionError)
 """Errors that a malformed key or value can raise. No correct node writes such a fact, and it is skipped."""
+RUN_KINDS = frozenset("rpzqdlx")
+"""The kinds of facts that are about one run."""
+_NO_RUNS = RunHistory()
 
 
 def decode_specs(key: str, value: bytes, check: facts.FactValidator) -> list[bytes]:
@@ -39,6 +44,24 @@ def decode_specs(key: str, value: bytes, check: facts.FactValidator) -> list[byt
     except DECODE_ERRORS:
         return []
     return fact.specs if isinstance(fact, SubmitPart) else []
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class PackedRun:
+    """A settled run in its stored form, which takes a fraction of the memory. It is the only copy of its facts.
+
+    data: see `pack_facts`. shard_count: the number of its ended shards.
+    """
+
+    data: bytes
+    shard_count: int
+
+    def decode_run(self) -> RunFacts:
+        return _decode_run(unpack_facts(self.data), {})
+
+    def decode_run_facts(self) -> dict[Writer, RunFact]:
+        states = (fact for fact in unpack_facts(self.data) if fact.key[0] == "r")
+        return _decode_run(states, {}).facts
 
 
 class FactIndex:
@@ -52,6 +75,8 @@ class FactIndex:
         self.claim: Token = NO_TOKEN
         self.fragments: dict[str, dict[int, bytes]] = {}
         """Fragments that wait for the rest of their fact."""
+        self.added_runs = 0
+        """Counts the runs that have followed another run of their task. The ledger resets it when it packs runs."""
 
     def add(self, segment: SegmentId, key: str, fact: facts.Fact) -> None:
         parts = key.split("|")
@@ -109,40 +134,48 @@ class FactIndex:
         # Kinds of keys, as listed in `state.facts`: "s" is a fragment of a summary, and "r" the state of a run.
         if isinstance(fact, FactFragment) and kind == "s":
             if summary := assemble_fragments(self.fragments, "|".join(parts), fact, PrunedRunsSummary):
+                _prune_packed_runs(task, summary)
                 summaries.add_summary(task, summary)
         elif isinstance(fact, ClearedLetters) and fact.erased:
             task.erased |= set(fact.ids)
             if not summaries.is_run_pruned(task.summaries, name):
-                task.ensure_run(name).writers.setdefault(author, [])
+                task.runs.open_run(name).writers.setdefault(author, [])
         elif not (task.summaries and summaries.is_fact_summarized(task.summaries, "r", name, author)):
             # The usual case: the run has not been pruned.
-            self._add_run_fact(task.ensure_run(name), parts, fact)
+            self._update_run(task.runs, parts, fact)
         elif isinstance(fact, LetterList):  # dead letters outlive their pruned run
             _add_letters(task.old_letters.setdefault((name, author), {}), fact)
 
-    def _add_run_fact(self, run: RunFacts, parts: list[str], fact: facts.Fact) -> None:
-        """Add a fact about one run. Of a kind that may be overwritten, it replaces its author's earlier value."""
-        author = Writer(parts[4])
-        letter_ids = run.writers.setdefault(author, [])
-
+    def _update_run(self, runs: RunHistory, parts: list[str], fact: facts.Fact) -> None:
+        name = parts[3]
+        if runs.newest and name > runs.newest:
+            self.added_runs += 1
+        run = runs.open_run(name)
         if isinstance(fact, RunFact):
-            run.facts[author] = fact
-        elif isinstance(fact, RunPlan):
-            run.plans[author] = fact
-        elif isinstance(fact, FactFragment):
-            if plan := assemble_fragments(self.fragments, "|".join(parts), fact, RunPlan):
-                run.plans[author] = plan
-        elif isinstance(fact, RunProgress):
-            run.live[author] = fact
-        elif isinstance(fact, FinishedShards):
-            for ended in fact.shards:
-                known = run.ended.get(ended.key)
-                run.ended[ended.key] = ended if known is None else pick_shard_outcome(known, ended)
-        elif isinstance(fact, LetterList):
-            letter_ids += [letter.id for letter in fact.letters]
-            _add_letters(run.letters, fact)
-        elif isinstance(fact, ClearedLetters):
-            run.cleared.update(fact.ids)
+            runs.add_times(fact)
+            if name != runs.newest or (run.facts and _has_ended(run)):
+                runs.late_changes += 1
+        _add_run_fact(run, parts, fact, self.fragments)
+        if _is_settled(run):
+            runs.settle(name)
+
+    def locate_run(self, key: str) -> tuple[RunHistory, str]:
+        """Return the runs of the task that a fact is about, and the id of its run. No runs for other facts."""
+        if key[:1] not in RUN_KINDS:
+            return _NO_RUNS, ""
+        try:
+            _, submission, index, name, _ = key.split("|", 4)
+            return self.submissions[submission].tasks[int(index)].runs, name
+        except (KeyError, ValueError):
+            return _NO_RUNS, ""
+
+    def unpack_run(self, runs: RunHistory, name: str) -> list[StoredFact]:
+        """Decode a packed run so that it can change, and return its facts. Empty if the run is not packed."""
+        if (packed := runs.find_packed(name)) is None:
+            return []
+        stored = unpack_facts(packed.data)
+        runs.replace_form(name, _decode_run(stored, self.fragments))
+        return stored
 
     def is_fact_summarized(self, key: str) -> bool:
         """Check whether a summary has replaced this fact."""
@@ -154,9 +187,74 @@ class FactIndex:
             return False
 
 
+def _add_run_fact(run: RunFacts, parts: list[str], fact: facts.Fact, fragments: dict[str, dict[int, bytes]]) -> None:
+    """Add a fact about one run. Of a kind that may be overwritten, it replaces its author's earlier value."""
+    author = Writer(parts[4])
+    letter_ids = run.writers.setdefault(author, [])
+
+    if isinstance(fact, RunFact):
+        run.facts[author] = fact
+    elif isinstance(fact, RunPlan):
+        run.plans[author] = fact
+    elif isinstance(fact, FactFragment):
+        if plan := assemble_fragments(fragments, "|".join(parts), fact, RunPlan):
+            run.plans[author] = plan
+    elif isinstance(fact, RunProgress):
+        run.live[author] = fact
+    elif isinstance(fact, FinishedShards):
+        for ended in fact.shards:
+            known = run.ended.get(ended.key)
+            run.ended[ended.key] = ended if known is None else merge.pick_shard_outcome(known, ended)
+    elif isinstance(fact, LetterList):
+        letter_ids += [letter.id for letter in fact.letters]
+        _add_letters(run.letters, fact)
+    elif isinstance(fact, ClearedLetters):
+        run.cleared.update(fact.ids)
+
+
+def _has_ended(run: RunFacts) -> bool:
+    fact = merge.pick_run_fact(run.facts)
+    return fact is not None and fact.state in merge.TERMINAL
+
+
+def _is_settled(run: RunFacts) -> bool:
+    """See `RunHistory.list_unsettled`."""
+    if run.letters or run.cleared or not _has_ended(run):
+        return False
+    return all(fact.error_code != RESTARTED for fact in run.facts.values())
+
+
+def pack_run(runs: RunHistory, name: str, stored: Collection[StoredFact]) -> None:
+    """Replace a decoded run by its stored facts, all of which the index must have accepted."""
+    runs.replace_form(name, PackedRun(pack_facts(stored), runs.count_ended_shards(name)))
+
+
+def _decode_run(stored: Iterable[StoredFact], fragments: dict[str, dict[int, bytes]]) -> RunFacts:
+    run = RunFacts()
+    for fact in stored:
+        _add_run_fact(run, fact.key.split("|"), facts.decode_checked_fact(fact.key, fact.value), fragments)
+    return run
+
+
+def _prune_packed_runs(task: TaskFacts, summary: PrunedRunsSummary) -> None:
+    """Drop the facts of packed runs that the summary replaces."""
+    for name in summaries.list_covered_runs(task, summary):
+        if (packed := task.runs.find_packed(name)) is None:
+            continue
+        stored = unpack_facts(packed.data)
+        kept = [
+            fact for fact in stored if not summaries.is_fact_summarized([summary], "r", name, fact.key.split("|")[4])
+        ]
+        if not kept:
+            task.runs.remove(name)
+        elif len(kept) < len(stored):  # the summary did not know all its writers, and the others may not have ended it
+            pack_run(task.runs, name, kept)
+            task.runs.unsettle(name)
+
+
 def _add_bulk_command(submission: SubmissionFacts, command: BulkCommand) -> None:
     submission.bulk_commands += (command,)
-    submission.bulk_state = merge_bulk_commands(submission.bulk_commands)
+    submission.bulk_state = merge.merge_bulk_commands(submission.bulk_commands)
     for index, task in submission.tasks.items():
         if index in command.bits:
             task.commands.append(command.fact)

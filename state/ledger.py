@@ -1,12 +1,13 @@
 """Keeps one slot's ledger: its segments, the sequence of each author, and the index of its facts.
 
 Invariant (contiguous): exactly the envelopes `1..heads[author]` of each author have been applied, in order.
-Those up to `floors[author]` are compacted: their facts are in `_snapshot_values` or in the archive, and their documents
-are gone.
+Those up to `floors[author]` are compacted: their facts are in `_snapshot_values`, in a `PackedRun` or in the archive,
+and their documents are gone. A packed run is unpacked before a fact about it is stored; the next compaction packs it.
 """
 
 import hashlib
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -17,11 +18,11 @@ from msgspec.structs import replace
 from sharding.ownership import Token
 from state import facts as model
 from state.document import MAX_KEYS, Document, MalformedUpdate, ParsedUpdate, UpdateItem, parse_update
-from state.entries import SubmissionFacts
+from state.entries import RunHistory, SubmissionFacts
 from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer, chunk_by_size
 from state.facts import LetterList
-from state.index import DECODE_ERRORS, FactIndex, decode_specs
-from state.snapshot import MUTABLE_KINDS, Snapshot, StoredFact, parse_submission_id
+from state.index import DECODE_ERRORS, FactIndex, decode_specs, pack_run
+from state.snapshot import MUTABLE_KINDS, Snapshot, StoredFact, encode_snapshot, parse_submission_id, unpack_facts
 from state.snapshot import VERSION as SNAPSHOT_VERSION
 
 _UNKNOWN_SEQ = 1 << 62
@@ -96,6 +97,9 @@ class Ledger:
         """Where the newest value is stored, for keys that may be overwritten."""
         self._keys_by_entry: dict[tuple[int, int], str] = {}
         """The reverse of `_locations`: CRDT entry -> key."""
+        self._has_packed_runs = False
+        self._ignored_keys: frozenset[str] = frozenset()
+        """Keys that are stored, but whose value the index has not accepted. No correct node writes one."""
 
         self._client_id = client_id
         self._hash: bytes | None = None
@@ -122,6 +126,8 @@ class Ledger:
             value = model.encode_fact(fact)
             written.setdefault(segment, []).append((key, value))
             self._mark_fact_validated(key, value, fact)
+            if self._has_packed_runs:
+                self._unpack_run(key)
             self._index_fact(segment, key, fact)
             changes.append((key, fact))
             if isinstance(fact, model.SubmitPart) and len(fact.specs) == 1:
@@ -191,18 +197,23 @@ class Ledger:
 
         # Facts that cannot be read, or whose key names another author, are ignored.
         changes: list[FactChange] = []
+        ignored = []
         for key, value in raw:
             try:
                 fact = model.decode_fact(key, value, self._check)
                 if model.parse_author(key) != envelope.author:
+                    ignored.append(key)
                     continue
                 self._index_fact(envelope.segment, key, fact)
             except DECODE_ERRORS:
+                ignored.append(key)
                 continue
             changes.append((key, fact))
             if key[0] == "b":
                 self._recent_parts[key] = envelope.seq
                 self._mark_fact_validated(key, value, fact)
+        if ignored:
+            self._ignored_keys = self._ignored_keys.union(ignored)
         return changes
 
     def _merge_update(self, envelope: Envelope) -> Iterable[tuple[str, bytes]]:
@@ -228,11 +239,13 @@ class Ledger:
         for item in parsed.items:
             assert parsed.client is not None
             # An item without a key overwrites an earlier entry, and has that entry's key.
-            key = item.key or self._keys_by_entry.pop((parsed.client, item.origin), None)
+            key = item.key or self._pop_entry_key((parsed.client, item.origin))
             if key is None:  # that entry is in the archive
                 self.unresolved[parsed.client, item.origin] = item, seq
                 continue
 
+            if self._has_packed_runs:
+                self._unpack_run(key)
             known = self._locations.get(key)
             if known is not None and known.seq > seq:  # an archived row had a later value
                 self._keys_by_entry[parsed.client, item.clock] = key
@@ -241,6 +254,15 @@ class Ledger:
             if key[:1] in MUTABLE_KINDS:
                 self._set_key_location(key, _ValueLocation(segment, parsed.client, item.clock, seq))
         return values
+
+    def _pop_entry_key(self, entry: tuple[int, int]) -> str | None:
+        """Return the key of a CRDT entry that is overwritten. None if it is not in memory."""
+        # This is rare: a steward writes about a run that another one has ended, or the submission is archived.
+        if entry not in self._keys_by_entry:
+            for fact in list(self._iter_packed_facts(self.submissions)):
+                if (fact.client, fact.clock) == entry:
+                    self._unpack_run(fact.key)
+        return self._keys_by_entry.pop(entry, None)
 
     def _set_key_location(self, key: str, location: _ValueLocation) -> None:
         if (before := self._locations.get(key)) is not None:
@@ -275,15 +297,19 @@ class Ledger:
             elif submission not in expired:
                 kept[key] = value
 
+        for name, facts in rows.items():
+            facts.extend(self._iter_packed_facts([name]))
+
         self._prune_bookkeeping(kept)
         self._close_segments(kept)
         for name in [*rows, *expired]:
             self.submissions.pop(name, None)
+        self._pack_old_runs()
         self._spec_cache = {}
         return rows
 
     def _iter_current_facts(self) -> Iterable[tuple[str, bytes]]:
-        """Yield every key once, with its newest value. Erased records and the facts of pruned runs are left out."""
+        """Yield every key once, with its newest value. Erased records, pruned and packed runs are left out."""
         erased: dict[str | None, set[tuple[int, str]]] = {
             name: {(index, letter) for index, task in submission.tasks.items() for letter in task.erased}
             for name, submission in self.submissions.items()
@@ -329,6 +355,8 @@ class Ledger:
     def _prune_bookkeeping(self, kept: Mapping[str, bytes]) -> None:
         """Forget the hashes, locations and waiting fragments of all keys that are not in `kept`."""
         self._validated = {key: value for key, value in self._validated.items() if key in kept}
+        if self._ignored_keys:
+            self._ignored_keys = self._ignored_keys.intersection(kept)
         for key in self._locations.keys() - kept.keys():
             location = self._locations.pop(key)
             self._keys_by_entry.pop((location.client, location.clock), None)
@@ -341,10 +369,86 @@ class Ledger:
         location = self._locations.get(key)
         return StoredFact(key, value, *location[1:]) if location is not None else StoredFact(key, value)
 
+    # ---- packed runs
+
+    @property
+    def packable_runs(self) -> int:
+        """About how many runs the next compaction would pack."""
+        return self._index.added_runs
+
+    def _pack_old_runs(self) -> None:
+        """Move the facts of settled runs into a `PackedRun` each. The ledger must be compacted."""
+        self._index.added_runs = 0
+        by_run: dict[tuple[int, str], tuple[RunHistory, str, list[str]]] = {}
+        for key in self._snapshot_values:
+            runs, name = self._index.locate_run(key)
+            if runs.can_pack(name):
+                by_run.setdefault((id(runs), name), (runs, name, []))[2].append(key)
+        if not by_run:
+            return
+
+        for runs, name, keys in by_run.values():
+            if all(map(self._can_pack_fact, keys)):
+                pack_run(runs, name, [self._pop_stored_fact(key) for key in keys])
+                self._has_packed_runs = True
+
+        # A dict keeps the memory of its removed entries until it is built again.
+        self._snapshot_values = dict(self._snapshot_values.items())
+        self._locations = dict(self._locations.items())
+        self._keys_by_entry = dict(self._keys_by_entry.items())
+
+    def _can_pack_fact(self, key: str) -> bool:
+        """Check whether decoding the stored fact again gives what the index has."""
+        is_about_letters = key[0] in "lx"  # an erasure changes those
+        return not (is_about_letters or key in self._ignored_keys or self._index.is_fact_summarized(key))
+
+    def _pop_stored_fact(self, key: str) -> StoredFact:
+        fact = self._to_stored_fact(key, self._snapshot_values.pop(key))
+        if self._locations.pop(key, None) is not None:
+            self._keys_by_entry.pop((fact.client, fact.clock), None)
+        return fact
+
+    def _unpack_run(self, key: str) -> None:
+        """Undo the packing of the run that this key is about, if there is one."""
+        for fact in self._index.unpack_run(*self._index.locate_run(key)):
+            self._keep_stored_fact(fact)
+
+    def _keep_stored_fact(self, fact: StoredFact) -> None:
+        self._snapshot_values[fact.key] = fact.value
+        if fact.key[:1] in MUTABLE_KINDS:
+            self._set_key_location(fact.key, _ValueLocation(None, fact.client, fact.clock, fact.seq))
+
+    def _is_packed_fact(self, fact: StoredFact) -> bool:
+        """Check whether a packed run has exactly this fact."""
+        runs, name = self._index.locate_run(fact.key)
+        packed = runs.find_packed(name)
+        return packed is not None and fact in unpack_facts(packed.data)
+
+    def _iter_packed_data(self, submissions: Iterable[str]) -> Iterator[bytes]:
+        if self._has_packed_runs:
+            for submission in filter(None, map(self.submissions.get, submissions)):
+                for task in submission.tasks.values():
+                    yield from task.runs.list_packed_data()
+
+    def _iter_packed_facts(self, submissions: Iterable[str]) -> Iterator[StoredFact]:
+        return itertools.chain.from_iterable(map(unpack_facts, self._iter_packed_data(submissions)))
+
+    # ---- snapshots
+
     def build_snapshot(self, archived: Sequence[str] = ()) -> Snapshot:
-        """Return the snapshot of the ledger. Call this directly after `compact`, before anything else is written or
-        applied.
+        """Return the snapshot of the ledger, with its facts sorted by key. Call this directly after `compact`, before
+        anything else is written or applied.
         """
+        snapshot = self._build_unpacked_part(archived)
+        snapshot.facts.extend(self._iter_packed_facts(self.submissions))
+        snapshot.facts.sort(key=lambda fact: fact.key)
+        return snapshot
+
+    def encode_snapshot(self, archived: Sequence[str] = ()) -> bytes:
+        """Encode the snapshot of the ledger; see `build_snapshot`. Packed runs are only copied, and come last."""
+        return encode_snapshot(self._build_unpacked_part(archived), self._iter_packed_data(self.submissions))
+
+    def _build_unpacked_part(self, archived: Sequence[str]) -> Snapshot:
         assert self.floors == self.heads
         heads = {str(author): head for author, head in self.heads.items()}
         chains = {str(author): chain for author, chain in self._chains.items()}
@@ -381,6 +485,7 @@ class Ledger:
         for opener, number in snapshot.folded.items():
             self._compacted[Writer(opener)] = max(self._compacted.get(Writer(opener), 0), number)
         changes = [change for fact in facts if (change := self._merge_fact(fact, ahead)) is not None]
+        self._pack_old_runs()
         self.heads.update(ahead)
         self._chains.update({author: snapshot.chains.get(str(author), b"") for author in ahead})
         self.floors = dict(self.heads)
@@ -403,6 +508,10 @@ class Ledger:
         author = model.parse_author(fact.key)
         if author is None or (ahead is not None and author not in ahead):
             return None
+        if self._has_packed_runs:
+            if self._is_packed_fact(fact):
+                return None
+            self._unpack_run(fact.key)
         if fact.key in self._snapshot_values:
             location = self._locations.get(fact.key)
             if location is None or location.seq >= fact.seq:  # the fact is immutable, or ours is at least as new
@@ -414,16 +523,16 @@ class Ledger:
         except DECODE_ERRORS:
             return None
 
-        self._snapshot_values[fact.key] = fact.value
+        self._keep_stored_fact(fact)
         self._mark_fact_validated(fact.key, fact.value, decoded)
-        if fact.key[:1] in MUTABLE_KINDS:
-            self._set_key_location(fact.key, _ValueLocation(None, fact.client, fact.clock, fact.seq))
         return fact.key, decoded
 
     def restore_submission(self, facts: Iterable[StoredFact]) -> list[FactChange]:
         """Put the facts of an archived submission back and return what changed."""
         changes: list[FactChange] = []
         for fact in facts:
+            if self._has_packed_runs:
+                self._unpack_run(fact.key)
             location = self._locations.get(fact.key)
             if (location and location.seq >= fact.seq) or (fact.key in self._snapshot_values and location is None):
                 continue  # memory has a value that is at least as new, or the same immutable fact
@@ -463,7 +572,8 @@ class Ledger:
 
     def iter_facts(self) -> Iterable[StoredFact]:
         """Yield every fact in memory, with its newest value."""
-        return (self._to_stored_fact(key, value) for key, value in self._iter_current_facts())
+        unpacked = (self._to_stored_fact(key, value) for key, value in self._iter_current_facts())
+        return itertools.chain(unpacked, self._iter_packed_facts(self.submissions))
 
     def is_fact_summarized(self, key: str) -> bool:
         """Check whether a summary of old runs has replaced this fact, so that it no longer counts."""

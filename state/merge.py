@@ -12,9 +12,10 @@ Rules:
 """
 
 import functools
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 from pyroaring import BitMap
@@ -55,6 +56,7 @@ from state.facts import (
     RunFact,
     RunPlan,
     ShardProgress,
+    StreamState,
     Totals,
     merge_fields,
     split_shard_key,
@@ -64,6 +66,11 @@ TAKEOVER = "takeover"
 """In the id of the run with which a task continues a `collect copy`."""
 TERMINAL = frozenset({"succeeded", "partial", "cancelled", "failed"})
 _FINALITY = {"running": 0, "failed": 1, "cancelled": 2, "partial": 3, "succeeded": 4}
+MAX_CACHED_FOLDS = 24
+"""For one task. An ordinary one needs fewer than ten; each edit and retry leaves a few that are no longer used."""
+
+Value = TypeVar("Value")
+RunState = TypeVar("RunState", CarriedState, StreamState)
 
 
 class RunRequest(msgspec.Struct, frozen=True):
@@ -388,6 +395,98 @@ def pick_run_fact(facts: Mapping[Any, RunFact]) -> RunFact | None:
     )
 
 
+def find_run_fact(task: TaskFacts, name: str) -> RunFact | None:
+    """Return `pick_run_fact` of the run with this id. None if the run is unknown."""
+    return pick_run_fact(task.runs.read_run_facts(name))
+
+
+def fold_runs(task: TaskFacts, step: Callable[..., Value], initial: Value, *args: Hashable, without: str = "") -> Value:
+    """Reduce the kept runs to one value, oldest first. The cost does not depend on their number.
+
+    The value of all runs but the newest is cached. It is computed again if one of them changes, or a summary arrives.
+
+    Args:
+        task: Its runs are reduced.
+        step: `step(value, run id, run, *args)` returns the next value. With `args` it is the key of the cache, so it
+            must be a function of a module. Neither it nor the caller may change a value in place.
+        initial: The value before the first run. It may depend only on `args` and on the summaries.
+        args: Passed to `step`.
+        without: Skip this run and its retries.
+
+    """
+    runs = task.runs
+    newest = runs.newest
+    if not runs:
+        return initial
+
+    def add_run(value: Value, name: str) -> Value:
+        run = runs[name]
+        is_skipped = without and (without == name or without == _get_origin(run))
+        return value if is_skipped else step(value, name, run, *args)
+
+    value = initial
+    if len(runs) > 1:
+        # A retry is newer than its origin, so usually `without` concerns none of the cached runs.
+        key = (step, args, without if without < newest else "")
+        last_cached, value = runs.folds.get(key, (None, initial))
+        uncached = list(takewhile(lambda name: name != last_cached, reversed(runs)))[1:]
+        if uncached:
+            value = functools.reduce(add_run, reversed(uncached), value)
+            if len(runs.folds) >= MAX_CACHED_FOLDS:
+                runs.folds.clear()
+            runs.folds[key] = uncached[0], value
+    return add_run(value, newest)
+
+
+def _get_origin(run: RunFacts) -> str:
+    fact = pick_run_fact(run.facts)
+    return fact.origin if fact else ""
+
+
+def find_last_run(task: TaskFacts, matches: Callable[..., object], *args: Hashable) -> str:
+    """Return the id of the newest run for which `matches(run id, run, *args)` is true, or "". See `fold_runs`."""
+    newest = task.runs.newest
+    if task.runs and matches(newest, task.runs[newest], *args):
+        return newest
+    return fold_runs(task, _pick_matching_run, "", matches, *args)
+
+
+def _pick_matching_run(last: str, name: str, run: RunFacts, matches: Callable[..., object], *args: Hashable) -> str:
+    return name if matches(name, run, *args) else last
+
+
+def fold_run_states(
+    task: TaskFacts,
+    pruned: Iterable[RunState],
+    list_states: Callable[..., Iterable[RunState]],
+    step: Callable[..., Value],
+    initial: Value,
+    *args: Hashable,
+    without: str = "",
+) -> Value:
+    """Like `fold_runs`, for the states that runs pass on. `step(value, states)` gets them in the order of their runs.
+
+    `pruned`: the states in the summaries. `list_states(run id, run, *args)`: those of a kept run. A run that became
+    known late may be older than a pruned one.
+    """
+    start = initial, sorted(pruned, key=attrgetter("run"))
+    value, newer = fold_runs(task, _add_run_states, start, list_states, step, *args, without=without)
+    return step(value, newer)
+
+
+def _add_run_states(
+    before: tuple[Value, list[RunState]],
+    name: str,
+    run: RunFacts,
+    list_states: Callable[..., Iterable[RunState]],
+    step: Callable[..., Value],
+    *args: Hashable,
+) -> tuple[Value, list[RunState]]:
+    value, pruned = before
+    older: list[RunState] = [state for state in pruned if state.run <= name]
+    return step(value, [*older, *list_states(name, run, *args)]), pruned[len(older) :]
+
+
 def merge_live_shards(run: RunFacts) -> dict[str, ShardProgress]:
     """Return the shards that are still running, by key, each with the fact of the largest token."""
     result: dict[str, ShardProgress] = {}
@@ -424,14 +523,14 @@ def list_dead_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, Lett
 
 def collect_letter_ids(task: TaskFacts) -> set[str]:
     """Return the ids of `list_dead_letters`. This is much cheaper than listing the dead letters."""
-    stored = set[str]().union(*task.old_letters.values(), *(run.letters for run in task.runs.values()))
+    stored = set[str]().union(*task.old_letters.values(), *(run.letters for _, run in task.runs.list_unsettled()))
     return stored - _collect_cleared_ids(task, "") if stored else stored
 
 
 def _collect_cleared_ids(task: TaskFacts, replay: str) -> set[str]:
     """Return the ids of the dead letters that were erased, or replayed by a published run or by the run `replay`."""
     cleared = set(task.erased)
-    for name, run in task.runs.items():
+    for name, run in task.runs.list_unsettled():
         if run.cleared and (name == replay or _is_run_published(run)):
             cleared |= run.cleared - _find_undelivered_ids(task, run)
     return cleared
@@ -459,34 +558,76 @@ def pick_largest_summary(task: TaskFacts) -> PrunedRunsSummary | None:
     return max(task.summaries, key=lambda summary: sum(summary.states.values()), default=None)
 
 
-def list_carried_state(task: TaskFacts, generation: int, revision: int = 0) -> list[CarriedState]:
-    """Return the state that this generation's runs carry forward since a revision, oldest first, without ranges."""
-    states = [carried for summary in task.summaries for carried in summary.collected]
-    for name, run in task.runs.items():
-        if (fact := pick_run_fact(run.facts)) is not None:
-            # Only a published run passes on its source state and its fields.
-            plan, new_fields = (pick_plan(run), fact.totals.fields) if fact.published else (None, {})
-            plan_notes = plan.notes if plan else {}
-            # A retry publishes under the id of the run that it continues, its `origin`.
-            published = (fact.origin or name) if fact.published else ""
-            states.append(
-                CarriedState(name, fact.generation, fact.revision, fact.cursor, plan_notes, new_fields, [], published)
-            )
+def list_carried_state(task: TaskFacts, generation: int) -> list[CarriedState]:
+    """Return the state that this generation's runs carry forward, oldest first. It reads every run."""
+    return fold_carried_state(task, _append_states, [], generation)
 
-    states = [carried for carried in states if carried.generation == generation and carried.revision >= revision]
-    return sorted(states, key=attrgetter("run"))
+
+def _append_states(earlier: list[CarriedState], states: Sequence[CarriedState]) -> list[CarriedState]:
+    return [*earlier, *states]
+
+
+def fold_carried_state(
+    task: TaskFacts, step: Callable[..., Value], initial: Value, generation: int, revision: int = 0
+) -> Value:
+    """Reduce the state that this generation's runs carry forward since a revision; see `fold_run_states`."""
+    pruned = (
+        carried
+        for summary in task.summaries
+        for carried in summary.collected
+        if carried.generation == generation and carried.revision >= revision
+    )
+    return fold_run_states(task, pruned, _iter_carried_state, step, initial, generation, revision)
+
+
+def _iter_carried_state(name: str, run: RunFacts, generation: int, revision: int) -> Iterator[CarriedState]:
+    """Yield the state that one run carries forward, without ranges."""
+    fact = pick_run_fact(run.facts)
+    if fact is None or fact.generation != generation or fact.revision < revision:
+        return
+    # Only a published run passes on its source state and its fields.
+    plan, new_fields = (pick_plan(run), fact.totals.fields) if fact.published else (None, {})
+    plan_notes = plan.notes if plan else {}
+    # A retry publishes under the id of the run that it continues, its `origin`.
+    published = (fact.origin or name) if fact.published else ""
+    yield CarriedState(name, fact.generation, fact.revision, fact.cursor, plan_notes, new_fields, [], published)
 
 
 def merge_source_state(task: TaskFacts, generation: int, revision: int = 0) -> dict[str, Any]:
     """Merge the source state in the plans of this generation's published runs since a revision. The latest wins."""
-    return {
-        name: note for carried in list_carried_state(task, generation, revision) for name, note in carried.notes.items()
-    }
+    notes: dict[str, Any] = fold_carried_state(task, _add_notes, {}, generation, revision)
+    return dict(notes)
+
+
+def _add_notes(notes: dict[str, Any], states: Sequence[CarriedState]) -> dict[str, Any]:
+    for carried in states:
+        if carried.notes:
+            notes = notes | carried.notes
+    return notes
 
 
 def merge_seen_fields(task: TaskFacts, generation: int) -> Fields:
     """Return all fields that the published runs of this generation have found."""
-    return functools.reduce(merge_fields, (carried.fields for carried in list_carried_state(task, generation)), {})
+    return fold_carried_state(task, _add_fields, {}, generation)
+
+
+def _add_fields(fields: Fields, states: Sequence[CarriedState]) -> Fields:
+    for carried in states:
+        fields = merge_fields(fields, carried.fields)
+    return fields
+
+
+def find_last_published_run(task: TaskFacts, generation: int) -> str:
+    """Return the last published run of this generation, by the id under which the sinks know it; "" if none is."""
+    return fold_carried_state(task, _pick_last_published, "", generation)
+
+
+def _pick_last_published(last: str, states: Sequence[CarriedState]) -> str:
+    return max([last, *(carried.published for carried in states)])
+
+
+CoveredRanges = dict[tuple[str, str], tuple[str, tuple[Any, Any]]]
+"""(the run as the sinks know it, the part as text) -> (the run, the part)."""
 
 
 def list_covered_ranges(task: TaskFacts, generation: int) -> list[tuple[str, tuple[Any, Any]]]:
@@ -495,19 +636,26 @@ def list_covered_ranges(task: TaskFacts, generation: int) -> list[tuple[str, tup
     Several shards may cover one part; then all must have succeeded. A part that a retry completed appears once.
     The parts of pruned runs have no run.
     """
-    ranges: dict[tuple[str, str], tuple[str, tuple[Any, Any]]] = {}
+    ranges: CoveredRanges = {}
     for carried in (carried for summary in task.summaries for carried in summary.collected):
         if carried.generation == generation:
             ranges.update({("", repr(part)): ("", part) for part in carried.covered})
 
-    for name, run in sorted(task.runs.items()):
-        fact = pick_run_fact(run.facts)
-        plan = pick_plan(run)
-        if fact is None or plan is None or fact.generation != generation or not fact.published:
-            continue
-        done = {key for key, ended in run.ended.items() if ended.state == "succeeded"}
-        missing = {repr(shard.covers) for shard in plan.shards if shard.key not in done}
-        for shard in plan.shards:
-            if shard.covers is not None and repr(shard.covers) not in missing:
-                ranges[fact.origin or name, repr(shard.covers)] = (name, shard.covers)
+    ranges = fold_runs(task, _add_covered_ranges, ranges, generation)
     return [ranges[key] for key in sorted(ranges)]
+
+
+def _add_covered_ranges(ranges: CoveredRanges, name: str, run: RunFacts, generation: int) -> CoveredRanges:
+    fact = pick_run_fact(run.facts)
+    plan = pick_plan(run)
+    if fact is None or plan is None or fact.generation != generation or not fact.published:
+        return ranges
+
+    done = {key for key, ended in run.ended.items() if ended.state == "succeeded"}
+    missing = {repr(shard.covers) for shard in plan.shards if shard.key not in done}
+    covered = {
+        (fact.origin or name, repr(shard.covers)): (name, shard.covers)
+        for shard in plan.shards
+        if shard.covers is not None and repr(shard.covers) not in missing
+    }
+    return ranges | covered if covered else ranges

@@ -9,6 +9,9 @@ an author, its values replace ours; otherwise ours stay. A submission is dropped
 parts and no longer holds it: its retention has ended.
 """
 
+import struct
+from collections.abc import Collection, Iterable
+
 import msgspec
 
 from collect_node.plugin.nesting import check_packed_depth
@@ -56,10 +59,27 @@ class BadSnapshot(ValueError):
 
 
 _decoder = msgspec.msgpack.Decoder(Snapshot)
+_facts_decoder = msgspec.msgpack.Decoder(list[StoredFact])
+_ARRAY_HEADER = struct.Struct(">BI")
+_ARRAY_32 = 0xDD
+"""MessagePack's code of an array whose length takes four bytes."""
 
 
-def encode_snapshot(snapshot: Snapshot) -> bytes:
-    return msgspec.msgpack.encode(snapshot)
+def pack_facts(facts: Collection[StoredFact]) -> bytes:
+    """Encode facts as an array. Its header has a fixed size, so that arrays can be joined without decoding them."""
+    return _ARRAY_HEADER.pack(_ARRAY_32, len(facts)) + b"".join(map(msgspec.msgpack.encode, facts))
+
+
+def unpack_facts(data: bytes) -> list[StoredFact]:
+    return _facts_decoder.decode(data)
+
+
+def encode_snapshot(snapshot: Snapshot, packed: Iterable[bytes] = ()) -> bytes:
+    """Encode a snapshot. `packed`: more of its facts, as results of `pack_facts`."""
+    arrays = [pack_facts(snapshot.facts), *packed]
+    count = sum([_ARRAY_HEADER.unpack_from(array)[1] for array in arrays])
+    facts = b"".join([_ARRAY_HEADER.pack(_ARRAY_32, count), *[array[_ARRAY_HEADER.size :] for array in arrays]])
+    return msgspec.msgpack.encode(msgspec.structs.replace(snapshot, facts=msgspec.Raw(facts)))
 
 
 def decode_snapshot(data: bytes) -> Snapshot:

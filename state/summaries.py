@@ -51,6 +51,12 @@ def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: s
     return False
 
 
+def list_covered_runs(task: TaskFacts, summary: PrunedRunsSummary) -> list[str]:
+    """List the runs of which the summary may replace facts."""
+    last = max(summary.through.values(), default="")
+    return [name for name in task.runs if name <= last]
+
+
 def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
     """Add a summary that no other replaces, and forget what it replaces."""
     # Of two copies of one summary, the one that an import has extended to all writers wins.
@@ -59,12 +65,16 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
 
     # Remove the replaced facts from the runs, but set their dead letters aside.
     letters = dict(task.old_letters)
-    for name, run in list(task.runs.items()):
+    for name in list_covered_runs(task, summary):
+        if task.runs.find_packed(name):  # `FactIndex` has removed its replaced facts
+            continue
+        run = task.runs[name]
         for writer in [writer for writer in run.writers if is_fact_summarized([summary], "r", name, writer)]:
             letters[name, writer] = {letter: run.letters[letter] for letter in run.writers[writer]}
-            _remove_writer_facts(run, writer)
+            _remove_writer_facts(task.runs.open_run(name), writer)
         if not run.writers:
-            del task.runs[name]
+            task.runs.remove(name)
+    task.runs.forget_pruned_runs(summary.due_ms)
 
     # Keep the dead letters that the summary does not replace. The others need no erasure any more.
     task.old_letters = {

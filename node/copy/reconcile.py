@@ -46,7 +46,7 @@ class FolderState:
         saved = SavedState(names=select_names(self._names, name), known=select_fields(self._known, name))
         if not name:
             generation = reader.effective.generation
-            run = max((carried.published for carried in merge.list_carried_state(reader.facts, generation)), default="")
+            run = merge.find_last_published_run(reader.facts, generation)
             notes = merge.merge_source_state(reader.facts, generation, reader.desired.cursor_revision)
             cursor = find_cursor(reader.live_task, generation)
             return replace(saved, run=run, generation=generation, cursor=cursor, notes=notes)

@@ -117,8 +117,9 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
         if reader.live_task.recurring or state not in merge.TERMINAL:
             return None
 
+        runs = reader.facts.runs
         ended.append(reader.desired.updated_ms)
-        ended += [fact.finished_ms for run in reader.facts.runs.values() for fact in run.facts.values()]
+        ended += [fact.finished_ms for run in runs for fact in runs.read_run_facts(run).values()]
         if reader.desired.deleted:
             continue
         states.setdefault(state, 0)

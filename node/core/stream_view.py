@@ -24,18 +24,20 @@ def describe_with_streams(reader: TaskReader, run: Run | None = None) -> Task:
     """Describe a task together with its streams, which lists of tasks leave out. `run`: in place of the latest run."""
     task = reader.describe_task()
     task.run = run or task.run
-    task.streams = _list_streams(reader, {run.id} if run else reader.facts.runs.keys())
+    task.streams = _list_streams(reader, run.id if run else None)
     return task
 
 
-def _list_streams(reader: TaskReader, run_ids: Iterable[str]) -> list[StreamStatus]:
-    """Describe the streams of the last of these runs with a plan. Empty if the source has no streams or keys.
+def _list_streams(reader: TaskReader, only_run: str | None) -> list[StreamStatus]:
+    """Describe the streams of `only_run`, or of the last run with a plan. Empty if the source has no streams or keys.
 
     If a later run has failed before it had a plan, for example because the source is down, all streams have failed.
     """
     runs = reader.facts.runs
     failure = None
-    for name in sorted((runs.keys() & run_ids) - reader.live_task.replay_runs, reverse=True):
+    for name in reader.live_task.iter_load_names():
+        if only_run not in (None, name):
+            continue
         if (plan := merge.pick_plan(runs[name])) is None:
             fact = merge.pick_run_fact(runs[name].facts)
             if failure is None and fact is not None and fact.state == "failed":

@@ -6,7 +6,9 @@ in the ledger. `wall_ms` is the time of the answer.
 
 import datetime as dt
 import functools
-from collections.abc import Iterable
+import heapq
+from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -314,50 +316,50 @@ class TaskReader:
         return FAILING if failing else state
 
     def _find_last_outcome(self) -> tuple[str, str | None, Fault | None] | None:
-        return next(filter(None, map(self._get_run_outcome, reversed(self._list_run_names()))), None)
+        return next(filter(None, map(self._get_run_outcome, self._iter_run_names())), None)
 
     def _get_run_outcome(self, name: str) -> tuple[str, str | None, Fault | None] | None:
         """Return the state, the error and the fault of a run; None if it has not ended."""
         if name == FIRST_RUN and (outcome := self.submission.find_outcome(self.id.task_index)):
             return outcome.group.state, None, None
-        fact = merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)
+        fact = merge.find_run_fact(self.facts, name)
         return (fact.state, fact.error or None, fact.fault) if fact and fact.state in merge.TERMINAL else None
 
     # ---- runs
 
     def list_runs(self) -> list[Run]:
         """Return the runs that are kept, oldest first."""
-        return [self._describe_run(name) for name in self._list_run_names()]
+        return [self._describe_run(name) for name in reversed(list(self._iter_run_names()))]
 
     def list_recent_outcomes(self) -> list[RecentRun]:
         """Return the last runs that have ended, oldest first. It is cheaper than `list_runs`: no shard is read."""
         outcomes = []
-        for name in self._list_run_names()[-MAX_RECENT_RUNS - 1 :]:
+        for name in reversed(list(islice(self._iter_run_names(), MAX_RECENT_RUNS + 1))):
             bulk = self.submission.find_outcome(self.id.task_index) if name == FIRST_RUN else None
             if bulk:
                 outcomes.append(RecentRun(bulk.group.state, format_timestamp(bulk.at_ms), bulk.group.written))
                 continue
-            fact = merge.pick_run_fact(self.facts.runs.get(name, NO_RUN).facts)
+            fact = merge.find_run_fact(self.facts, name)
             if fact and fact.state in merge.TERMINAL:
                 outcomes.append(RecentRun(fact.state, format_timestamp(fact.finished_ms), fact.totals.written))
         return outcomes[-MAX_RECENT_RUNS:]
 
     def has_run(self, name: str) -> bool:
-        return name in self._list_run_names()
-
-    def _list_run_names(self) -> list[str]:
         if self.live_task.effective.spec.sites is not None:
-            return []  # any runs are those of a deleted task with this name
+            return False  # any runs are those of a deleted task with this name
+        if self.live_run is not None and name == self.live_run.name:
+            return True
+        is_known = name in self.facts.runs or self.live_task.has_bulk_outcome(name)
+        return is_known and not is_run_pruned(self.facts.summaries, name)
 
-        names = set(self.facts.runs)
-        if self.id.task_index in self.submission.done:  # a run that ended in bulk has no facts of its own
-            names.add(FIRST_RUN)
-        if summaries := self.facts.summaries:
-            last = max(summary.last for summary in summaries)
-            names = {name for name in names if name > last or not is_run_pruned(summaries, name)}
-        if self.live_run is not None:
-            names.add(self.live_run.name)
-        return sorted(names)
+    def _iter_run_names(self) -> Iterator[str]:
+        """Yield the ids of the runs that are kept, newest first."""
+        # A run that ended in bulk has no facts of its own, and the open run may have none yet.
+        possible = {FIRST_RUN, self.live_run.name} if self.live_run else {FIRST_RUN}
+        without_facts = sorted((name for name in possible if name not in self.facts.runs), reverse=True)
+        if not self.facts.runs:  # a small task
+            return filter(self.has_run, without_facts)
+        return filter(self.has_run, heapq.merge(reversed(self.facts.runs), without_facts, reverse=True))
 
     def _describe_bulk_run(self) -> Run:
         outcome = self.submission.find_outcome(self.id.task_index)
@@ -508,10 +510,11 @@ class TaskReader:
 
     def _get_current_run_name(self) -> str | None:
         """Return the newest run that has not ended, or else the newest one."""
-        names = self._list_run_names()
-        if not names:
-            return None
-        return next((name for name in reversed(names) if not self._get_run_outcome(name)), names[-1])
+        names = [name for name, _ in self.facts.runs.list_unsettled()]
+        if self.live_run is not None:
+            names.append(self.live_run.name)
+        unfinished = [name for name in names if self.has_run(name) and not self._get_run_outcome(name)]
+        return max(unfinished) if unfinished else next(self._iter_run_names(), None)
 
     def describe_current_run(self) -> Run | None:
         return None if (name := self._get_current_run_name()) is None else self._describe_run(name)
@@ -650,7 +653,7 @@ class TaskReader:
 
     def find_read_time(self, load: RunFact) -> int:
         """Return when a run began to read, in Unix milliseconds. A retry keeps what the first attempt has read."""
-        first = merge.pick_run_fact(self.facts.runs.get(load.origin, NO_RUN).facts) if load.origin else None
+        first = merge.find_run_fact(self.facts, load.origin) if load.origin else None
         return (first or load).started_ms
 
     def _list_lost_edits(self) -> list[LostEdit]:

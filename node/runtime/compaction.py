@@ -4,8 +4,8 @@ Every second a few slots are compacted: quiet slots, busy slots that have outgro
 total growth is too high, and slots that still need the oldest file of a long log. Compacting a slot takes about a
 millisecond of the loop. The log's thread then makes the result durable, and only then is the older log removed.
 
-The slot of a frequent task is never quiet. Its pruned runs and overwritten values stay in memory until it is compacted,
-where they take several times the bytes of their updates (`make bench ONLY=site-growth`).
+The slot of a frequent task is never quiet. Until it is compacted, its new runs stay decoded, and its pruned runs and
+overwritten values stay in memory. They take several times the bytes of their updates (`make bench ONLY=site-growth`).
 
 A replica that lacks a single compacted envelope needs the whole slot. So slots are compacted later while a region is
 out of reach, and only what has changed crosses the wide area when it returns. The limits on size still apply.
@@ -37,6 +37,8 @@ ROUND_INTERVAL = 1.0
 """Seconds between two rounds."""
 MAX_SLOTS_PER_ROUND = 64
 """Slots compacted in one round; other work runs between them."""
+MIN_PACKABLE_RUNS = 8
+"""A busy slot is compacted early if that packs so many runs."""
 MIN_CACHED_ROW_BYTES = 64 << 10
 """An archived submission of at least this many bytes stays decoded for a while."""
 MAX_ROW_BYTES = 7 << 20
@@ -185,16 +187,21 @@ class Compactor:
         return max(quiet, PARTITION_RETENTION) if now - self._partition_seen_at < quiet else quiet
 
     def _find_outgrown_slots(self, grown: Mapping[int, int], now: float, delay: float) -> list[int]:
-        """Return the slots that stay busy, and have grown by half of their snapshot. `grown`: slot -> bytes.
+        """Return the slots that stay busy, and have grown enough to be compacted. `grown`: slot -> bytes.
 
         Compacting writes the whole snapshot, so its cost stays in proportion to the growth. A burst gets time to end.
         """
         self._outgrown_since = {
-            slot: self._outgrown_since.get(slot, now)
-            for slot, size in grown.items()
-            if size >= max(self.policy.slot_growth, self._snapshot_bytes.get(slot, 0) // 2)
+            slot: self._outgrown_since.get(slot, now) for slot, size in grown.items() if self._is_outgrown(slot, size)
         }
         return [slot for slot, since in self._outgrown_since.items() if now - since >= delay]
+
+    def _is_outgrown(self, slot: int, growth: int) -> bool:
+        snapshot_bytes = self._snapshot_bytes.get(slot, 0)
+        # Decoded runs take about ten times the memory of packed ones, so they are worth an earlier compaction.
+        if self.core.replicator.ledgers[slot].packable_runs >= MIN_PACKABLE_RUNS and growth >= snapshot_bytes // 32:
+            return True
+        return growth >= max(self.policy.slot_growth, snapshot_bytes // 2)
 
     def _find_log_pinning_slots(self) -> list[int]:
         try:
@@ -243,7 +250,7 @@ class Compactor:
 
     def stage_snapshot(self, slot: int, ledger: Ledger) -> None:
         """Stage the slot's snapshot for the next `commit_staged_rows`."""
-        data = snapshot.encode_snapshot(ledger.build_snapshot())
+        data = ledger.encode_snapshot()
         self.submissions.archive.stage_snapshot(slot, data)
         self._snapshot_bytes[slot] = len(data)
         self._outgrown_since.pop(slot, None)

@@ -145,7 +145,9 @@ class CoreDriver:
         started = read_boottime()
         self.core.tick(started, read_wall_ms())
         self.flush()
-        self._timer = self._loop.call_later(max(0.0, started + TICK_INTERVAL - read_boottime()), self._tick)
+        # While woken tasks wait for their turn, only the events that are ready come before the next tick.
+        interval = 0.0 if self.core.scheduler.woken else TICK_INTERVAL
+        self._timer = self._loop.call_later(max(0.0, started + interval - read_boottime()), self._tick)
 
     def flush_soon(self) -> None:
         """Carry out the effects at the end of this turn of the loop."""

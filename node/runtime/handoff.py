@@ -19,7 +19,7 @@ from node.logs import get_logger
 from node.runtime.compaction import Compactor
 from sharding.slots import is_valid_slot
 from state.envelope import chunk_by_size
-from state.snapshot import BadSnapshot, Snapshot, decode_snapshot, encode_snapshot
+from state.snapshot import BadSnapshot, Snapshot, decode_snapshot
 from state.storage.archive import ArchiveRow, CorruptData, decompress_facts, merge_rows
 
 log = get_logger(__name__)
@@ -107,7 +107,7 @@ class SlotTransfer:
 
         self._compactor.compact_slot(slot)
         names = self._submissions.archive.list_submission_ids(slot)
-        data = encode_snapshot(ledger.build_snapshot([name for name in names if name not in ledger.submissions]))
+        data = ledger.encode_snapshot([name for name in names if name not in ledger.submissions])
         self._compactor.commit_staged_rows()
 
         serial = next(self._serials)

@@ -60,7 +60,7 @@ class WarmingService(Service):
         """Guess where the run begins. A steward prefers its own node, and a hash puts shards where they ran last."""
         core = self.host.core
         runs = task.facts.runs
-        likely = {core.me, *(ended.node for ended in (runs[max(runs)].ended.values() if runs else ()))}
+        likely = {core.me, *(ended.node for ended in (runs[runs.newest].ended.values() if runs else ()))}
         eligible = core.steward.leasing.list_eligible_nodes(task.needs)
         return [node for node in eligible if node in likely] or eligible[:1]
 

@@ -16,11 +16,11 @@ from typing import Any
 import structlog
 
 from node.tuning import tune_interpreter
-from tests.bench import counts, rates, ratios
+from tests.bench import counts, history, rates, ratios
 
 LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())
 SLACK = 1.03
-GROUPS = ("counts", "ratios", "rates")
+GROUPS = ("counts", "ratios", "history", "rates")
 BENCHMARKS = {
     "anomalies": "detection rate and false alarms on real series that were not used for tuning",
     "changes": "speed, latency and memory of a mirror of PostgreSQL, against its own subscription",
@@ -136,6 +136,8 @@ def main() -> int:
         print(group.upper(), flush=True)
         if group == "rates":
             rates.print_rates()
+        elif group == "history":
+            good &= check_limits(history.measure_figures())
         else:
             good &= check_limits(measure_counts() if group == "counts" else measure_ratios(flags.against))
     return 0 if good else 1

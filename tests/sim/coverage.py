@@ -302,8 +302,8 @@ def _patch_others(hits: Hits) -> list[Patch]:
     def index_fact(self: FactIndex, submission: Any, parts: list[str], fact: Any) -> None:
         hits["fact before its task"] += not submission.parts
         if parts[0] == "p":
-            run = submission.ensure_task(int(parts[2])).ensure_run(parts[3])
-            hits["two plans of one run"] += bool(run.plans) and parts[4] not in run.plans
+            run = submission.ensure_task(int(parts[2])).runs.get(parts[3])
+            hits["two plans of one run"] += run is not None and bool(run.plans) and parts[4] not in run.plans
 
     def compact(self: Ledger, finished: Any = (), expired: Any = ()) -> None:
         hits["ledger folded"] += 1

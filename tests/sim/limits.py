@@ -182,7 +182,9 @@ def measure_task_count(count: int, *, named: bool) -> Column:
         again = Bench(1, SLOTS_PER_NODE, bench.log)
         while not again.core.scheduler.owned_slots or again.core.steward._unadopted:
             again.run(TICK)
-    column["pauses while it takes the tasks up, s"] = again.now
+        column["pauses while it takes the tasks up, s"] = again.now
+        while again.core.scheduler.woken:  # a real node does not pause between these ticks
+            again.run(TICK)
     ledgers = again.core.replicator.ledgers
     assert sum(submission.count for ledger in ledgers.values() for submission in ledger.submissions.values()) == count
     assert again.core.scheduler.owned_slots.keys() >= ledgers.keys()

@@ -9,6 +9,8 @@ tests/node/core/forecast/test_baseline.py measures the constants on real volumes
 """
 
 import math
+from array import array
+from bisect import bisect_left, bisect_right
 from statistics import median
 
 from collect_node.schema.tasks import ForecastRange
@@ -31,6 +33,40 @@ ERROR_QUANTILE = 0.8
 """An unusual error is clearly larger than this share of the earlier errors. Some sources deliver in bursts."""
 
 
+class _SeasonValues:
+    """The last values of each season. A list for each of the 193 seasons would take over 100 bytes for a value."""
+
+    __slots__ = ("_numbers", "_values")
+
+    def __init__(self) -> None:
+        self._numbers = bytearray()
+        """The number of each value's season, sorted. The values of one season are in the order of their arrival."""
+        self._values = array("d")
+
+    def __bool__(self) -> bool:
+        return bool(self._numbers)
+
+    def __getitem__(self, season: Season) -> list[float]:
+        return self._values[self._locate(_number_season(season))].tolist()
+
+    def __setitem__(self, season: Season, values: list[float]) -> None:
+        number = _number_season(season)
+        place = self._locate(number)
+        self._numbers[place] = [number] * len(values)
+        self._values[place] = array("d", values)
+
+    def _locate(self, number: int) -> slice:
+        return slice(bisect_left(self._numbers, number), bisect_right(self._numbers, number))
+
+
+def _number_season(season: Season) -> int:
+    """Return 0 for no season, and eight numbers for each hour: one for any weekday, and one for each."""
+    if not season:
+        return 0
+    hour_number = 1 + 8 * season[0]
+    return hour_number if len(season) == 1 else hour_number + 1 + season[1]
+
+
 class Baseline:
     """The usual values of one metric, by season.
 
@@ -40,7 +76,7 @@ class Baseline:
     def __init__(self, *, min_delta: float, min_ratio: float) -> None:
         self._min_delta = min_delta
         self._min_ratio = min_ratio
-        self._seasons: dict[Season, list[float]] = {}
+        self._seasons = _SeasonValues()
         self._shift = 0.0
         self._levels: list[float] = []
         self._errors: list[float] = []
@@ -62,9 +98,7 @@ class Baseline:
         """Record a value without judging it."""
         scaled = math.log1p(value) - self._shift
         for length in range(len(season) + 1):
-            values = self._seasons.setdefault(season[:length], [])
-            values.append(scaled)
-            del values[:-MAX_SEASON_VALUES]
+            self._seasons[season[:length]] = [*self._seasons[season[:length]], scaled][-MAX_SEASON_VALUES:]
 
     def check_and_record_value(self, season: Season, value: float) -> float | None:
         """Record the next value. If it is unusual, returns the expected value."""
@@ -110,7 +144,7 @@ class Baseline:
         return abs(error) > max(MAX_DEVIATIONS * deviation, 1.25 * sizes[int(ERROR_QUANTILE * len(sizes))])
 
     def _is_known_season(self, season: Season) -> bool:
-        return len(self._seasons.get(season, ())) >= MIN_SEASON_VALUES
+        return len(self._seasons[season]) >= MIN_SEASON_VALUES
 
     def _compute_median(self, season: Season) -> float:
         while season and not self._is_known_season(season):

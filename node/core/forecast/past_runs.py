@@ -2,7 +2,8 @@
 
 import datetime as dt
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import lru_cache, partial
+from itertools import islice, takewhile
 from typing import NamedTuple
 
 from collect_node.plurals import format_count
@@ -18,7 +19,7 @@ from node.spec.units import format_duration
 from sharding.ownership import NO_TOKEN
 from state import merge
 from state.entries import RunFacts, TaskFacts
-from state.facts import RunFact, RunSample, StreamProfile, Totals
+from state.facts import RunFact, RunSample, StreamProfile, Totals, decode_checked_fact, encode_fact
 from state.summaries import is_run_pruned
 
 MAX_RECENT_RUNS = 60
@@ -27,6 +28,8 @@ MAX_TRAINING_RUNS = 2100
 """Runs that a node learns from: a week of runs every five minutes."""
 SAMPLES_PER_HOUR = 3
 """Pruned runs that are remembered for each hour of the week. Their median tolerates one unusual run."""
+MIN_SHARED_RUNS = 10
+"""From this many runs on, a node keeps what it has learned about a task even if it is not the steward."""
 GOOD_STATES = ("succeeded", "partial")
 DEADLINE_MISSED = "deadline missed"
 
@@ -100,9 +103,15 @@ def measure_run(fact: RunFact, errors: int) -> dict[str, float]:
 class PastRun(NamedTuple):
     """A finished run with its anomalies. `normal`: (metric, stream) -> value, if the user marked the run as normal."""
 
-    fact: RunFact
+    encoded_fact: bytes
+    state: str
     anomalies: list[Anomaly]
     normal: dict[tuple[str, str], float]
+
+    @property
+    def fact(self) -> RunFact:
+        fact: RunFact = decode_checked_fact("r", self.encoded_fact)
+        return fact
 
 
 class PastRuns:
@@ -111,8 +120,10 @@ class PastRuns:
     `recent`: by id, oldest first. `last_good`: the last run that delivered its records. `metrics`: its metrics.
     """
 
-    def __init__(self, effective: EffectiveSpec) -> None:
+    def __init__(self, facts: TaskFacts, effective: EffectiveSpec, desired: merge.DesiredState) -> None:
         self.effective = effective
+        self.desired = desired
+        self._late_changes = facts.runs.late_changes
         self.recent: dict[str, PastRun] = {}
         self.last_good: RunFact | None = None
         self.metrics: dict[str, float] = {}
@@ -120,12 +131,16 @@ class PastRuns:
         self._streams: dict[str, Baseline] = {}
         self._schemas = SchemaTracker()
         self._milliseconds = MovingAverage()
-        self._seasonal = _has_seasons(effective.spec)
-        self._seen: set[str] = set()
+        self._seasonal = effective.spec.is_periodic and _has_seasons(effective.spec.schedule)
+        self._last_learned = ""
+
+    def is_current(self, facts: TaskFacts, effective: EffectiveSpec) -> bool:
+        """Check whether the task has the same definition, and no run has changed after it could have been learned."""
+        return self.effective is effective and self._late_changes == facts.runs.late_changes
 
     def learn_new_runs(self, facts: TaskFacts, desired: merge.DesiredState) -> None:
         """Learn from the runs that have ended since the last call."""
-        if self._seen == facts.runs.keys():
+        if facts.runs.newest <= self._last_learned:
             return
 
         summary = merge.pick_largest_summary(facts) if self.last_good is None else None
@@ -133,17 +148,15 @@ class PastRuns:
             for sample in summary.samples:
                 self._learn_run(_sample_to_run(sample), sample.errors, None, judge=False)
 
-        self._seen &= facts.runs.keys()
         kinds = {request.run: "targets" if request.targets else request.kind for request in desired.requests}
-        names = sorted(facts.runs.keys() - self._seen)
-        self._seen.update(names[:-MAX_TRAINING_RUNS])
+        names = takewhile(lambda name: name > self._last_learned, reversed(facts.runs))
 
         # Oldest first; the newest run has the age 0.
-        for age, name in reversed(list(enumerate(reversed(names[-MAX_TRAINING_RUNS:])))):
+        for age, name in reversed(list(enumerate(islice(names, MAX_TRAINING_RUNS)))):
             fact = merge.pick_run_fact(facts.runs[name].facts)
             if fact is None or fact.state not in merge.TERMINAL or is_run_pruned(facts.summaries, name):
                 continue
-            self._seen.add(name)
+            self._last_learned = name
             anomalies = self._learn_run(
                 fact, _count_failed_attempts(facts.runs[name]), kinds.get(name), judge=age < MAX_RECENT_RUNS
             )
@@ -151,7 +164,7 @@ class PastRuns:
             # If the user has marked an unusual run as normal, its values replace its anomalies.
             accepted = self._iter_measurements(fact) if anomalies and name in desired.normal else ()
             normal = {(metric, stream): value for metric, stream, _, value in accepted}
-            self.recent[name] = PastRun(fact, [] if normal else anomalies, normal)
+            self.recent[name] = PastRun(encode_fact(fact), fact.state, [] if normal else anomalies, normal)
             if len(self.recent) > MAX_RECENT_RUNS:
                 del self.recent[next(iter(self.recent))]
 
@@ -241,12 +254,25 @@ class PastRuns:
         return None if ms is None else ForecastRange(ms.low / 1000, ms.expected / 1000, ms.high / 1000)
 
 
-def _has_seasons(spec: TaskSpec) -> bool:
-    """Check whether the task runs at most once a minute and at least once a week."""
-    if spec.schedule is None or not spec.is_periodic:
-        return False
-    first = find_next_instant(spec.schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))
-    return dt.timedelta(minutes=1) <= find_next_instant(spec.schedule, "UTC", first) - first <= dt.timedelta(days=7)
+def find_past_runs(facts: TaskFacts, effective: EffectiveSpec, desired: merge.DesiredState) -> PastRuns:
+    """Return what an earlier reader has learned about the task, or else a new object. Call its `learn_new_runs`."""
+    known = facts.forecast
+    if isinstance(known, PastRuns) and (known.effective.raw, known.desired) == (effective.raw, desired):
+        known.effective = effective  # each reader decodes its own
+        if known.is_current(facts, effective):
+            return known
+
+    past_runs = PastRuns(facts, effective, desired)
+    if len(facts.runs) >= MIN_SHARED_RUNS:
+        facts.forecast = past_runs
+    return past_runs
+
+
+@lru_cache(maxsize=1024)
+def _has_seasons(schedule: str) -> bool:
+    """Check whether a periodic schedule is due at most once a minute and at least once a week."""
+    first = find_next_instant(schedule, "UTC", dt.datetime(2001, 1, 1, tzinfo=dt.UTC))
+    return dt.timedelta(minutes=1) <= find_next_instant(schedule, "UTC", first) - first <= dt.timedelta(days=7)
 
 
 def _report_new_fields(fact: RunFact) -> Iterator[Anomaly]:

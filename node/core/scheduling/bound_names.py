@@ -3,8 +3,6 @@
 Failed runs and earlier generations count too. Otherwise a full refresh would let a new column pass unasked.
 """
 
-from collections.abc import Iterator
-
 from node.core.scheduling.task import LiveTask
 from state import merge
 from state.entries import RunFacts, TaskFacts
@@ -24,19 +22,19 @@ def merge_task_names(task: TaskFacts, *, without: str = "") -> BoundNames:
 
     Only the last run tells which tables are held back. A table may be gone since, and its name may return.
     """
-    merged = BoundNames()
-    for names in _iter_names(task, without):
-        held_columns = {stream: columns for stream, columns in merged.held_back.items() if columns}
-        merged = BoundNames(merged.columns, merged.bound, held_columns).add(names)
-    return merged
+    pruned = BoundNames()
+    for summary in task.summaries:
+        pruned = _add_later_names(pruned, summary.names)
+    return merge.fold_runs(task, _add_run_names, pruned, without=without)
 
 
-def _iter_names(task: TaskFacts, without: str) -> Iterator[BoundNames | None]:
-    yield from (summary.names for summary in task.summaries)
-    for name, run in sorted(task.runs.items()):
-        fact = merge.pick_run_fact(run.facts)
-        if not without or without not in (name, fact and fact.origin):
-            yield merge_run_names(run)
+def _add_run_names(merged: BoundNames, _name: str, run: RunFacts) -> BoundNames:
+    return _add_later_names(merged, merge_run_names(run))
+
+
+def _add_later_names(merged: BoundNames, names: BoundNames | None) -> BoundNames:
+    held_columns = {stream: columns for stream, columns in merged.held_back.items() if columns}
+    return BoundNames(merged.columns, merged.bound, held_columns).add(names)
 
 
 def collect_bound_names(task: LiveTask, *, without: str = "") -> BoundNames:

@@ -102,7 +102,7 @@ def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str, streams: C
     has replaced.
     """
     roots = {}
-    for name, other in facts.runs.items():
+    for name, other in facts.runs.list_unsettled():
         fact = merge.pick_run_fact(other.facts)
         roots[name] = fact.origin if fact and fact.origin else name
 

@@ -8,6 +8,8 @@ A run that `after` has started records the upstream runs that it follows, so no 
 its start is compared with the end of the upstream runs. Retries and replays complete an earlier run, and do not count.
 """
 
+from collections.abc import Iterator
+
 import msgspec
 
 from node.spec.schedule import format_instant_after, format_run_instant
@@ -61,12 +63,15 @@ def find_creation_revision(facts: TaskFacts) -> int:
     return max((fact.revision for fact in facts.commands if fact.kind == "undelete" and not fact.arguments), default=0)
 
 
-def list_current_runs(submission: SubmissionFacts, facts: TaskFacts) -> list[tuple[str, RunFact | None]]:
-    """List the runs of a named task since it was last created, the newest first. A bulk outcome has no fact."""
+def iter_current_runs(submission: SubmissionFacts, facts: TaskFacts) -> Iterator[tuple[str, RunFact | None]]:
+    """Yield the runs of a named task since it was last created, the newest first. A bulk outcome has no fact."""
     created = find_creation_revision(facts)
-    known = ((name, merge.pick_run_fact(facts.runs[name].facts)) for name in sorted(facts.runs, reverse=True))
-    runs: list[tuple[str, RunFact | None]] = [(name, fact) for name, fact in known if fact and fact.revision >= created]
-    return [*runs, (FIRST_RUN, None)] if submission.done and not created else runs
+    for name in reversed(facts.runs):
+        fact = merge.find_run_fact(facts, name)
+        if fact and fact.revision >= created:
+            yield name, fact
+    if submission.done and not created:
+        yield FIRST_RUN, None
 
 
 def list_awaited_tasks(
@@ -75,10 +80,14 @@ def list_awaited_tasks(
     """List the upstream tasks that have not succeeded since the last run began."""
     # Retries, replays and runs of some targets do not count as the last run.
     repeats = {request.run for request in desired.requests if request.kind != "run" or request.targets}
-    if not (runs := list_current_runs(submission, facts)):
+    if next(iter_current_runs(submission, facts), None) is None:
         return [task for task in upstream.tasks if not task.run]
 
-    last = next((fact for name, fact in runs if name not in repeats), runs[-1][1])
+    last = None  # if all runs are repeats, the oldest counts
+    for name, fact in iter_current_runs(submission, facts):
+        last = fact
+        if name not in repeats:
+            break
     followed, began_ms = (last.upstream, last.started_ms) if last else ({}, submission.created_ms)
     awaited = []
     for task in upstream.tasks:
@@ -110,7 +119,7 @@ def find_triggered_run(
         return None
     ms = max(task.finished_ms for task in upstream.tasks)
     instant = format_run_instant(ms)
-    last = max(facts.runs, default="")
+    last = facts.runs.newest
     if f"{instant}{_TRIGGERED}{ms}" <= last:  # run ids must sort by age
         instant = format_instant_after(last) or instant
     return RunRequest(f"{instant}{_TRIGGERED}{ms}", 0, max(ms, submission.created_ms, desired.updated_ms), "schedule")

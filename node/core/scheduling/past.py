@@ -1,6 +1,7 @@
 """Summarises the earlier runs of a task for an executor, which compares them with the sinks."""
 
 import hashlib
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -8,7 +9,7 @@ from node.core.protocol.jobs import TaskPast
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.task import LiveTask
 from state import merge
-from state.entries import SubmissionFacts
+from state.entries import RunFacts, SubmissionFacts
 from state.facts import FIRST_RUN
 
 
@@ -22,32 +23,55 @@ def hash_request(mesh_id: str, key: str) -> str:
     return hashlib.blake2b(f"{mesh_id}|{key}".encode(), digest_size=8).hexdigest()
 
 
+class _SinkRuns(NamedTuple):
+    """Ended runs, by the ids under which the sinks know them.
+
+    `published`: the last published one. `with_records`: the last of those that has records. `attempted`: the later ones
+    that may have been published in a sink, even if the mesh never heard of that.
+    """
+
+    published: str = ""
+    with_records: str = ""
+    attempted: frozenset[str] = frozenset()
+
+
+def _add_sink_run(earlier: _SinkRuns, name: str, run: RunFacts, generation: int) -> _SinkRuns:
+    fact = merge.pick_run_fact(run.facts)
+    if fact is None or fact.generation != generation or fact.state not in merge.TERMINAL:
+        return earlier
+
+    sink_run = fact.origin or name
+    if fact.published:
+        with_records = max(earlier.with_records, sink_run) if fact.totals.written > 0 else earlier.with_records
+        later = frozenset(other for other in earlier.attempted if other > sink_run)
+        return _SinkRuns(max(earlier.published, sink_run), with_records, later)
+    if fact.totals.written or fact.shards.get("succeeded"):
+        return earlier._replace(attempted=earlier.attempted | {sink_run})
+    return earlier
+
+
 def summarize_earlier_runs(task: LiveTask, run: LiveRun, mesh_id: str) -> TaskPast:
     """Describe the runs before `run`, in its generation, by the ids under which the sinks know them."""
     # A retry continues under the id of the run that it retries, which is its `origin`.
     own = run.origin or run.name
-    published = {
-        old.published: True  # run -> whether it has records
+    pruned = {  # run -> whether it has records
+        old.published: True
         for summary in task.facts.summaries
         for old in summary.collected
         if old.generation == run.generation
     }
     if run.generation == 0 and task.has_bulk_outcome(FIRST_RUN):
-        published[FIRST_RUN] = False  # only full runs end in bulk, and their records are not checked
-    attempted = set()
-    for name, facts in task.facts.runs.items():
-        fact = merge.pick_run_fact(facts.facts)
-        if fact is None or fact.generation != run.generation or fact.state not in merge.TERMINAL:
-            continue
-        if fact.published:
-            published[fact.origin or name] = fact.totals.written > 0
-        # A run that has got this far may have been published in a sink, even if the mesh never heard of that.
-        if fact.published or fact.totals.written or fact.shards.get("succeeded"):
-            attempted.add(fact.origin or name)
+        pruned[FIRST_RUN] = False  # only full runs end in bulk, and their records are not checked
+    pruned.pop(own, None)
 
-    published.pop(own, None)
-    last_run = max(published, default="")
-    with_records = max((name for name, has_records in published.items() if has_records), default="")
+    kept = merge.fold_runs(task.facts, _add_sink_run, _SinkRuns(), run.generation, without=own)
+    last_run = max([kept.published, *pruned])
+    with_records = max([kept.with_records, *(name for name, has_records in pruned.items() if has_records)])
+    attempted = kept.attempted
+    if run.origin:  # the earlier attempts of this run are not its past, but the sinks may have them
+        with_own = merge.fold_runs(task.facts, _add_sink_run, _SinkRuns(), run.generation)
+        attempted |= {own} & {with_own.published, *with_own.attempted}
+
     return replace(
         build_initial_past(task.submission, mesh_id, task.desired.adopted_ms),
         last_run=last_run,
@@ -69,7 +93,7 @@ def is_refresh_pending(task: LiveTask, generation: int) -> bool:
 
 def is_starting_over(task: LiveTask, generation: int) -> bool:
     """Tell whether the next run to be published replaces all that the task has published before this generation."""
-    return generation > 0 and not any(run.published for run in merge.list_carried_state(task.facts, generation))
+    return generation > 0 and not merge.find_last_published_run(task.facts, generation)
 
 
 def is_sink_accepted(task: LiveTask, run: LiveRun) -> bool:

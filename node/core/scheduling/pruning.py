@@ -3,7 +3,7 @@
 import functools
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from node.core.scheduling.bound_names import merge_task_names
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import LiveTask
 from state import coverage, merge
-from state.entries import TaskFacts
+from state.entries import RunFacts, RunHistory, TaskFacts
 from state.envelope import Writer
 from state.facts import CarriedState, Fact, PrunedRunsSummary, make_fact_key, merge_fields, split_into_fragments
 from state.summaries import is_run_pruned, is_scheduled_run
@@ -28,35 +28,37 @@ Ordered = TypeVar("Ordered", int, str)
 def find_surplus_runs(task: LiveTask, keep: int) -> list[str]:
     """Return the runs before the last `keep`, but only once a quarter more pile up: each summary is written in full."""
     runs = task.facts.runs
-    shards = 0
-    names = sorted(runs, reverse=True)
-    for count, name in enumerate(names[:keep]):
-        shards += len(runs[name].ended)
-        if shards > MAX_KEPT_SHARDS:
-            keep = max(1, count)
-            break
-    return _filter_removable_runs(task, names[keep:]) if len(names) > keep + keep // 4 else []
+    if merge.fold_runs(task.facts, _add_shard_count, 0) > MAX_KEPT_SHARDS:
+        totals = accumulate(map(runs.count_ended_shards, reversed(runs)))
+        keep = min(keep, max(1, sum(shards <= MAX_KEPT_SHARDS for shards in totals)))
+    return _filter_removable_runs(task, list(runs)[: len(runs) - keep]) if len(runs) > keep + keep // 4 else []
+
+
+def _add_shard_count(count: int, _name: str, run: RunFacts) -> int:
+    return count + len(run.ended)
 
 
 def find_expired_runs(task: LiveTask, ms: int) -> list[str]:
-    return _filter_removable_runs(
-        task, takewhile(lambda name: _get_finished_ms(task, name) < ms, sorted(task.facts.runs))
-    )
+    return _filter_removable_runs(task, takewhile(lambda name: _get_finished_ms(task, name) < ms, task.facts.runs))
 
 
 def _get_finished_ms(task: LiveTask, name: str) -> int:
-    return max((fact.finished_ms or fact.started_ms for fact in task.facts.runs[name].facts.values()), default=0)
+    return max(
+        (fact.finished_ms or fact.started_ms for fact in task.facts.runs.read_run_facts(name).values()), default=0
+    )
 
 
 def _filter_removable_runs(task: LiveTask, names: Iterable[str]) -> list[str]:
     """Return the oldest of these runs, up to the first that is still needed."""
     old = set(names) - set(find_late_unfinished_runs(task.facts))
+    if not old:
+        return []
 
     # Keep what waiting retries continue from, and the last run over the source.
     needed = {request.origin for request in task.desired.requests if not task.has_run_ended(request.run)}
     needed.add(max(task.facts.runs.keys() - task.replay_runs, default=""))
-    for name, run in sorted(task.facts.runs.items(), reverse=True):
-        if (fact := merge.pick_run_fact(run.facts)) is None:
+    for name in reversed(task.facts.runs):
+        if (fact := merge.find_run_fact(task.facts, name)) is None:
             continue
         ended = fact.state in merge.TERMINAL or task.has_bulk_outcome(name)
         if not ended or fact.generation > task.effective.generation:
@@ -70,7 +72,7 @@ def _filter_removable_runs(task: LiveTask, names: Iterable[str]) -> list[str]:
 def find_late_unfinished_runs(task: TaskFacts) -> list[str]:
     """Return the pruned runs that became known late, and whose end may still arrive."""
     late = []
-    for name, run in sorted(task.runs.items()):
+    for name, run in task.runs.list_unsettled():
         fact = merge.pick_run_fact(run.facts)
         if fact and fact.state == "running" and is_run_pruned(task.summaries, name):
             late.append(name)
@@ -81,7 +83,7 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
     """Return the facts that replace these runs and all earlier summaries."""
     task_facts = live_task.facts
     before = live_task.facts.summaries
-    old = TaskFacts(summaries=before, runs={name: task_facts.runs[name] for name in names})
+    old = TaskFacts(summaries=before, runs=RunHistory({name: task_facts.runs[name] for name in names}))
     writers = (dict.fromkeys(map(str, run.writers), name) for name, run in old.runs.items())
     through = _merge_by_max([*(earlier.through for earlier in before), *writers])
     replaces = _merge_by_max({**earlier.replaces, earlier.writer: earlier.number} for earlier in before)

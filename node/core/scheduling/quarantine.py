@@ -23,8 +23,7 @@ MAX_CRASHES = 3
 
 def get_inherited_crashes(task: LiveTask) -> int:
     """Return the crash count with which a new run starts."""
-    runs = task.facts.runs
-    last = merge.pick_run_fact(runs[max(runs)].facts) if runs else None
+    last = merge.find_run_fact(task.facts, task.facts.runs.newest)
     return last.crashes if last is not None and last.state == "failed" else 0
 
 

@@ -14,10 +14,9 @@ from node.core.protocol.jobs import SNAPSHOT_LOST
 from node.core.scheduling.run import LiveRun
 from state import merge
 from state.entries import RunFacts, TaskFacts
+from state.facts import RESTARTED
 from state.merge import RunRequest
 
-RESTARTED = "restarted"
-"""The error code of a run that has a successor."""
 MAX_RESTARTS = 3
 """How often a run starts again before it fails."""
 _INFIX = "-again"
@@ -50,7 +49,7 @@ def should_restart_run(run: LiveRun) -> bool:
 
 def find_successor(facts: TaskFacts, run: str) -> str:
     """Return the id of the run that takes the place of this one; "" if there is none."""
-    fact = merge.pick_run_fact(facts.runs[run].facts) if run in facts.runs else None
+    fact = merge.find_run_fact(facts, run)
     if fact is None or fact.error_code != RESTARTED:
         return ""
     first, restarts = _split_run_id(run)
@@ -59,7 +58,7 @@ def find_successor(facts: TaskFacts, run: str) -> str:
 
 def list_restart_requests(facts: TaskFacts, requested: Sequence[RunRequest]) -> Iterator[RunRequest]:
     """Yield a request for each successor. `requested`: what users have asked for."""
-    for name, run in facts.runs.items():
+    for name, run in facts.runs.list_unsettled():
         if successor := find_successor(facts, name):
             first = _split_run_id(name)[0]
             scheduled = RunRequest(first, 0, next(iter(run.facts.values())).scheduled_ms, "schedule")

@@ -39,7 +39,7 @@ from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
-from node.core.scheduling.restarts import RESTARTED, should_restart_run
+from node.core.scheduling.restarts import should_restart_run
 from node.core.scheduling.retries import FailedAttempt
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor
@@ -597,7 +597,7 @@ class ResultRecorder:
 
         fact = run.to_fact(state, finished_ms=self.scheduler.wall_ms, error=error)
         if restarts:
-            fact = msgspec.structs.replace(fact, error=f"started again, because {error}", error_code=RESTARTED)
+            fact = msgspec.structs.replace(fact, error=f"started again, because {error}", error_code=model.RESTARTED)
         self.scheduler.queue_run_fact(task, "r", run.name, fact)
 
         task.run = None

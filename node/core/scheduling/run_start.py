@@ -1,7 +1,7 @@
 """What a new run starts from: the cursor, the gaps, or the run that it retries. Also makes the jobs for its shards."""
 
 import functools
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from msgspec import json, structs
@@ -42,6 +42,7 @@ from state.coverage import find_gaps
 from state.entries import RunFacts
 from state.facts import (
     BoundNames,
+    CarriedState,
     Fields,
     FinishedLoad,
     PlannedShard,
@@ -83,9 +84,8 @@ def create_run(
     spec = definition.spec
     replay = request.kind == "letters"
     solo = not (replay or spec.mode == "range" or sharded or spec.targets)
-    earlier_facts = (fact for past in task.facts.runs.values() for fact in past.facts.values())
     # The load time must increase with each run, even if the clock of an earlier steward was ahead.
-    load_ms = max([now_ms, *(fact.load_ms + 1 for fact in earlier_facts)])
+    load_ms = max(now_ms, task.facts.runs.last_load_ms + 1)
     min_records = 0 if replay else spec.expect.records or 0
     upstream = task.upstream.runs if task.upstream and is_triggered_run(request.run) else {}
 
@@ -165,10 +165,14 @@ def _is_first_run(task: LiveTask, run: LiveRun) -> bool:
 
 def _has_published_records(task: LiveTask) -> bool:
     bulk_outcome = task.submission.find_outcome(task.id.task_index)  # the outcome of a small first run
-    run_facts = (merge.pick_run_fact(run.facts) for run in task.facts.runs.values())
-    published = any(fact is not None and fact.published and fact.totals.written for fact in run_facts)
+    published = bool(merge.find_last_run(task.facts, _has_records))
     published |= any(summary.totals.written for summary in task.facts.summaries)
     return published or (bulk_outcome is not None and bulk_outcome.group.written > 0)
+
+
+def _has_records(_name: str, run: RunFacts) -> bool:
+    fact = merge.pick_run_fact(run.facts)
+    return fact is not None and fact.published and fact.totals.written != 0
 
 
 def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) -> None:
@@ -248,8 +252,8 @@ def _find_unfinished_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun
     if spec.mode != "incremental" or not (may_not_read_again or scheduler.writes_log(spec.sink)):
         return ""
 
-    last = max((name for name in task.facts.runs.keys() - task.replay_runs if name < run.name), default="")
-    fact = merge.pick_run_fact(task.facts.runs[last].facts) if last else None
+    last = next((name for name in task.iter_load_names() if name < run.name), "")
+    fact = merge.find_run_fact(task.facts, last)
     if fact is None or not _is_load_unfinished(task, fact, run.generation):
         return ""
     if not (run.solo or _has_plan_for_one_stream(task.facts.runs[last]) or _can_continue_streams(task, run, last)):
@@ -300,7 +304,7 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
     That is the case if a later run has collected what the failed run was to collect, or if the task was replaced.
     """
     name = run.request.origin
-    facts = {run_id: fact for run_id, other in task.facts.runs.items() if (fact := merge.pick_run_fact(other.facts))}
+    facts = {run_id: fact for run_id in task.facts.runs if (fact := merge.find_run_fact(task.facts, run_id))}
     if (failed := facts.get(name)) is None:
         return is_run_pruned(task.facts.summaries, name)
     if failed.revision < task.desired.cursor_revision:  # the user has set the cursor since
@@ -378,8 +382,20 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
 def find_cursor(task: LiveTask, generation: int) -> object:
     """Return the highest cursor that a run of this generation has left; without a field, the last one."""
     given = task.desired.cursor if generation == task.desired.generation else None
-    runs = merge.list_carried_state(task.facts, generation, task.desired.cursor_revision)
-    return task.pick_cursor([given, *(run.cursor for run in runs)])
+    step = _pick_last_cursor if task.effective.spec.incremental is None else _pick_highest_cursor
+    cursor: object = merge.fold_carried_state(task.facts, step, None, generation, task.desired.cursor_revision)
+    return task.pick_cursor([given, cursor])
+
+
+def _pick_last_cursor(cursor: object, states: Sequence[CarriedState]) -> object:
+    return next((state.cursor for state in reversed(states) if state.cursor is not None), cursor)
+
+
+def _pick_highest_cursor(cursor: object, states: Sequence[CarriedState]) -> object:
+    for state in states:
+        if state.cursor is not None:
+            cursor = state.cursor if cursor is None else ordering.pick_higher(cursor, state.cursor)
+    return cursor
 
 
 def list_covered_range_parts(task: LiveTask, generation: int) -> list[tuple[object, object]]:
@@ -612,7 +628,7 @@ def iter_positions(task: LiveTask) -> Iterator[tuple[str, Any]]:
     """Yield the ids and positions of the runs of a task that has a single shard, the newest first."""
     if task.run is not None and "0" in task.run.shards:
         yield task.run.name, task.run.shards["0"].position
-    for name in sorted(task.facts.runs.keys() - task.replay_runs, reverse=True):
+    for name in task.iter_load_names():
         run = task.facts.runs[name]
         if run.plans:  # the source has several shards
             return
@@ -667,19 +683,34 @@ def _find_replaced_positions(task: LiveTask, run: LiveRun) -> dict[str, Any] | N
     runs = task.facts.runs
     # The last generation that the user has begun by starting the task over. Runs before it do not count.
     reset = task.desired.reset_generation
-    for name in sorted(runs.keys() - task.replay_runs, reverse=True):
-        fact = merge.pick_run_fact(runs[name].facts)
-        if fact is not None and fact.published:
-            if fact.generation < reset:
-                return None
-            # A retry completes the shards of its `origin`.
-            ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
-            return {key: shard.position for key, shard in ended.items()}
+    name = merge.find_last_run(task.facts, _is_published_load, frozenset(task.replay_runs))
+    if (fact := merge.find_run_fact(task.facts, name)) is not None:
+        if fact.generation < reset:
+            return None
+        # A retry completes the shards of its `origin`.
+        ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
+        return {key: shard.position for key, shard in ended.items()}
 
     # A run that was published and then pruned has left no positions.
     has_pruned_run = any(summary.states.get(state) for summary in task.facts.summaries for state in GOOD_STATES)
     follows_reset = reset > 0 and reset == run.generation
     return {} if has_pruned_run and not follows_reset else None
+
+
+def _is_published_load(name: str, run: RunFacts, replays: frozenset[str]) -> bool:
+    fact = merge.pick_run_fact(run.facts)
+    return fact is not None and fact.published and name not in replays
+
+
+def _add_publishers(
+    publishers: dict[str, str], name: str, run: RunFacts, reset: int, replays: frozenset[str]
+) -> dict[str, str]:
+    """Extend the map from the key of each publishing shard to the last run in which that shard has succeeded."""
+    fact = merge.pick_run_fact(run.facts)
+    if fact is None or fact.generation < reset or name in replays:
+        return publishers
+    succeeded = (key for key, shard in run.ended.items() if shard.state == "succeeded")
+    return publishers | {key: name for key in succeeded if key == make_publish_key(split_shard_key(key)[0])}
 
 
 def _find_stream_positions(task: LiveTask) -> dict[str, Any]:
@@ -690,10 +721,10 @@ def _find_stream_positions(task: LiveTask) -> dict[str, Any]:
     runs = task.facts.runs
     reset = task.desired.reset_generation
     positions: dict[str, Any] = {}
-    for name in sorted(runs.keys() - task.replay_runs, reverse=True):
+    publishers: dict[str, str] = merge.fold_runs(task.facts, _add_publishers, {}, reset, frozenset(task.replay_runs))
+    for name in sorted(set(publishers.values()), reverse=True):
         fact = merge.pick_run_fact(runs[name].facts)
-        if fact is None or fact.generation < reset:
-            continue
+        assert fact is not None
         ended = (runs[fact.origin].ended if fact.origin in runs else {}) | runs[name].ended
         published = {key for key, shard in ended.items() if shard.state == "succeeded" and key not in positions}
         for key, shard in ended.items():

@@ -2,6 +2,7 @@
 
 import heapq
 import random
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, count
 from types import MappingProxyType
@@ -25,7 +26,7 @@ from state.replication.lag import CatchUpTracker
 from state.replication.replicator import Replicator
 
 KEEP_RUNS = 200
-"""Runs that are kept per task. Each takes about 4 KB of memory, and adds a little to the cost of every later run."""
+"""Runs that are kept per task. Each takes about 1 kB of memory once it is packed."""
 MAX_DECODED_SUBMISSIONS = 64
 """Waiting submissions whose specs stay decoded. That saves a microsecond for each task, but doubles its memory."""
 MAX_SINGLE_NOTICES = 16
@@ -122,6 +123,8 @@ class SchedulerState:
         """Tasks whose rate must be divided among the shards again."""
         self._facts: dict[int, list[tuple[str | None, str, Fact]]] = {}
         self._timers: list[tuple[float, int, TaskKey]] = []
+        self.woken: deque[LiveTask] = deque()
+        """The tasks that wait for the steward to look at them, in their order."""
         self.next_serial = count(1).__next__
         """Returns a number that this writer has not used yet. It makes the key of an immutable fact unique."""
 
@@ -252,8 +255,8 @@ class SchedulerState:
             task.wake_at = wake_at
             heapq.heappush(self._timers, (wake_at, self.next_serial(), task.id))
 
-    def pop_due_tasks(self) -> list[LiveTask]:
-        """Return the tasks whose wakeup time has come."""
+    def wake_due_tasks(self) -> None:
+        """Add the tasks whose wakeup time has come to `woken`: by priority, and those with a deadline first."""
         due_tasks = []
         while self._timers and self._timers[0][0] <= self.now:
             due_at, _, key = heapq.heappop(self._timers)
@@ -261,7 +264,16 @@ class SchedulerState:
             if task is not None and task.wake_at <= due_at:
                 task.wake_at = 0.0
                 due_tasks.append(task)
-        return due_tasks
+
+        due_tasks.sort(key=lambda task: (-task.priority, task.effective.spec.expect.deadline is None))
+        for task in due_tasks:
+            self.wake_task(task, since_ms=self.wall_ms)
+
+    def wake_task(self, task: LiveTask, *, since_ms: int) -> None:
+        """Add the task to `woken`, unless it waits there. `since_ms`: see `LiveTask.queue_due_runs`."""
+        if not task.woken_ms:
+            task.woken_ms = since_ms
+            self.woken.append(task)
 
     def emit_notice(self, task: LiveTask, state: str, *, fault: Fault | None = None, **data: object) -> None:
         """Report a task's new state as an event. `fault`: of the error in `data`; the event names its host."""

@@ -26,7 +26,7 @@ from node.core.scheduling.run_start import (
 )
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
-from node.core.scheduling.task import LiveTask, TaskKey
+from node.core.scheduling.task import MISSED_AFTER_MS, LiveTask, TaskKey
 from node.spec.companions import is_companion
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec, can_queue_in_bulk, decode_spec, derive_templates
@@ -54,6 +54,10 @@ answer nothing for seconds, and lose its slots as a result.
 """
 LIVE_TASK_COST = 20
 """A submission or a live task costs about as much as this many bulk tasks."""
+MAX_WOKEN_PER_TICK = 25
+"""Woken tasks that are advanced in one tick: about 10 ms if each starts a run. Thousands may share one schedule."""
+RUNS_PER_WOKEN_TASK = 10
+"""Reading so many kept runs for the first time costs about as much as one woken task."""
 TENANT_WAKEUP_STEP = 0.0002
 """Seconds between the live tasks that learn of their tenant's pause or resume. All at once could block the node."""
 
@@ -96,6 +100,9 @@ class Steward:
         self._unadopted: dict[int, list[str]] = {}
         """New slot -> its submissions that a later tick takes up, the next one last."""
         self._adopt_budget = MAX_ADOPTED_PER_TICK
+        self._wake_budget = MAX_WOKEN_PER_TICK
+        self._ticked_ms = 0
+        self._resumed_ms = 0
 
         self._recheck_all = False
         self._recheck_at = 0.0
@@ -245,8 +252,11 @@ class Steward:
             self.leasing.flows.update_index()
             self.leasing.serve_starved_flows()
 
-        for task in scheduler.pop_due_tasks():
-            self._advance_task(task)
+        self._resumed_ms = self._find_resume_time()
+        self._ticked_ms = scheduler.wall_ms
+        self._wake_budget = MAX_WOKEN_PER_TICK
+        scheduler.wake_due_tasks()
+        self._advance_woken_tasks()
 
         if 0.0 < self._recheck_at <= scheduler.now:
             self._recheck_at = 0.0
@@ -257,6 +267,26 @@ class Steward:
             self.handovers.offer_to_preferred()
         if scheduler.closing_slots:
             self.handovers.offer_closed_slots()
+
+    def _find_resume_time(self) -> int:
+        """Return when the last long gap between two ticks ended. A suspend or a jump of the clock does miss runs."""
+        wall_ms = self.scheduler.wall_ms
+        return wall_ms if wall_ms - self._ticked_ms > MISSED_AFTER_MS else self._resumed_ms
+
+    def _advance_woken_tasks(self) -> None:
+        """Advance the next woken tasks, as far as the allowance of this tick goes."""
+        scheduler = self.scheduler
+        while scheduler.woken and self._wake_budget > 0:
+            task = scheduler.woken.popleft()
+            if not task.woken_ms or scheduler.tasks.get(task.id) is not task:  # it was advanced or released meanwhile
+                continue
+
+            runs = task.facts.runs
+            was_unread = not runs.folds
+            self._advance_task(task)
+            self._wake_budget -= 1
+            if was_unread and runs.folds:
+                self._wake_budget -= len(runs) // RUNS_PER_WOKEN_TASK
 
     def flush(self) -> list[Effect]:
         """Deal with what has changed, lease what can be leased, and write what must be recorded."""
@@ -469,6 +499,10 @@ class Steward:
         desired = self.scheduler.compute_desired_state(submission.tenant, submission.list_commands(index))
         if (task := self.scheduler.tasks.get(key)) is None:
             task = self._create_live_task(key, submission, desired)
+            if slot in self._unadopted and task.scheduled:  # after a restart or a takeover, all may be due
+                self.scheduler.wake_task(task, since_ms=self._adopted_ms[slot])
+                self._advance_woken_tasks()
+                return
         elif task.desired != desired or submission.conflicting_submits:
             before = task.priority
             task.desired = desired
@@ -511,13 +545,15 @@ class Steward:
         if task.id not in self.scheduler.tasks:
             return
         self.scheduler.backlog.report_change(task)
+        waited_since_ms = max(task.woken_ms or self.scheduler.wall_ms, self._find_resume_time())
+        task.woken_ms = 0
 
         self._register_task(task)
         run = task.run
         if run is not None and not (self._drop_if_ended(task, run) or self._end_run_if_cancelled(task, run)):
             self._restart_run_if_needed(task, run)
         if task.scheduled and not task.desired.paused:
-            task.queue_due_runs(self.scheduler.wall_ms)
+            task.queue_due_runs(self.scheduler.wall_ms, waited_since_ms=waited_since_ms)
         if (request := self.leasing.find_startable_run(task)) is not None:
             self._start_requested_run(task, request)
         self.results.finish_run_if_complete(task)

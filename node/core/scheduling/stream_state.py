@@ -8,7 +8,7 @@ A task with a single stream keeps its cursor in the facts of its runs. Its plans
 key and the mode that its sinks were given.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -20,15 +20,22 @@ from state.facts import StreamState, make_publish_key, split_shard_key
 
 def collect_stream_states(task: TaskFacts, *, without: str = "") -> dict[str, StreamState]:
     """Return the state of every stream that a run has planned, by name. `without`: ignore this run and its retries."""
-    run_states = [state for summary in task.summaries for state in summary.streams]
-    for name, run in task.runs.items():
-        run_states += (state for state in _list_run_states(name, run) if state.attempted != [without])
+    pruned = (state for summary in task.summaries for state in summary.streams)
+    states: dict[str, StreamState] = merge.fold_run_states(
+        task, pruned, _list_run_states, _add_states, {}, without=without
+    )
+    return dict(states)
 
-    states: dict[str, StreamState] = {}
-    for state in sorted(run_states, key=lambda state: (state.plan.generation, state.run)):
+
+def _add_states(earlier: dict[str, StreamState], newer: Sequence[StreamState]) -> dict[str, StreamState]:
+    """Add the states of later runs. Of each stream, only the highest generation counts."""
+    states = dict(earlier) if newer else earlier
+    for state in newer:
         before = states.get(state.plan.name)
-        same_generation = before is not None and before.plan.generation == state.plan.generation
-        states[state.plan.name] = _merge_states(before, state) if before and same_generation else state
+        if before is None or before.plan.generation < state.plan.generation:
+            states[state.plan.name] = state
+        elif before.plan.generation == state.plan.generation:
+            states[state.plan.name] = _merge_states(before, state)
     return states
 
 
@@ -44,10 +51,13 @@ def apply_given_cursors(states: dict[str, StreamState], desired: merge.DesiredSt
 
 def has_separate_streams(task: TaskFacts) -> bool:
     """Check whether the last run that was planned has collected several streams, each into its own place."""
-    plans = (merge.pick_plan(run) for _, run in sorted(task.runs.items(), reverse=True))
-    last = next(filter(None, plans), None)
+    last = merge.pick_plan(task.runs[name]) if (name := merge.find_last_run(task, _has_plan)) else None
     streams = last.streams if last else [state.plan for summary in task.summaries for state in summary.streams]
     return any(stream.name for stream in streams)
+
+
+def _has_plan(_name: str, run: RunFacts) -> bool:
+    return bool(run.plans)
 
 
 def _list_run_states(name: str, run: RunFacts) -> Iterator[StreamState]:

@@ -4,6 +4,7 @@ import datetime as dt
 import functools
 import heapq
 import math
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from collect_node.plugin import ordering
 from collect_node.schema.spec import NO_SOURCE, Limits, TaskSpec
 from gossip.identity import NodeId
-from node.core.forecast.past_runs import PastRuns
+from node.core.forecast.past_runs import PastRuns, find_past_runs
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.dependencies import (
     UpstreamState,
@@ -106,6 +107,8 @@ class LiveTask:
     """Runs that this steward has ended, and whose end may not be in the ledger yet."""
     seen_ms: int = 0
     wake_at: float = 0.0
+    woken_ms: int = 0
+    """Since when the task waits in `SchedulerState.woken` for its turn; otherwise 0."""
     upstream: UpstreamState | None = None
     """What the steward has last read about the tasks in `after`; None during a run or a pause."""
     batch_wait: BatchWait | None = None
@@ -169,9 +172,10 @@ class LiveTask:
 
     @property
     def past_runs(self) -> PastRuns:
-        if self._past_runs is None or self._past_runs.effective is not self.effective:
-            self._past_runs = PastRuns(self.effective)
-        self._past_runs.learn_new_runs(self.facts, self.desired)
+        facts = self.facts
+        if self._past_runs is None or not self._past_runs.is_current(facts, self.effective):
+            self._past_runs = find_past_runs(facts, self.effective, self.desired)
+        self._past_runs.learn_new_runs(facts, self.desired)
         return self._past_runs
 
     @property
@@ -179,8 +183,7 @@ class LiveTask:
         """Those of the open run, or else of the last one."""
         if self.run is not None:
             return self.run.host_failures
-        runs = self.facts.runs
-        last = merge.pick_run_fact(runs[max(runs)].facts) if runs else None
+        last = merge.find_run_fact(self.facts, self.facts.runs.newest)
         return last.host_failures if last else ()
 
     def list_shown_host_failures(self, wall_ms: int) -> list[HostFailure]:
@@ -278,6 +281,11 @@ class LiveTask:
         """The runs that replay dead letters."""
         return {request.run for request in self.desired.requests if request.kind == "letters"}
 
+    def iter_load_names(self) -> Iterator[str]:
+        """Yield the ids of the kept runs over the source, newest first."""
+        replays = self.replay_runs
+        return (name for name in reversed(self.facts.runs) if name not in replays)
+
     def find_last_load(self) -> RunFact | None:
         """Return the last run over the source. A replay of dead letters does not make up for what it has missed."""
         return next(self.iter_recent_loads(), None)
@@ -338,8 +346,7 @@ class LiveTask:
 
     def _get_run_state(self, run: str) -> str | None:
         """Return the state of the run in the ledger."""
-        facts = self.facts.runs.get(run)
-        fact = merge.pick_run_fact(facts.facts) if facts is not None else None
+        fact = merge.find_run_fact(self.facts, run)
         return fact.state if fact is not None else None
 
     def mark_run_ended(self, run: str) -> None:
@@ -379,7 +386,7 @@ class LiveTask:
     def _list_begun_runs(self, *, without: set[str]) -> list[RunRequest]:
         """Return a request for each run that the ledger shows as running, except those in `without`."""
         begun = []
-        for name, facts in sorted(self.facts.runs.items()):
+        for name, facts in self.facts.runs.list_unsettled():
             fact = None if name in without else merge.pick_run_fact(facts.facts)
             if fact is not None and fact.state == "running":
                 begun.append(RunRequest(name, 0, fact.scheduled_ms, "schedule"))
@@ -437,7 +444,7 @@ class LiveTask:
         the second after it.
         """
         name = format_run_instant(ms)
-        last = max(self.facts.runs, default="")
+        last = self.facts.runs.newest
         if name > last or name in self.facts.runs:
             return name
         if known := [run for run in self.facts.runs if run.endswith(f"-timed-{name}")]:
@@ -536,7 +543,13 @@ class LiveTask:
 
         # A user's action between an instant and its delayed start must not take the place of that run.
         valid = [ms - delay for ms in since if 0 < ms <= wall_ms + MAX_CLOCK_SKEW_MS]
-        valid += [ms - delay if ms in requested_ms else ms for ms in self._iter_run_times() if ms <= wall_ms]
+        times = self.facts.runs.scheduled_times
+        for position in reversed(range(bisect_right(times, wall_ms))):
+            if times[position] not in requested_ms:
+                valid.append(times[position])
+                break
+            valid.append(times[position] - delay)
+
         # `seen_ms` is the last time that `queue_due_runs` has dealt with. A new steward has none, and consults the
         # summaries of the pruned runs instead.
         if 0 < self.seen_ms <= wall_ms + MAX_CLOCK_SKEW_MS:
@@ -545,8 +558,19 @@ class LiveTask:
             valid += [min(summary.due_ms, wall_ms) - delay for summary in self.facts.summaries]
         return max(valid, default=wall_ms)
 
-    def queue_due_runs(self, wall_ms: int) -> None:
-        """Add the scheduled times that have come to `due_times`, as `catch_up` and `overlap` say."""
+    def queue_due_runs(self, wall_ms: int, *, waited_since_ms: int) -> None:
+        """Add the scheduled times that have come to `due_times`, as `catch_up` and `overlap` say.
+
+        `waited_since_ms`: since when the steward has only been busy with other tasks. That time makes no instant count
+        as missed, so each one is judged as if the steward had come to it at once.
+        """
+        at_ms = max(waited_since_ms, self.submission.created_ms, self.desired.updated_ms)
+        while at_ms < wall_ms:
+            self._queue_runs_due_by(at_ms)
+            at_ms = self.find_next_start_time(at_ms)
+        self._queue_runs_due_by(wall_ms)
+
+    def _queue_runs_due_by(self, wall_ms: int) -> None:
         self.due_times = [ms for ms in self.due_times if self._is_still_due(ms)]
         last = self._find_last_scheduled_time(wall_ms)
         wall_ms -= self.delay_ms
@@ -604,15 +628,12 @@ class LiveTask:
 
     def next_run_ms(self, wall_ms: int) -> int:
         """Return the next start time that has no run yet. A clock that was ahead may have run some too early."""
-        taken = set(self._iter_run_times())
         due_ms = self.find_next_scheduled_time(wall_ms - self.delay_ms)
+        times = self.facts.runs.scheduled_times
+        taken = set(times[bisect_left(times, due_ms) :])
         while due_ms in taken:
             due_ms = self.find_next_scheduled_time(due_ms)
         return due_ms + self.delay_ms
-
-    def _iter_run_times(self) -> Iterator[int]:
-        """Yield the scheduled times that have a run."""
-        return (fact.scheduled_ms for facts in self.facts.runs.values() for fact in facts.facts.values())
 
     def seconds_until_check(self, wall_ms: int) -> float:
         """Return the seconds until the steward must look at the schedule again."""

@@ -24,6 +24,8 @@ from node.services.alerts.settings import WAIT
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
 from node.spec.tenant_grants import UPSTREAM
 from sharding.ids import TaskId, parse_task_id
+from state import merge
+from state.entries import RunFacts
 
 ALERT_TTL = 3600.0
 """Seconds for which an alert fires after the last call."""
@@ -138,9 +140,13 @@ def _is_cause_gone(alert: RaisedAlert, task: LiveTask) -> bool:
         last = task.find_last_load()
         return last is not None and last.state == "succeeded" and last.started_ms > alert.wall_ms
     if alert.end == "acceptance":  # until its run has reported, the steward does not know what that holds back
-        starts = (fact.started_ms for run in task.facts.runs.values() for fact in run.facts.values())
-        return max(starts, default=0) > alert.wall_ms and not collect_bound_names(task).held_back
+        has_run_since = bool(merge.find_last_run(task.facts, _has_started_after, alert.wall_ms))
+        return has_run_since and not collect_bound_names(task).held_back
     return False
+
+
+def _has_started_after(_name: str, run: RunFacts, wall_ms: int) -> bool:
+    return any(fact.started_ms > wall_ms for fact in run.facts.values())
 
 
 def is_table_stopped(alert: RaisedAlert, checkpoint: ChangePosition | None) -> bool | None:

@@ -117,14 +117,14 @@ def _build_symptom(
 def _find_failures(task: LiveTask) -> Iterator[Symptom]:
     """Report the failed targets, and the error of the last run. A run that is streaming again ends that error."""
     runs = list(task.past_runs.recent.values())
-    has_failed = bool(runs) and runs[-1].fact.state == "failed"
+    has_failed = bool(runs) and runs[-1].state == "failed"
     last = runs[-1].fact if has_failed else task.find_last_load()
 
     targets = task.find_target_totals() if task.effective.spec.targets else None
     if targets:
         yield from (_build_symptom(task, "targets", *problem) for problem in _list_target_problems(targets))
         # The last run is the one in which these targets failed, and its error is not that of a step after the load.
-        if last and targets.failed and last.totals.targets is targets and not last.loaded:
+        if last and targets.failed and last.totals.targets == targets and not last.loaded:
             return  # its error changes with the targets that fail, and each change would be another alert
     if not last:
         return
@@ -142,7 +142,8 @@ def _find_failures(task: LiveTask) -> Iterator[Symptom]:
 def _find_unusual_runs(task: LiveTask, *, now_ms: int, linger: float, settled_ms: int) -> Iterator[Symptom]:
     """Report a run that is late, and the anomalies of the recent runs. See `find_symptoms` for the arguments."""
     runs = list(task.past_runs.recent.values())
-    fresh = [run for run in runs if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
+    with_anomalies = (run for run in runs if run.anomalies)
+    fresh = [run for run in with_anomalies if run is runs[-1] or now_ms - run.fact.finished_ms < linger * 1000]
     unusual = {}
     for run in fresh:
         for anomaly in run.anomalies:
@@ -187,7 +188,7 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
 
     Only a scheduled comparison raises alerts. A requested one is reported only if rows differ.
     """
-    runs = [run.fact for run in companion.past_runs.recent.values() if run.fact.state != "cancelled"]
+    runs = [run.fact for run in companion.past_runs.recent.values() if run.state != "cancelled"]
     if not runs or companion.desired.deleted:
         return
 
@@ -256,7 +257,7 @@ def _measure_metric(task: LiveTask, metric: str, now_ms: int) -> float | None:
     if metric == "lag":
         return task.measure_lag(now_ms)
     if metric == "failed_share":
-        states = [run.fact.state for run in task.past_runs.recent.values()][-FAILED_SHARE_RUNS:]
+        states = [run.state for run in task.past_runs.recent.values()][-FAILED_SHARE_RUNS:]
         return states.count("failed") / len(states) if states else None
     return task.past_runs.metrics.get(metric)
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from collect_node.schema.tasks import ProblemItem
 from node.calls import Call, handles
 from node.clock import read_boottime
-from node.core.scheduling.dependencies import BLOCKED, UpstreamState, UpstreamTask, list_current_runs
+from node.core.scheduling.dependencies import BLOCKED, UpstreamState, UpstreamTask, iter_current_runs
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.problems import Refused, build_validation_error
 from node.service import ServiceHost
@@ -205,7 +205,7 @@ class UpstreamReader:
         if reader.effective.spec.sites is not None:
             return UpstreamTask(name, after, AT_SITES)
 
-        for run, fact in list_current_runs(reader.submission, reader.facts):
+        for run, fact in iter_current_runs(reader.submission, reader.facts):
             if fact is None:  # a task that has ended without incident has only an outcome
                 outcome = reader.submission.find_outcome(0)
                 if outcome and outcome.group.state == "succeeded":

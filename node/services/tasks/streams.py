@@ -387,7 +387,7 @@ def _mark_held_back(reader: TaskReader, streams: list[StreamDetail]) -> None:
 def _mark_outdated(reader: TaskReader, streams: list[StreamDetail], registry: Registry) -> None:
     """Mark the streams that an edit has made start over since their last run. A new destination has no copy yet."""
     runs = reader.facts.runs
-    loads = (runs[name] for name in sorted(runs.keys() - reader.live_task.replay_runs, reverse=True))
+    loads = (runs[name] for name in reader.live_task.iter_load_names())
     last = next(filter(merge.pick_plan, loads), None) if reader.desired.revision else None
     if last is None:  # the task was never edited, or no run has a plan
         return
@@ -413,7 +413,7 @@ def _mark_outdated(reader: TaskReader, streams: list[StreamDetail], registry: Re
 def _find_copy_times(reader: TaskReader, names: set[str]) -> dict[str, str]:
     """Return for each stream when the last run that has published it began to read. Replays do not count."""
     times: dict[str, str] = {}
-    for run in sorted(reader.facts.runs.keys() - reader.live_task.replay_runs, reverse=True):
+    for run in reader.live_task.iter_load_names():
         facts = reader.facts.runs[run]
         if len(times) == len(names):
             break
@@ -497,7 +497,8 @@ def _add_history(reader: TaskReader, detail: StreamDetail, runs: list[StreamRun]
 
 def _find_columns(reader: TaskReader, name: str) -> dict[str, str | None]:
     """Return the fields of the source as the latest plan has them, or else as the latest run has sampled them."""
-    for _, facts in sorted(reader.facts.runs.items(), reverse=True):
+    for run in reversed(reader.facts.runs):
+        facts = reader.facts.runs[run]
         if plan := merge.pick_plan(facts):
             text = next((stream.schema for stream in plan.streams if stream.name == name), "")
             # The plan of a stream has its schema as JSON text. Otherwise the schema of the whole plan applies.

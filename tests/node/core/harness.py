@@ -31,6 +31,7 @@ from state.commands import COMMAND_TYPES
 from state.entries import SubmissionFacts
 from state.facts import FIRST_RUN, RunFact
 from state.replication.messages import Append, Resend, Send, WriteSettled
+from state.snapshot import decode_snapshot
 
 WALL_START_MS = 1_700_000_000_000
 
@@ -152,6 +153,18 @@ class CoreHarness:
             self.now = min(end, self.now + pace)
             self.core.tick(self.now, self.wall)
             self.flush()
+
+    def compact(self) -> None:
+        for ledger in self.core.replicator.ledgers.values():
+            ledger.compact()
+
+    def restart(self, *, after: float = 0.0) -> "CoreHarness":
+        """Return the next boot of this node, which has read its snapshots but is not started. `after`: seconds."""
+        self.compact()
+        restarted = CoreHarness(self.name, boot=self.core.boot + 1, now=self.now + after)
+        for ledger in self.core.replicator.ledgers.values():
+            restarted.core.replicator.load_snapshot(decode_snapshot(ledger.encode_snapshot()))
+        return restarted
 
     # ---- users
 
