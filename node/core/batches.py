@@ -6,6 +6,9 @@ of the stewards. The other copies have to agree, because they may have acknowled
 Invariant (I27): if a batch is called finished, all its tasks have ended, as far as their submit or retry was
 acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of a region may
 be missing, so such a request is on a node that has answered. That node reports its tasks as open until they have ended.
+
+A finished batch also writes no more rows, as far as the nodes that have answered run its jobs. A cancelled task ends
+only after its jobs. A deleted task is not counted, and a new steward knows no job, so each node reports its jobs too.
 """
 
 import functools
@@ -122,6 +125,7 @@ class SlotMark(NamedTuple):
 
 
 encode_marks = msgspec.msgpack.Encoder().encode
+_NO_MARKS = encode_marks({})
 _decode_marks = msgspec.msgpack.Decoder(dict[int, SlotMark]).decode
 
 
@@ -130,13 +134,15 @@ class BatchReport(msgspec.Struct):
 
     `tally`: of the slots that it stewards. `has_ended`: in all its copies. `marks`: slot -> `SlotMark` for all its
     copies. They stay encoded, because they may be thousands, and are mostly the same as in the last report.
+    `has_jobs`: the node runs a job of the batch, for any slot.
     """
 
     tenant: str
     name: str
     tally: Tally
     has_ended: bool = True
-    marks: bytes = b""
+    marks: bytes = _NO_MARKS
+    has_jobs: bool = False
 
 
 class BatchHeader(msgspec.Struct, frozen=True):
@@ -186,7 +192,8 @@ def merge_reports(
         tally.add(report.tally)
 
     # If only another copy has open tasks, its steward lacks a request, or that copy lacks an end.
-    is_end_disputed = tally.has_ended and not all(report.has_ended for report in reports)
+    # A job that has outlived its task may still commit.
+    is_end_disputed = tally.has_ended and any(report.has_jobs or not report.has_ended for report in reports)
     marks = tuple(report.marks for report in reports)
     complete = has_enough_answers and not is_end_disputed and _do_copies_agree(marks, exactly=tally.has_ended)
     if complete and not tally.states:

@@ -266,6 +266,8 @@ class TaskReader:
     def _explain_live_run(self) -> tuple[str | None, str]:
         if (run := self.live_run) is None:
             return None, ""
+        if run.cancelled_since is not None and run.phase != "publish":
+            return "being cancelled; its last commit may still be under way", ""
         if (shard := run.find_retried_shard()) is not None:
             where = "" if run.loaded else f"shard {shard.key}: "
             return f"{where}{shard.error} (attempt {shard.attempt})", "retrying"

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
+import msgspec
 from pyroaring import BitMap
 
 from node.core.batches import (
@@ -241,6 +242,11 @@ class BatchIndex:
         recent_ms = scheduler.wall_ms - RATE_WINDOW * 1000
         bulk = submission.present - individual
         states = split_bulk_tasks(self._core, slot, name, submission, bulk)
+        # The steward has yet to stop the jobs of these cancelled tasks, or to write that they have succeeded.
+        groups = scheduler.bulk.get((slot, name), ())
+        unsettled = BitMap().union(*(BitMap(group.leased) | group.collect_unrecorded_indices() for group in groups))
+        states["running"] |= states["cancelled"] & unsettled
+        states["cancelled"] -= unsettled
         for state, indices in states.items():
             tally.add_tasks(state, len(indices))
         tally.add_tasks("pending", submission.count - len(submission.present))  # their specs have yet to arrive
@@ -262,8 +268,7 @@ class BatchIndex:
             tally.created_ms = submission.created_ms
 
         # Without a further fact, a lease can end, and the steward takes up a submission once it is on its disk.
-        has_leases = any(group.leased for group in scheduler.bulk.get((slot, name), ()))
-        if has_leases or (slot, name) in scheduler.unsaved:
+        if unsettled or (slot, name) in scheduler.unsaved:
             self._mark_changed(slot, name, ())
         return _CountedSubmission((submission.tenant, submission.batch), tally, tasks)
 
@@ -347,8 +352,11 @@ class BatchIndex:
         """Add a report to `into` for each batch that is known here. `before_ms`: leave out later submissions."""
         copies = self._core.copies
         unsafe = set(copies.list_unsafe_slots() if copies.draining or copies.stopping else ())
+        with_jobs = self._core.executor.collect_batches(before_ms)
         for key in keys:
             if key not in self._tallies:
+                if key in with_jobs:
+                    into.append(BatchReport(*key, Tally(), has_jobs=True))
                 continue
             slots = self._select_slots(key, unsafe)
             is_whole = before_ms is None or all(tally.newest_ms <= before_ms for tally in self._tallies[key].values())
@@ -358,7 +366,7 @@ class BatchIndex:
                 yield from self._fill_report(report, slots, before_ms)
                 if is_whole:
                     self._reports[key] = slots, report
-            into.append(report)
+            into.append(msgspec.structs.replace(report, has_jobs=key in with_jobs))
             yield
 
     def _select_slots(self, key: BatchKey, unsafe: set[int]) -> dict[int, bool]:

@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
+import asyncpg
 import pytest
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.client.connection import NDJSON
 from collect_node.schema.backup import ImportRequest, ImportResult, TaskHistory
 from collect_node.schema.batches import BatchStatus
+from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.tasks import BulkSubmitResult
 from node.app import NodeApp
 from node.clock import read_wall_ms
@@ -24,7 +26,8 @@ from node.services.tasks.batches import ReadBatch
 from sharding.ids import parse_task_id
 from state.replication.replicator import Replicator
 from tests.integration.test_waits import hold_back_jobs
-from tests.node.running import get_join_token, make_local_config, wait_until_ready
+from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
+from tests.plugins.databases import ScratchDatabase
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 pytestmark = pytest.mark.slow
@@ -342,3 +345,30 @@ async def test_the_counts_of_the_mesh_are_incomplete_while_a_node_is_silent(
                     patch.setattr(silent.driver.rpc, "_send", lambda *_: False)
                     assert not (await client.get_cluster()).complete
                 await wait_until_complete(client)
+
+
+async def test_a_cancelled_batch_waits_for_commits_behind_a_lock(client: AsyncClient, postgresql: str) -> None:
+    database = ScratchDatabase(postgresql)
+    await client.add_connection("dwh", ConnectionSpec(url=database.url))
+    spec = {**SPEC, "sink": {"plugin": "sql", "connection": "dwh", "table": "pages", "mode": "append"}}
+    await client.submit_bulk(encode_lines(spec), batch="first")
+    before = (await finish(client, "first")).records
+    waiting = "SELECT 1 FROM pg_locks WHERE NOT granted AND relation = 'pages'::regclass"
+
+    async with AsyncExitStack() as stack:
+        locker = await asyncpg.connect(database.url)
+        stack.push_async_callback(locker.close)
+        await locker.execute("BEGIN; LOCK TABLE pages")
+        await client.submit_bulk(encode_lines(*[spec] * 20), batch="one")
+        await wait_until(lambda: database.fetch_rows(waiting), "a commit waits for the lock")
+
+        # With a state, the cancel is not for the whole batch, so the next step still runs.
+        next_step = await client.submit_task({**SPEC, "after_batch": "one"})
+        await client.control_tasks("cancel", batch="one", state=["pending", "running"], yes=True)
+        assert (await client.wait_for_batch("one", timeout=1)).state == "running"
+        assert (await client.get_task(next_step.id)).state == "pending"
+
+    status = await finish(client, "one")
+    assert status.records == len(database.read_table("pages")) - before > 0
+    assert (await wait_for_task(client, next_step.id)).state == "succeeded"
+    assert status.records == len(database.read_table("pages")) - before

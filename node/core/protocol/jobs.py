@@ -106,6 +106,13 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     may_take_over: bool = False
 
 
+class BatchMembership(msgspec.Struct, frozen=True, array_like=True):
+    """The batch of a job's task. `created_ms`: when the task was submitted."""
+
+    name: str
+    created_ms: int
+
+
 class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
     """What a job needs to leave a bookmark for one stream.
 
@@ -245,6 +252,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `target_reloads`: like `reload`, by id.
     `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
     `has_outdated_nodes`: a node of the previous version may run other jobs of the task.
+    `batch`: None unless the task belongs to a batch.
     """
 
     key: JobKey
@@ -298,6 +306,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     host: str = ""
     target_reloads: dict[str, int] = {}
     has_outdated_nodes: bool = False
+    batch: BatchMembership | None = None
 
     @property
     def run_policy(self) -> RunPolicy:

@@ -17,6 +17,7 @@ from collect_node.plugin.data import Token
 from collect_node.plugin.faults import Fault
 from collect_node.schema.access import TenantPolicy
 from node.core.protocol.jobs import (
+    BatchMembership,
     BookmarkDraft,
     DeadLetter,
     Job,
@@ -101,6 +102,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     host: str = ""
     target_reloads: dict[str, int] = {}
     has_outdated_nodes: bool = False
+    batch: BatchMembership | None = None
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):

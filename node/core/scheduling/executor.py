@@ -171,8 +171,19 @@ class Executor:
 
     def collect_tenants(self) -> set[str]:
         """Return the tenants that have jobs here."""
-        jobs = (*(lease.job for lease in self._leases.values()), *(bundle.first for bundle in self._bundles))
-        return {job.tenant for job in jobs}
+        return {job.tenant for job in self._list_jobs()}
+
+    def collect_batches(self, before_ms: int | None) -> set[tuple[str, str]]:
+        """Return (tenant, name) of the batches that have jobs here. `before_ms`: leave out tasks submitted later."""
+        return {
+            (job.tenant, job.batch.name)
+            for job in self._list_jobs()
+            if job.batch is not None and (before_ms is None or job.batch.created_ms <= before_ms)
+        }
+
+    def _list_jobs(self) -> list[Job]:
+        """List the jobs that have not ended. The first job of a bundle stands for all its members."""
+        return [*(lease.job for lease in self._leases.values()), *(bundle.first for bundle in self._bundles)]
 
     def has_quick_bundles(self, now: float) -> bool:
         """Check whether bundles of quick jobs run here, so that their credit is back within moments."""

@@ -12,7 +12,7 @@ from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import NO_SINK_NODE, Job, JobBundle, JobKey, Jobs, ShardResults
+from node.core.protocol.jobs import NO_SINK_NODE, BatchMembership, Job, JobBundle, JobKey, Jobs, ShardResults
 from node.core.protocol.wire import pack_bundle, pack_job
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.avoidance import HostAvoidance
@@ -604,6 +604,7 @@ class Leasing:
             has_outdated_nodes=bool(self.scheduler.outdated_nodes),
             past=build_initial_past(submission, self.scheduler.mesh_id),
             checkpoint_key=self._choose_checkpoint_key(submission) if spec.transform else "",
+            batch=_find_batch_membership(submission),
         )
         bundle = JobBundle(first, dict(zip(keys, specs, strict=True)))
         return bundle if len(keys) >= MIN_BUNDLE_SIZE else list(bundle)
@@ -654,6 +655,7 @@ class Leasing:
             checkpoint_key=self._choose_checkpoint_key(task.submission, task.desired.checkpoint_key),
             host=self.scheduler.get_node_name(node),
             has_outdated_nodes=bool(self.scheduler.outdated_nodes),
+            batch=_find_batch_membership(task.submission),
         )
         job = self._route_job(job, task.needs, node, partial(self.avoidance.select_nodes, task, shard, side="sink"))
         shard.sink_nodes = job.sink_nodes
@@ -801,6 +803,10 @@ class Leasing:
         commands = submission.list_commands(task_id.task_index)
         desired = self.scheduler.compute_desired_state(submission.tenant, commands)
         return not desired.paused and desired.cancelled_at < 0
+
+
+def _find_batch_membership(submission: SubmissionFacts) -> BatchMembership | None:
+    return BatchMembership(submission.batch, submission.created_ms) if submission.batch else None
 
 
 def _label_sides(count: int) -> list[str]:

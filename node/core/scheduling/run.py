@@ -287,17 +287,22 @@ class LiveRun:
         self.reported_fields = model.merge_fields(self.reported_fields, new)
         return new
 
-    def can_cancel(self, now: float) -> bool:
+    def can_cancel(self, now: float, *, is_in_batch: bool) -> bool:
         """Check whether a cancelled run can end as cancelled now.
 
         A run that may have been published cannot, because the next run would collect its records again. So the
         steward waits for the executor's report, or has the run published again, for at most `CANCEL_PUBLISH_TIMEOUT`
         seconds.
+
+        A task of a batch waits for the last report of each job. So the batch counts the rows of a commit that was under
+        way, and does not finish before it.
         """
         if self.cancelled_since is None:
             self.cancelled_since = now
 
         leased = self.list_leased_shards()
+        if is_in_batch and (leased or self.published_plan is not None):
+            return False
         if any(map(self.is_stream_publish, leased)):
             return False
         # The job that plans a small run also publishes it. Its cursor counts once that plan is durable.

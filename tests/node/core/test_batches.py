@@ -4,15 +4,21 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from pyroaring import BitMap
 
+from collect_node.plugin import ShardPlan
 from collect_node.schema.batches import BatchStatus
 from gossip.identity import NodeId
 from gossip.member import MemberState
+from node.core import user_facts
 from node.core.batches import BatchReport, have_enough_nodes_answered, merge_reports
 from node.runtime import batch_index
 from node.runtime.batch_index import BatchIndex
+from sharding.ids import parse_task_id
+from state.commands import Cancel
 from state.storage.archive import ArchiveRow
-from tests.node.core.harness import CoreHarness, make_member, make_spec
+from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
+from tests.node.core.scheduling.test_cancels import lease_to_remote_executor
 
 
 class EmptyArchive:
@@ -90,6 +96,77 @@ def test_a_batch_is_paused_if_all_its_open_tasks_are(alone: CoreHarness) -> None
     assert read_status(alone, index).state == "running"
     alone.send_command(second, "pause")
     assert read_status(alone, index).state == "paused"
+
+
+def cancel_in_bulk(harness: CoreHarness, tasks: list[str]) -> None:
+    """Write one cancel for all tasks of a submission. The steward acts on it in the next flush."""
+    first = parse_task_id(tasks[0])
+    assert first is not None
+    fact = user_facts.build_bulk_command_fact(
+        harness.core.replicator.ledgers[first.slot], first.submission, BitMap(range(len(tasks))), Cancel(),
+        writer=harness.core.writer, key="cancel", now_ms=harness.wall,
+    )  # fmt: skip
+    harness.core.write_facts(first.slot, [fact], harness.now, harness.wall)
+
+
+def test_a_cancelled_batch_waits_for_its_jobs_and_counts_their_rows(alone: CoreHarness) -> None:
+    index = BatchIndex(alone.core, EmptyArchive())
+    tasks = alone.submit(*[make_spec()] * 3, batch="one")
+    alone.advance()
+    completing, stopping, empty = alone.jobs.values()
+
+    cancel_in_bulk(alone, tasks)
+    assert read_status(alone, index).tasks == {"running": 3}
+    alone.advance(5.0)
+    assert read_status(alone, index).tasks == {"running": 3}
+    assert len(alone.stops) == 3
+
+    alone.end_job(completing, written=5)
+    alone.end_job(stopping, "stopped", written=2)
+    alone.advance()
+    assert read_status(alone, index).state == "running"
+    alone.end_job(empty, "stopped")
+    alone.advance()
+    status = read_status(alone, index)
+    assert (status.state, status.tasks, status.records) == ("finished", {"cancelled": 2, "succeeded": 1}, 7)
+
+
+def test_a_cancelled_plan_that_has_published_its_rows_counts(alone: CoreHarness) -> None:
+    index = BatchIndex(alone.core, EmptyArchive())
+    (task,) = alone.submit(make_spec("many"), batch="one")
+    alone.send_command(task, "cancel")
+    alone.durable = False
+    alone.end_job(alone.only_job("plan"), "planned", plans=(ShardPlan(key="x"),), published=True, written=4)
+    alone.advance(1.5)
+    alone.durable = True
+    alone.sync_disk()
+    alone.advance()
+    status = read_status(alone, index)
+    assert (status.state, status.tasks, status.records) == ("finished", {"succeeded": 1}, 4)
+
+
+def test_a_node_reports_the_jobs_of_a_slot_that_it_does_not_store(alone: CoreHarness) -> None:
+    steward = CoreHarness("b")
+    steward.set_members()
+    steward.submit(make_spec(), batch="one")
+    alone.core.executor.accept_jobs(steward.name, [steward.only_job("solo")], alone.now)
+    status = read_status(alone, BatchIndex(alone.core, EmptyArchive()))
+    assert (status.state, status.complete) == ("running", False)
+
+
+def test_a_job_that_the_next_steward_does_not_know_keeps_the_batch_open() -> None:
+    steward, executor, task = lease_to_remote_executor("solo", batch="one")
+    job = executor.only_job("solo")
+    steward.send_command(task, "cancel")
+    advance_all([steward, executor], 1.0)
+    executor.set_members(make_member("a", state=MemberState.DEAD, since=executor.now), make_member("b"))
+    executor.advance(15.0)
+
+    index = BatchIndex(executor.core, EmptyArchive())
+    status = read_status(executor, index)
+    assert (status.state, status.tasks) == ("running", {"cancelled": 1})
+    executor.end_job(job, "stopped")
+    assert read_status(executor, index).state == "finished"
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def run_until_publish(harness: CoreHarness, **fields: object) -> str:
     return task
 
 
-def lease_to_remote_executor(plugin: str) -> tuple[CoreHarness, CoreHarness, str]:
+def lease_to_remote_executor(plugin: str, batch: str = "") -> tuple[CoreHarness, CoreHarness, str]:
     """A steward that has no plugin, an executor, and an incremental task whose first job has been leased."""
     bare = structs.replace(make_node_facts("a"), plugins={})
     harnesses = [steward, executor] = [CoreHarness("a"), CoreHarness("b")]
@@ -43,7 +43,7 @@ def lease_to_remote_executor(plugin: str) -> tuple[CoreHarness, CoreHarness, str
     deliver_messages(*harnesses)
     advance_all(harnesses, 3.0)
     for number in range(20):
-        (task,) = steward.submit(make_spec(plugin, **INCREMENTAL), key=f"k{number}")
+        (task,) = steward.submit(make_spec(plugin, **INCREMENTAL), key=f"k{number}", batch=batch)
         advance_all(harnesses, 1.0)
         if executor.jobs and steward.core.scheduler.tasks:
             return steward, executor, task
