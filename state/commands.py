@@ -8,7 +8,7 @@ from typing import Any, ClassVar
 
 import msgspec
 
-from state.facts import CommandFact, Millis
+from state.facts import AwaitedBatch, CommandFact, Millis
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -161,7 +161,7 @@ class StartRun(RunCommand, frozen=True):
     `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held_back`.
     `may_take_over`: the user has confirmed this refresh, so it may replace the copy of a deleted task.
     `targets`: the run collects only those with these ids. `refreshes_targets`: they start over.
-    `reloads_targets`: they read all rows again, and update them by key.
+    `reloads_targets`: they read all rows again, and update them by key. `awaited`: as in `SubmitPart`.
     """
 
     kind = "run"
@@ -174,6 +174,7 @@ class StartRun(RunCommand, frozen=True):
     refreshes_targets: bool = False
     reloads_targets: bool = False
     may_take_over: bool = False
+    awaited: AwaitedBatch | None = None
 
 
 class RetryRun(RunCommand, frozen=True):

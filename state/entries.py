@@ -14,6 +14,7 @@ from pyroaring import BitMap
 
 from state.envelope import SegmentId, Writer
 from state.facts import (
+    AwaitedBatch,
     CommandFact,
     EndedShard,
     FindingGroup,
@@ -285,6 +286,7 @@ class SubmissionFacts:
     checkpoint_key: str = ""
     batch: str = ""
     message_id: str = ""
+    awaited: AwaitedBatch | None = None
     batch_cancelled_ms: int = 0
     """The time of the last command with `whole_batch`; see `Cancel`."""
     count: int = 0
@@ -332,6 +334,7 @@ class SubmissionFacts:
             self.content = part.content
             self.batch = part.batch
             self.message_id = part.message_id
+            self.awaited = part.awaited
         if part.created_ms != known_ms:
             self.duplicate_created_ms = tuple(sorted({*self.duplicate_created_ms, max(known_ms, part.created_ms)}))
 

@@ -20,7 +20,7 @@ MessagePack array of the struct named next to the key. New fields are added at t
 import builtins
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Annotated, Any, Literal, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 import xxhash
@@ -63,6 +63,19 @@ class Fact(msgspec.Struct, frozen=True, array_like=True):
     """Base of all values."""
 
 
+class AwaitedBatch(NamedTuple):
+    """What the submit of a task with `after_batch` has found in that batch.
+
+    cutoff_ms: the task waits for the submissions created up to this time. None: too few nodes have answered to tell, so
+        it waits for all.
+    cancelled_ms: a cancel of the batch up to this time came before the submit, and does not concern the task.
+    """
+
+    name: str
+    cutoff_ms: int | None
+    cancelled_ms: int
+
+
 class SubmitPart(Fact, frozen=True, array_like=True):
     """Tasks `start..start + len(specs) - 1` of a submission of `count`.
 
@@ -75,6 +88,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
         of version 3.0.0.
     batch: the batch to which all tasks of the submission belong; "" if none.
     message_id: that of the RabbitMQ message that has submitted the task.
+    awaited: only for tasks with `after_batch`.
     """
 
     tenant: str
@@ -90,6 +104,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     checkpoint_key: str = ""
     batch: str = ""
     message_id: str = ""
+    awaited: AwaitedBatch | None = None
 
 
 class CommandFact(Fact, frozen=True, array_like=True):

@@ -47,6 +47,7 @@ from state.commands import (
 from state.entries import BulkCommand, BulkState, RunFacts, SubmissionFacts, TaskFacts
 from state.facts import (
     FIRST_RUN,
+    AwaitedBatch,
     CarriedState,
     CommandFact,
     EndedShard,
@@ -94,6 +95,7 @@ class RunRequest(msgspec.Struct, frozen=True):
     refreshes_targets: bool = False
     reloads_targets: bool = False
     may_take_over: bool = False
+    awaited: AwaitedBatch | None = None
 
     @property
     def is_from_submit(self) -> bool:
@@ -550,7 +552,7 @@ def _is_run_published(run: RunFacts) -> bool:
 
 def build_first_request(submission: SubmissionFacts) -> RunRequest:
     """Return the run that was requested by submitting the submission."""
-    return RunRequest(FIRST_RUN, 0, submission.created_ms, "run")
+    return RunRequest(FIRST_RUN, 0, submission.created_ms, "run", awaited=submission.awaited)
 
 
 def pick_largest_summary(task: TaskFacts) -> PrunedRunsSummary | None:

@@ -51,6 +51,7 @@ class Tally(msgspec.Struct):
         recent_ends: Unix second -> tasks that have ended in it. Those before `RATE_WINDOW` may be missing.
         failures: By cause.
         failed_rows: (submission, ended_ms) of archived submissions whose failed tasks are not in `failures` yet.
+        awaited: The batches that its waiting tasks name in `after_batch`.
 
     """
 
@@ -65,6 +66,7 @@ class Tally(msgspec.Struct):
     recent_ends: dict[int, int] = {}
     failures: dict[str, BatchFailure] = {}
     failed_rows: tuple[tuple[str, int], ...] = ()
+    awaited: frozenset[str] = frozenset()
 
     @property
     def has_ended(self) -> bool:
@@ -93,6 +95,7 @@ class Tally(msgspec.Struct):
         self.cancelled_ms = max(self.cancelled_ms, other.cancelled_ms)
         self.records += other.records
         self.failed_rows += other.failed_rows
+        self.awaited |= other.awaited
 
         for state, count in other.states.items():
             self.states[state] = self.states.get(state, 0) + count
@@ -134,7 +137,7 @@ class BatchReport(msgspec.Struct):
 
     `tally`: of the slots that it stewards. `has_ended`: in all its copies. `marks`: slot -> `SlotMark` for all its
     copies. They stay encoded, because they may be thousands, and are mostly the same as in the last report.
-    `has_jobs`: the node runs a job of the batch, for any slot.
+    `has_jobs`: the node runs a job of the batch, for any slot. `newest_ms`: as in `Tally`, for all its copies.
     """
 
     tenant: str
@@ -143,6 +146,7 @@ class BatchReport(msgspec.Struct):
     has_ended: bool = True
     marks: bytes = _NO_MARKS
     has_jobs: bool = False
+    newest_ms: int = 0
 
 
 class BatchHeader(msgspec.Struct, frozen=True):

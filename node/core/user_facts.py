@@ -18,7 +18,7 @@ from state import merge
 from state.commands import Command, Edit, encode_command
 from state.entries import SubmissionFacts, TaskFacts
 from state.envelope import Writer, chunk_by_size
-from state.facts import ClearedLetters, Fact, SubmitPart
+from state.facts import AwaitedBatch, ClearedLetters, Fact, SubmitPart
 from state.ledger import CHUNK_BYTES, Ledger
 
 FactWrite = tuple[str | None, str, Fact]
@@ -30,7 +30,7 @@ TIMESTAMP_LENGTH = len("20130101T000000Z")
 class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """Where a submit is stored from. `node`, `roots`: the `Home` of its tasks. `writer`: that of the replica.
 
-    `checkpoint_key`, `batch`, `message_id`: see `SubmitPart`.
+    `checkpoint_key`, `batch`, `message_id`, `awaited`: see `SubmitPart`.
     """
 
     node: str
@@ -40,6 +40,7 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_key: str = ""
     batch: str = ""
     message_id: str = ""
+    awaited: AwaitedBatch | None = None
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -93,6 +94,7 @@ def build_submit_facts(
             checkpoint_key=origin.checkpoint_key,
             batch=origin.batch,
             message_id=origin.message_id,
+            awaited=origin.awaited,
         )
         facts.append((submission.id, model.make_fact_key("b", submission.id, start, origin.writer), part))
         start += len(specs)

@@ -63,6 +63,7 @@ class _TaskResult(NamedTuple):
     ended_ms: int = 0
     records: int = 0
     error: str = ""
+    after_batch: str | None = None
 
 
 class _CountedSubmission(NamedTuple):
@@ -262,6 +263,8 @@ class BatchIndex:
             tally.add_tasks(result.state, 1)
             if result.state in TERMINAL:
                 tally.add_ends(result.ended_ms, 1, result.records, is_recent=result.ended_ms > recent_ms)
+            if result.after_batch is not None:
+                tally.awaited |= {result.after_batch}
             if result.state == "failed":
                 tally.add_failure(str(TaskId(slot, name, index)), result.error)
         if tally.states:
@@ -282,8 +285,10 @@ class BatchIndex:
             return None
 
         state, reason, _ = reader.get_state()
-        if state not in TERMINAL:
+        if state == "running":
             return _TaskResult(state)
+        if state not in TERMINAL:
+            return _TaskResult(state, after_batch=reader.live_task.effective.spec.after_batch)
         ended_ms, records = find_last_end(reader.submission, index)
         return _TaskResult(state, ended_ms or reader.desired.updated_ms, records, reason or "")
 
@@ -390,6 +395,7 @@ class BatchIndex:
 
             marks[slot] = SlotMark(tally.submissions, tally.digest, is_stewarded)
             report.has_ended = report.has_ended and tally.has_ended
+            report.newest_ms = max(report.newest_ms, tally.newest_ms)
             if is_stewarded:
                 report.tally.add(tally)
                 for row in tally.failed_rows:

@@ -5,8 +5,9 @@ import contextlib
 import functools
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, TypeVar
 
+import msgspec
 from aiohttp import web
 from msgspec import Meta
 
@@ -50,11 +51,32 @@ INCOMPLETE_PAUSE = 0.25
 """Seconds after which a wait asks again if no node has open tasks, but the counts are incomplete."""
 
 
-class ReadBatch(Call[BatchStatus | None], name="batch"):
-    """This service -> itself: count a batch in the whole mesh. None if it surely has no task.
+class BatchReading(msgspec.Struct, kw_only=True):
+    """What the nodes have reported about a batch.
 
-    While the counts are incomplete, even an unknown batch has a status. `before_ms`: count only the submissions that
-    were created up to this time, by the clock of the replica that stored them.
+    Attributes:
+        status: None if it surely has no task. While the counts are incomplete, even an unknown batch has a status.
+        open_nodes: Those that have reported tasks that have not ended.
+        has_enough_answers: See `have_enough_nodes_answered`.
+        newest_ms: When its last submission was created.
+        cancelled_ms: When the whole batch was last cancelled, or 0.
+        awaited: The batches that its waiting tasks name in `after_batch`.
+
+    """
+
+    status: BatchStatus | None
+    open_nodes: list[NodeId]
+    has_enough_answers: bool
+    newest_ms: int
+    cancelled_ms: int
+    awaited: list[str]
+
+
+class ReadBatch(Call[BatchReading], name="batch"):
+    """This service -> itself: count a batch in the whole mesh.
+
+    `before_ms`: count only the submissions that were created up to this time, by the clock of the replica that stored
+    them.
     """
 
     tenant: str
@@ -81,13 +103,6 @@ class WaitForBatchEnd(Call[None], name="batch-wait"):
 
     key: BatchKey
     seconds: float
-
-
-class _BatchReading(NamedTuple):
-    """`status`: None if the batch has no task. `open_nodes`: those that have reported tasks that have not ended."""
-
-    status: BatchStatus | None
-    open_nodes: list[NodeId]
 
 
 class BatchReads:
@@ -157,28 +172,20 @@ class BatchReads:
             await self._wait_at_nodes((tenant, name), reading.open_nodes, deadline)
 
     @handles
-    async def _read_batch(self, call: ReadBatch) -> BatchStatus | None:
+    async def _read_batch(self, call: ReadBatch) -> BatchReading:
         (reading,) = await self._read_batches([(call.tenant, call.name)], before_ms=call.before_ms)
-        return reading.status
+        return reading
 
     async def _read_batches(
         self, keys: list[BatchKey], *, before_ms: int | None = None, nodes: Sequence[NodeId] | None = None
-    ) -> list[_BatchReading]:
+    ) -> list[BatchReading]:
         answers, has_enough_answers = await self._ask_all_nodes(ReportBatches(keys, before_ms), nodes)
         reports: dict[BatchKey, dict[NodeId, BatchReport]] = {key: {} for key in keys}
         for node, answer in answers.items():
             for report in answer:
                 reports[report.tenant, report.name][node] = report
 
-        return [
-            _BatchReading(
-                merge_reports(
-                    key, list(by_node.values()), has_enough_answers=has_enough_answers, now_ms=read_wall_ms()
-                ),
-                [node for node, report in by_node.items() if not report.has_ended],
-            )
-            for key, by_node in reports.items()
-        ]
+        return [_build_reading(key, by_node, has_enough_answers=has_enough_answers) for key, by_node in reports.items()]
 
     async def _ask_all_nodes(
         self, call: Call[list[T]], nodes: Sequence[NodeId] | None = None
@@ -266,6 +273,18 @@ class BatchReads:
             event.set()
 
 
+def _build_reading(key: BatchKey, by_node: dict[NodeId, BatchReport], *, has_enough_answers: bool) -> BatchReading:
+    reports = list(by_node.values())
+    return BatchReading(
+        status=merge_reports(key, reports, has_enough_answers=has_enough_answers, now_ms=read_wall_ms()),
+        open_nodes=[node for node, report in by_node.items() if not report.has_ended],
+        has_enough_answers=has_enough_answers,
+        newest_ms=max((report.newest_ms for report in reports), default=0),
+        cancelled_ms=max((report.tally.cancelled_ms for report in reports), default=0),
+        awaited=sorted({name for report in reports for name in report.tally.awaited}),
+    )
+
+
 async def _run_in_turns(steps: Iterator[None]) -> float:
     """Run all steps, and let other work run between them. Returns the seconds that the steps have taken."""
     seconds = 0.0
@@ -278,7 +297,7 @@ async def _run_in_turns(steps: Iterator[None]) -> float:
     return seconds + time.monotonic() - turn_began
 
 
-def _require_status(reading: _BatchReading, name: str) -> BatchStatus:
+def _require_status(reading: BatchReading, name: str) -> BatchStatus:
     if reading.status is None:
         raise build_not_found(
             f"there is no batch {name!r}, or it has no tasks left; `collect task batch` lists the batches"

@@ -70,7 +70,7 @@ class TaskPreviews:
         """
         specs = await self._submits.check_task_file(decode_task(request, await read_body(request)), caller.tenant)
         await self._submits.admit_tasks(specs)
-        await self._submits.batches.check_awaited_batches(specs)
+        await self._submits.batches.read_awaited_batch(specs[0])
         await self._check_name_conflict(specs[0])
         async with self._submits.upstream.check_dependencies(specs) as warnings:
             plans = [await self._plan_task(checked, force=force) for checked in specs]

@@ -54,6 +54,7 @@ from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import hash_task_name
 from state.commands import AbandonRun, Command, CommandSites, Home, ReplaceSpec, StartRun, Undelete
 from state.entries import SubmissionFacts
+from state.facts import AwaitedBatch
 
 Durability = Annotated[
     Literal[1, 2] | None,
@@ -81,6 +82,7 @@ class CreateTasks(Call[StoredTasks], name="submit", kw_only=True):
     confirmed: bool = False
     batch: str = ""
     message_id: str = ""
+    awaited: AwaitedBatch | None = None
 
 
 class FindGroupMember(Call[StoredTasks], name="submitted"):
@@ -286,7 +288,7 @@ class TaskSubmits:
     ) -> Submitted:
         """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
         GROUP_LINES without a name. `key`: None if the client has sent none. `batch`: for specs that name none.
-        All specs must name the same batch, or none. `message_id`: see `SubmitPart`.
+        All specs must have the same `batch` and `after_batch`. `message_id`: see `SubmitPart`.
         """
         create_tasks = functools.partial(
             self._create_tasks, specs, key=key, durability=durability, force=force, confirmed=confirmed, batch=batch,
@@ -314,7 +316,7 @@ class TaskSubmits:
         samples = pick_samples(specs)
         self.require_sent_code(samples)
         await self.admit_tasks(samples)
-        await self.batches.check_awaited_batches(samples, batch)
+        awaited = await self.batches.read_awaited_batch(specs[0], batch)
         canonical = [checked.data for checked in specs]
         if len(specs) == 1:
             cache_checked_spec(canonical[0], specs[0].spec)
@@ -327,7 +329,7 @@ class TaskSubmits:
             durability = 1  # the setting 2 stays None, because it accepts one disk if no second one answers
         terms = SubmitTerms(
             specs[0].tenant, region, tuple(roots.items()), choice.home.node, durability, force, confirmed,
-            batch=specs[0].spec.batch or batch, message_id=message_id,
+            batch=specs[0].spec.batch or batch, message_id=message_id, awaited=awaited,
         )  # fmt: skip
         submitted = await self._store_tasks(terms, key, specs, canonical)
         if choice.users:
@@ -390,7 +392,7 @@ class TaskSubmits:
         call = CreateTasks(
             submissions=groups, tenant=terms.tenant, key=key, origin=terms.origin, roots=dict(terms.roots),
             durability=terms.durability, force=terms.force, each=each, confirmed=terms.confirmed, batch=terms.batch,
-            message_id=terms.message_id,
+            message_id=terms.message_id, awaited=terms.awaited,
         )  # fmt: skip
         try:
             answer = await self._replicas.write(groups[0].slot, call)
@@ -520,6 +522,7 @@ class TaskCreator:
             slots=self._core.config.slots,
             batch=call.batch,
             message_id=call.message_id,
+            awaited=call.awaited,
         )
         now_ms = self._store.read_creation_time(call.tenant)
         return user_facts.build_submit_facts(submission, origin, tenant=call.tenant, key=call.key, now_ms=now_ms)
@@ -625,7 +628,7 @@ class TaskCreator:
         if commands and not call.confirmed:
             require_confirmation(self._list_losses(reader, submitted, commands), confirmed=False)
 
-        start = StartRun(name_run("submit", reader, call.key), force=call.force)
+        start = StartRun(name_run("submit", reader, call.key), force=call.force, awaited=call.awaited)
         if submitted.sites is not None and not deleted and submitted.schedule != MANUAL:
             commands.append(CommandSites("run"))
         commands.append(start)

@@ -1,5 +1,6 @@
 """`after_batch`, on a real node."""
 
+import asyncio
 import contextlib
 import sqlite3
 from collections.abc import AsyncIterator
@@ -11,6 +12,8 @@ from msgspec.json import Encoder
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.connections import ConnectionSpec
+from node.clock import read_wall_ms
+from node.services.tasks import after_batch, store
 from tests.node.running import wait_for_task
 from tests.node.services.external_stores.test_stores import SMALL_TASK, run_node
 from tests.node.services.tenants.conftest import create_tenant
@@ -99,3 +102,57 @@ async def test_a_deleted_batch_starts_nothing_unless_the_user_asks(client: Async
         "the batch pages was deleted or has expired; `collect run TASK` runs the task anyway",
     )
     assert (await client.run(task.id)).records == 7
+
+
+async def test_batches_cannot_wait_for_each_other(client: AsyncClient) -> None:
+    await submit_lines(client, "first", HELD_TASK)
+    await client.submit_task({**SMALL_TASK, "batch": "second", "after_batch": "first"})
+    await submit_lines(client, "third", {**SMALL_TASK, "after_batch": "second"})
+    for name in ("second", "third"):
+        with pytest.raises(ProblemError, match=r"the batch first .* would wait for each other"):
+            await client.submit_task({**SMALL_TASK, "batch": "first", "after_batch": name})
+    await client.submit_task({**SMALL_TASK, "batch": "fourth", "after_batch": "third"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clock_error_ms", [-30_000, 30_000])
+async def test_only_what_came_before_its_submit_counts(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, clock_error_ms: int
+) -> None:
+    """The clock that dates the callback differs from those that date the tasks and the cancels."""
+
+    async def submit_callback() -> str:
+        with monkeypatch.context() as patch:
+            for module in (after_batch, store):
+                patch.setattr(module, "read_wall_ms", lambda: read_wall_ms() + clock_error_ms)
+            return (await client.submit_task({**SMALL_TASK, "name": "report", "after_batch": "pages"})).id
+
+    await submit_lines(client, "pages", HELD_TASK)
+    await client.control_tasks("cancel", batch="pages")
+    (held,) = await submit_lines(client, "pages", HELD_TASK)
+    task = await client.get_task(await submit_callback())
+    while "1 of 2 tasks have ended" not in (task.reason or ""):
+        assert task.state == "pending"
+        task = await client.get_task(task.id)
+    await client.control_task(held, "cancel")
+    assert (await wait_for_task(client, task.id)).state == "succeeded"
+
+    await submit_lines(client, "pages", HELD_TASK)
+    await submit_callback()
+    await client.control_tasks("cancel", batch="pages")
+    assert "the batch pages was cancelled" in ((await wait_for_task(client, task.id)).reason or "")
+
+
+@pytest.mark.slow
+async def test_tasks_that_join_later_do_not_postpone_it(client: AsyncClient) -> None:
+    endless = {**SMALL_TASK, "source": {"plugin": "bench", "records": 10**9}, "limits": {"rate": "1/s"}}
+    for _ in range(2):  # the second submit of the named task stores a cutoff of its own
+        (held,) = await submit_lines(client, "pages", HELD_TASK)
+        task = await client.submit_task({**SMALL_TASK, "name": "report", "after_batch": "pages"})
+        await asyncio.sleep(0.002)  # the cutoff includes its own millisecond
+        later = await submit_lines(client, "pages", HELD_TASK, endless)
+        await client.control_task(held, "cancel")
+        assert (await wait_for_task(client, task.id)).state == "succeeded"
+        assert (await client.get_batch("pages")).tasks["running"] == 1
+        for each in later:
+            await client.control_task(each, "cancel")
