@@ -372,3 +372,24 @@ async def test_a_cancelled_batch_waits_for_commits_behind_a_lock(client: AsyncCl
     assert status.records == len(database.read_table("pages")) - before > 0
     assert (await wait_for_task(client, next_step.id)).state == "succeeded"
     assert status.records == len(database.read_table("pages")) - before
+
+
+async def test_a_submit_to_a_paused_batch_says_that_its_tasks_run(client: AsyncClient) -> None:
+    held = encode_lines({**SPEC, "schedule": "2999-01-01T00:00"})
+
+    async def list_warnings(batch: str) -> list[str]:
+        single = await client.submit_task({**SPEC, "batch": batch})
+        bulk = await client.submit_bulk(encode_lines(SPEC, SPEC), batch=batch)
+        assert [warning for warning in single.warnings if "pause" in warning] == bulk.warnings
+        return bulk.warnings
+
+    await client.submit_bulk(held, batch="one")
+    await client.control_tasks("pause", batch="one")
+    (warning,) = await list_warnings("one")
+    assert "`collect task pause --batch one --tenant default` pauses the new ones too" in warning
+    assert await list_warnings("two") == []
+
+    await client.control_tasks("resume", batch="one")
+    assert await list_warnings("one") == []
+    await client.control_tenant("default", "pause")
+    assert await list_warnings("one") == []

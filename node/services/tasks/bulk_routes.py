@@ -210,7 +210,7 @@ class BulkSubmit:
                 for index, _ in specs:
                     self._reject_line(index, refused.problem)
             return
-        self._warnings.update(submitted.path_warnings)
+        self._warnings.update(submitted.warnings)
         self._achieved.append(submitted.durability)
         for (index, _), task in zip(specs, submitted.ids, strict=True):
             self._ids[index] = task

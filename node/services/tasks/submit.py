@@ -39,6 +39,7 @@ from node.services.tasks.home_region import HomeRegions, get_pinned_region
 from node.services.tasks.local_paths import PathLocator
 from node.services.tasks.losses import TaskLosses, should_keep_rows
 from node.services.tasks.path_index import MAX_INDEXED_TASKS
+from node.services.tasks.paused_batches import PausedBatches
 from node.services.tasks.replicas import ReadTask, Replicas
 from node.services.tasks.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecChecker
@@ -111,7 +112,7 @@ class Submitted(msgspec.Struct, kw_only=True):
     """The result of a submit.
 
     `ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
-    or of `sinks`. `key`: the key for resending the request. `path_warnings`: on which hosts the local paths are.
+    or of `sinks`. `key`: the key for resending the request. `warnings`: about local paths and a paused batch.
     `batch`: as in `StoredTasks`.
     """
 
@@ -120,7 +121,7 @@ class Submitted(msgspec.Struct, kw_only=True):
     created: bool
     durability: int
     tasks: list[Task] = []
-    path_warnings: list[str] = []
+    warnings: list[str] = []
     batch: str = ""
 
 
@@ -145,6 +146,7 @@ class TaskSubmits:
         self.upstream = UpstreamReader(host, replicas)
         self.batches = BatchWatcher(host)
         self.addresses = AddressChecks(host)
+        self._paused_batches = PausedBatches(host)
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
         self._groups = GroupCommitter(self._write_group)
@@ -332,6 +334,10 @@ class TaskSubmits:
             batch=specs[0].spec.batch or batch, message_id=message_id, awaited=awaited,
         )  # fmt: skip
         submitted = await self._store_tasks(terms, key, specs, canonical)
+        if submitted.created and terms.batch and not is_generated_batch(terms.batch):
+            submitted.warnings = await self._paused_batches.list_warnings(terms.tenant, terms.batch)
+            for task in submitted.tasks:
+                task.warnings += submitted.warnings
         if choice.users:
             await self._add_path_warnings(submitted, specs, choice)
         return submitted
@@ -343,7 +349,7 @@ class TaskSubmits:
                 warnings = await self.homes.fetch_warnings(task, checked.spec)
             else:
                 warnings = self.homes.list_new_warnings(checked.spec, choice)
-            submitted.path_warnings += warnings
+            submitted.warnings += warnings
             if task is not None:  # a bulk submit gets only ids
                 task.warnings += warnings
 
