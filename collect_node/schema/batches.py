@@ -6,7 +6,7 @@ from typing import Literal
 
 import msgspec
 
-BatchState = Literal["running", "paused", "finished"]
+BatchState = Literal["pending", "running", "paused", "finished"]
 _GENERATED_NAME = re.compile(r"bulk-[0-9a-f]{12}")
 
 
@@ -36,6 +36,7 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     """How far a batch is.
 
     - `state`: "finished" only if all its tasks have ended and the counts are complete. "paused" if all others are.
+      "pending" if no task runs, and none has ended in the last 30 seconds.
     - `tasks`: the number of its tasks in each state, and `total` their sum. Deleted tasks are not counted.
     - `complete`: false if a part of the mesh has not answered, so that the batch may have more tasks.
     - `records`: the rows that its ended tasks have written.

@@ -209,6 +209,8 @@ def merge_reports(
         state = "finished"
     elif open_states.keys() == {"paused"}:
         state = "paused"
+    elif complete and "running" not in open_states and not _measure_rate(tally, now_ms):
+        state = "pending"
 
     rate = _measure_rate(tally, now_ms) if state == "running" else None
     waiting = sum(open_states.values())

@@ -91,6 +91,9 @@ async def test_a_batch_of_urls_is_collected(
         (tmp_path / "urls.txt").write_text("".join(f"{server.make_url(f'/products/{n}')}\n" for n in range(URLS)))
         reader = Reader(language, str(server.make_url("/")), capsys)
 
+        async def is_running() -> bool:
+            return (await client.get_batch("prices")).state == "running"
+
         async def is_paused() -> bool:
             return (await client.get_batch("prices")).tasks == {"paused": URLS}
 
@@ -103,6 +106,7 @@ async def test_a_batch_of_urls_is_collected(
         (task,) = (await client.list_tasks(batch="prices", limit=1)).items
         assert (await client.get_task(task.id)).spec["limits"]["rate_key"] == "shop"
         await reader.follow_section("Ask for a callback")
+        await wait_until(is_running, "the first tasks run")
         assert "running" in await reader.follow_section("Watch the progress")
 
         await reader.follow_section("Pause")

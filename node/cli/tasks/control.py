@@ -39,7 +39,15 @@ from node.cli.tasks.change import print_task_warnings
 from node.cli.tasks.show import RunOutcome, build_short_task_row, print_tasks
 from node.cli.tasks.sites import refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
-from node.terminal.failures import OK, USAGE, UsageError, choose_refusal_code, format_problem, sanitize_text
+from node.terminal.failures import (
+    OK,
+    USAGE,
+    CommandError,
+    UsageError,
+    choose_refusal_code,
+    format_problem,
+    sanitize_text,
+)
 from node.terminal.inputs import ask_confirmation
 from node.terminal.output import OutputFormat, format_table, print_warning
 from node.terminal.spec_files import read_input
@@ -439,6 +447,8 @@ def _control_by_filter(request: ControlRequest) -> int:
     selection = request.selection
     filters = {name: getattr(selection, name) for name in ("tenant", "name", "last_run", "batch", "error")}
     filters["state"] = choose_states(action, tuple(selection.state), selection.batch)
+    if selection.batch is not None:
+        _require_batch(selection.batch, selection.tenant, request.endpoint)
     if not selection.yes:
         page = call_mesh(request.endpoint, lambda client: client.list_tasks(**filters, limit=1000))
         page.items = [task for task in page.items if is_selected(task, action, selection.state)]
@@ -463,6 +473,15 @@ def _control_by_filter(request: ControlRequest) -> int:
     print(f"{action}: applied to {format_count(count, 'task')}")
     _note_changed_policy(request)
     return OK
+
+
+def _require_batch(name: str, tenant: str | None, endpoint: Endpoint) -> None:
+    """Raise CommandError if no task has the batch, so that a script notices a wrong name."""
+    page = call_mesh(endpoint, lambda client: client.list_tasks(batch=name, tenant=tenant, limit=1))
+    if not (page.items or page.next or page.partial):
+        raise CommandError(
+            f"there is no batch {name!r}, or it has no tasks left; `collect task batch` lists the batches"
+        )
 
 
 def _note_changed_policy(request: ControlRequest) -> None:

@@ -1,5 +1,6 @@
 """`collect submit`: submits task files or many tasks from one file, or shows what a submit would do."""
 
+import re
 import sys
 import uuid
 from collections.abc import Iterator
@@ -36,7 +37,17 @@ from node.cli.tasks.code import pin_code, send_bundles
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
-from node.terminal.failures import FAILED, OK, PARTLY, UsageError, build_refusal_error, choose_exit_code, sanitize_text
+from node.terminal.failures import (
+    FAILED,
+    OK,
+    PARTLY,
+    USAGE,
+    CommandError,
+    UsageError,
+    build_refusal_error,
+    choose_exit_code,
+    sanitize_text,
+)
 from node.terminal.inputs import ask_confirmation
 from node.terminal.output import format_changes, format_pairs, print_items, print_result, print_warning
 from node.terminal.spec_files import Specs, assign_tenant, read_spec_files
@@ -58,6 +69,7 @@ def submit_tasks(
     *files: Annotated[str, Parameter(name="file", allow_leading_hyphen=True)],
     bulk: Annotated[Path | None, Parameter(allow_leading_hyphen=True)] = None,
     batch: str | None = None,
+    idempotency_key: str | None = None,
     force: Flag = False,
     yes: Yes = False,
     durability: int | None = None,
@@ -80,6 +92,7 @@ def submit_tasks(
         files: Task files, or folders of them. Use - for standard input.
         bulk: A file with one JSON task per line, sent in large requests. Use - for standard input.
         batch: With --bulk: the batch of the tasks. By default a name is generated.
+        idempotency_key: With --bulk: sending the same file with the same key again creates no task twice.
         force: Collect everything again: a range that was already collected, or an incremental task from its start.
         durability: Disks that must hold the task before the node answers, 1 or 2. Without it, the node waits
             as its setting says, and accepts one disk after a second.
@@ -98,11 +111,14 @@ def submit_tasks(
     if bulk is not None:
         if files:
             raise UsageError("--bulk cannot be combined with task files")
-        answer = _send_bulk_file(bulk, batch, durability, endpoint, force=force, yes=yes)
+        key = _choose_idempotency_key(idempotency_key)
+        answer = _send_bulk_file(bulk, batch, durability, endpoint, key=key, force=force, yes=yes)
         code = _report_bulk_result(bulk, answer, output)
         return _combine_codes(code, _follow_bulk_tasks(answer, output, endpoint, timeout=limit) if wait else OK)
     if batch is not None:
         raise UsageError('--batch needs --bulk; in a task file, write batch = "NAME"')
+    if idempotency_key is not None:
+        raise UsageError("--idempotency-key needs --bulk")
 
     specs = read_spec_files(files, "submit")
     if any(spec.get("after") for _, spec in specs):  # only the order of the files depends on their tenants
@@ -184,10 +200,21 @@ async def _find_duplicating_tasks(client: AsyncClient, specs: Specs) -> list[str
     return names
 
 
+def _choose_idempotency_key(given: str | None) -> str:
+    if given is None:
+        return uuid.uuid4().hex
+    if not re.fullmatch(r"[A-Za-z0-9._:-]{1,100}", given):
+        raise UsageError(f"--idempotency-key {given!a} is not valid; use 1 to 100 letters, digits and . _ : -")
+    return given
+
+
 def _send_bulk_file(
-    path: Path, batch: str | None, durability: int | None, endpoint: Endpoint, *, force: bool, yes: bool
+    path: Path, batch: str | None, durability: int | None, endpoint: Endpoint, *, key: str, force: bool, yes: bool
 ) -> BulkSubmitResult:
-    """Submit the lines in large requests, all to one batch. The result numbers them as the file does."""
+    """Submit the lines in large requests, all to one batch. The result numbers them as the file does.
+
+    The key of each request derives from `key` and its first line, so a repeated command sends the same requests.
+    """
     if force and not yes:
         ask_confirmation(
             f"{path}: existing tasks collect everything again, and a sink without a key gets duplicates.",
@@ -198,11 +225,13 @@ def _send_bulk_file(
         total = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
         name = batch
         for first, lines in _read_line_chunks(path):
-            key = uuid.uuid4().hex
+            chunk_key = f"{key}+{first}"
             body = b"\n".join([*lines, b""])
-            answer = await client.submit_bulk(body, batch=name, durability=durability, force=force, yes=yes, key=key)
+            answer = await client.submit_bulk(
+                body, batch=name, durability=durability, force=force, yes=yes, key=chunk_key
+            )
             if name is None and answer.batches:  # a node of version 3.2.0 would refuse the parameter
-                name = derive_batch_name(key)
+                name = derive_batch_name(chunk_key)
             for line in answer.rejected:
                 line.line += first
             total.accepted += answer.accepted
@@ -218,7 +247,13 @@ def _send_bulk_file(
         total.batch = all_names.pop() if len(all_names) == 1 else None
         return total
 
-    return call_mesh(endpoint, send_chunks)
+    try:
+        return call_mesh(endpoint, send_chunks)
+    except (CommandError, KeyboardInterrupt) as error:
+        is_invalid = isinstance(error, CommandError) and error.code == USAGE  # repeating the command would not help
+        if not is_invalid:
+            print_warning(f"some tasks may be stored; to add only the others, repeat with --idempotency-key {key}")
+        raise
 
 
 def _report_bulk_result(path: Path, answer: BulkSubmitResult, output: Output) -> int:

@@ -65,6 +65,10 @@ UNSHARED_RATE_WARNING = (
     'whose source counts its requests, as http does, give them the same limits.rate_key, such as "shop"'
 )
 
+_BATCH_PARAM = Param(
+    "The batch of all lines. By default a name is generated.",
+    error="is not a valid name; use 1 to 63 lower-case letters, digits and hyphens",
+)
 _BULK_ROUTE: dict[str, Any] = {
     "role": "operator", "scope": "tenant", "body": str, "media": (NDJSON,), "problems": (409, 415, 429, 503, 507),
     "destroys": True,
@@ -263,7 +267,7 @@ class BulkSubmits:
         caller: Caller,
         *,
         key: IdempotencyKey,
-        batch: Annotated[Name | None, Param("The batch of all lines. By default a name is generated.")] = None,
+        batch: Annotated[Name | None, _BATCH_PARAM] = None,
         durability: Durability = None,
         force: Force = False,
         confirmed: Confirmed = False,

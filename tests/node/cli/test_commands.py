@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from collect_node import AsyncClient
+from collect_node import AsyncClient, Unreachable
 from collect_node.schema.cluster import DrainProgress
 from collect_node.schema.tasks import Task
 from node.cli.app import build_app, run_command
@@ -285,6 +285,36 @@ def test_bulk_waits_for_its_batch(mesh: RunningNode, capsys: Capture, monkeypatc
 
 
 @pytest.mark.costly
+def test_bulk_is_repeated_with_its_key(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.cli.tasks.submit.MAX_BULK_LINES", 2)
+    task = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
+    submit = ("submit", "--bulk", write_file("again.ndjson", "\n".join([json.dumps(task)] * 5)))
+    submit_bulk = AsyncClient.submit_bulk
+    stored: list[str | None] = []
+
+    async def lose_second_answer(client: AsyncClient, body: bytes, **options: Any) -> Any:
+        answer = await submit_bulk(client, body, **options)
+        stored.extend(answer.ids)
+        if len(stored) == 4:
+            raise Unreachable([mesh.url], "the answer was lost")
+        return answer
+
+    monkeypatch.setattr(AsyncClient, "submit_bulk", lose_second_answer)
+    key = run_cli(capsys, *submit, code=4)[1].partition("--idempotency-key ")[2].split()[0]
+    answer = json.loads(run_cli(capsys, *submit, "--idempotency-key", key, "--wait", "-o", "json")[0])
+    assert answer["ids"][:4] == stored[:4]
+    assert "5: 5 succeeded" in run_cli(capsys, "task", "batch", answer["batch"])[0]
+
+
+@pytest.mark.costly
+def test_a_wrong_batch_name_is_an_error(mesh: RunningNode, capsys: Capture) -> None:
+    bulk = write_file("one.ndjson", json.dumps(make_spec("never-stored")))
+    assert "lower-case letters" in run_cli(capsys, "submit", "--bulk", bulk, "--batch", "My_Batch", code=2)[1]
+    for flags in ((), ("--yes",)):
+        assert "there is no batch 'nope'" in run_cli(capsys, "task", "cancel", "--batch", "nope", *flags, code=1)[1]
+
+
+@pytest.mark.costly
 def test_bulk_names_refused_lines(mesh: RunningNode, capsys: Capture, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.cli.tasks.submit.MAX_BULK_LINES", 2)  # the first request ends with the empty line
     first, two = (json.dumps(make_spec(name)) for name in ("bulk-1", "bulk-2"))
@@ -551,7 +581,7 @@ def test_tasks_are_controlled_by_filter(capsys: Capture) -> None:
     assert "applied to 1 task\n" in run_cli(capsys, "task", "retry", "--state", "failed", "--name", "bad", "--yes")[0]
     assert "no task matches" in run_cli(capsys, "task", "retry", "--state", "paused", *tenant_flags)[0]
     assert "applied to 2 tasks" in run_cli(capsys, "task", "prioritize", "9", *tenant_flags, "--yes")[0]
-    assert "applied to 0 tasks" in run_cli(capsys, "task", "cancel", "--batch", "unknown", "--yes")[0]
+    assert "there is no batch" in run_cli(capsys, "task", "cancel", "--batch", "unknown", "--yes", code=1)[1]
     assert "filter: paused, with 2 tasks" in run_cli(capsys, "tenant", "pause", "filter")[0]
     assert "filter: resumed, with 2 tasks" in run_cli(capsys, "tenant", "resume", "filter")[0]
     assert "applied to 2 tasks" in run_cli(capsys, "task", "pause", *tenant_flags, "--yes")[0]

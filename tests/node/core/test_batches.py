@@ -11,7 +11,7 @@ from collect_node.schema.batches import BatchStatus
 from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.core import user_facts
-from node.core.batches import BatchReport, have_enough_nodes_answered, merge_reports
+from node.core.batches import RATE_WINDOW, BatchReport, have_enough_nodes_answered, merge_reports
 from node.runtime import batch_index
 from node.runtime.batch_index import BatchIndex
 from sharding.ids import parse_task_id
@@ -96,6 +96,20 @@ def test_a_batch_is_paused_if_all_its_open_tasks_are(alone: CoreHarness) -> None
     assert read_status(alone, index).state == "running"
     alone.send_command(second, "pause")
     assert read_status(alone, index).state == "paused"
+
+
+def test_a_batch_is_pending_while_nothing_runs_or_has_just_ended(alone: CoreHarness) -> None:
+    index = BatchIndex(alone.core, EmptyArchive())
+    alone.submit(*[make_spec(schedule="2999-01-01T00:00")] * 2, batch="one")
+    assert read_status(alone, index).state == "pending"
+
+    alone.submit(make_spec(), batch="one")
+    assert read_status(alone, index).state == "running"
+    alone.end_job(alone.only_job("solo"))
+    alone.advance(1.0)
+    assert read_status(alone, index).state == "running"
+    alone.advance(RATE_WINDOW, pace=5.0)
+    assert read_status(alone, index).state == "pending"
 
 
 def cancel_in_bulk(harness: CoreHarness, tasks: list[str]) -> None:

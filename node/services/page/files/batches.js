@@ -16,6 +16,7 @@ const PAGE_SIZE = 50;
 
 const countInStates = (batch, states) => states.reduce((sum, word) => sum + (batch.tasks[word] ?? 0), 0);
 const countEnded = (batch) => countInStates(batch, ENDED_STATES);
+const isActive = (batch) => ['pending', 'running'].includes(batch.state);
 const countFailed = (batch) => countInStates(batch, ['failed', 'partial']);
 
 const formatEnded = (batch) =>
@@ -50,7 +51,7 @@ const renderAction = (label, action, batch, { error, kind } = {}) =>
   button(label, () => controlBatch(action, batch, error), { kind, role: 'operator' });
 
 const renderPauseButtons = (batch, kind) => [
-  batch.state === 'running' && renderAction('Pause', 'pause', batch, { kind }),
+  isActive(batch) && renderAction('Pause', 'pause', batch, { kind }),
   batch.tasks.paused > 0 && renderAction('Resume', 'resume', batch, { kind }),
 ];
 
@@ -170,7 +171,7 @@ const renderBatch = async (name, mesh, query) => {
   const filter = { batch: name, tenant: batch.tenant, state: query.get('state'), error: query.get('error') };
   const [page, keys] = await Promise.all([
     get('/v1/tasks', { ...filter, limit: PAGE_SIZE, cursor: query.get('cursor') }),
-    batch.state === 'running' && renderRateKeys(batch.tenant),
+    isActive(batch) && renderRateKeys(batch.tenant),
   ]);
   const go = (changes) => changeQuery(path, query, changes);
   const failed = countFailed(batch);
