@@ -107,7 +107,10 @@ def _describe_drill(drill: DrillResult | None) -> str:
 
 
 class RestoreCandidate(NamedTuple):
-    """A task of the backup, or the `tasks` of one bulk submit. `starts_over`: it must replace what its sink holds."""
+    """A task of the backup, or the `tasks` of one bulk submit. `starts_over`: it must replace what its sink holds.
+
+    `waits_since_ms`: when it was submitted, if it has yet to run after a batch; otherwise 0.
+    """
 
     label: str
     tasks: int
@@ -115,6 +118,7 @@ class RestoreCandidate(NamedTuple):
     secrets: set[str]
     history: TaskHistory
     starts_over: bool
+    waits_since_ms: int
 
 
 def restore_backup(
@@ -168,6 +172,8 @@ def restore_backup(
         _keep_revocations(replay, latest)
 
     candidates = list(_select_tasks_to_restore(replay, latest if checks_resets else None, task, tenant, prefix))
+    # A task after a batch comes last, or else it would find only a part of that batch, and start early.
+    candidates.sort(key=lambda candidate: candidate.waits_since_ms)
     planned = call_mesh(endpoint, lambda client: _import_restored_tasks(client, candidates, plan=True))
     new = [candidate for candidate, answer in zip(candidates, planned, strict=True) if answer.result == "imported"]
     _print_restore_plan(
@@ -320,7 +326,11 @@ def _select_tasks_to_restore(
             continue
         secrets = {secret for task_state in unfinished for secret in task_state.needs.secrets}
         encoded = TaskHistory.from_bytes(str(history.id), data)
-        yield RestoreCandidate(label, history.count_tasks(), len(unfinished), secrets, encoded, bool(behind))
+        awaits_batch = any(task_state.effective.spec.after_batch for task_state in unfinished)
+        waits_since_ms = history.submission.created_ms if awaits_batch else 0
+        yield RestoreCandidate(
+            label, history.count_tasks(), len(unfinished), secrets, encoded, bool(behind), waits_since_ms
+        )
 
 
 async def _import_restored_tasks(
@@ -328,11 +338,15 @@ async def _import_restored_tasks(
 ) -> list[ImportResult]:
     from state.envelope import chunk_by_size
 
-    answers = []
     max_bytes = 256 << 10
-    for chunk in chunk_by_size(
-        candidates, lambda candidate: len(candidate.history.facts) + 2 * max_bytes // MAX_HISTORIES, max_bytes
-    ):
+
+    def measure_candidate(candidate: RestoreCandidate) -> int:
+        if candidate.waits_since_ms:  # it gets a request of its own, because a request imports in any order
+            return max_bytes
+        return len(candidate.history.facts) + 2 * max_bytes // MAX_HISTORIES
+
+    answers = []
+    for chunk in chunk_by_size(candidates, measure_candidate, max_bytes):
         answers += await client.import_tasks(
             ImportRequest([candidate.history for candidate in chunk], plan=plan, resume=resume)
         )
