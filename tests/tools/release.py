@@ -21,12 +21,13 @@ from pathlib import Path
 
 import pytest
 
+from collect_node import ProblemError
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
-from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, submit_task, wait_for_end, wait_until
+from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
 from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION
 from tests.scenarios.versions import build_later_version
 from tests.tools.wheel import SOURCE, run_command
@@ -288,6 +289,52 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
                 await run_collect(a, line)
         else:
             await run_collect(a, line)
+
+
+async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> None:
+    """A tenant's pause reaches both versions, and outlasts the upgrade. That of a batch is refused until then."""
+    a, b = pair.nodes
+    if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
+        pytest.skip(f"only version {PREVIOUS_VERSION} lacks batches and the pause of a tenant")
+
+    tasks = [await submit_task(b, PLAIN_TASK | {"tenant": "sales", "schedule": "0 0 1 1 *"}) for _ in range(12)]
+
+    async def wait_for_state(state: str) -> None:
+        async def has_state() -> bool:
+            return {(await fetch_task(node, task.id)).state for node in pair.nodes for task in tasks} == {state}
+
+        await wait_until(has_state, f"both nodes see that all tasks are {state}")
+
+    async with b.open_client() as old:
+        await old.control_tenant("sales", "pause")
+    await replace_program(pair, a, programs[1])
+    await wait_for_state("paused")
+
+    async def has_shared_slots() -> bool:
+        return len({(await fetch_task(a, task.id)).steward for task in tasks}) == 2
+
+    async with a.open_client() as new:
+        await new.control_tenant("sales", "resume")
+        await wait_for_state("scheduled")
+        await wait_until(has_shared_slots, "each version stewards some of the tasks")
+
+        # The old node would ignore the filter, and pause all its tasks.
+        with pytest.raises(ProblemError, match=f"upgrade {b.name}"):
+            await new.submit_bulk(json.dumps(PLAIN_TASK).encode(), batch="pages")
+        with pytest.raises(ProblemError, match=f"upgrade {b.name}"):
+            await new.control_tasks("pause", batch="pages")
+        await wait_for_state("scheduled")
+
+        warnings: list[str] = []
+        await new.control_tenant("sales", "pause", on_warning=warnings.append)
+        assert any("still start tasks that are submitted later" in warning for warning in warnings)
+        await wait_for_state("paused")
+
+    await finish_upgrade(pair, b, programs[1])
+    await wait_for_state("paused")
+    async with b.open_client() as upgraded:
+        await upgraded.control_tenant("sales", "resume")
+    await wait_for_state("scheduled")
 
 
 async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str) -> None:
