@@ -16,7 +16,6 @@ from node.spec.addresses import find_url_table
 from node.systems import find_table_option
 from node.terminal.failures import sanitize_text
 from plugins.caller import CALLER
-from plugins.shared.tables.definitions import abbreviate_names
 from plugins.shared.tables.names import ALL_SCHEMAS
 
 if TYPE_CHECKING:
@@ -226,10 +225,15 @@ def _add_warnings(result: CopyResult, task: Task, only_table: str) -> None:
 
 
 def describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool) -> list[str]:
-    """Return one line for each of the most common reasons."""
+    """Return one line for each of the most common causes, and one for all others."""
+    from node.services.tasks.letter_causes import explain_letters, group_letters
+
+    groups = group_letters(explain_letters(letters))[:MAX_REASONS]
     lines = []
-    for reason, count in Counter(letter.reason for letter in letters).most_common(MAX_REASONS):
-        tables = sorted({letter.stream for letter in letters if letter.reason == reason})
-        place = f"{abbreviate_names(tables)}: " if names_tables else ""
-        lines.append(f"{place}{count:,} rejected: {reason}")
+    for group in groups:
+        place = f"{group.stream}: " if names_tables else ""
+        example = ", for example" if group.count > 1 else ""  # their lines and values may differ
+        lines.append(f"{place}{group.count:,} rejected{example}: {group.reason}")
+    if others := len(letters) - sum(group.count for group in groups):
+        lines.append(f"{others:,} rejected for other reasons")
     return lines
