@@ -354,6 +354,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         report_writes: For a sink: takes a `WriteReport` for `collect show`. It replaces the last one for its place.
         refresh: The remedy of replacing the copy of this task or stream, for an error or a warning.
         warn: Adds a warning to the run, which `collect show` and `collect copy` print. Equal texts are shown once.
+        note: Like `warn`, for what is no problem, such as a choice that the plugin has made. `--quiet` hides it.
         is_run_reading: Set for the plan and the shards of a run. Tells whether shards with a `snapshot` are still to be
             read. It is False once the run has ended or is paused. Raises Retryable if the mesh cannot tell. A source
             that holds a snapshot beyond its own job asks every second, which also keeps its process alive.
@@ -411,6 +412,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     report_writes: Callable[[WriteReport], None] = _ignore_notice
     refresh: Rerun = Rerun()
     warn: Callable[[str], None] = _ignore_notice
+    note: Callable[[str], None] = _ignore_notice
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
     replace_secret: Callable[[Sequence[str | int], str], Awaitable[bool]] = _keep_secret
     open_rotation: Callable[[str, str], Rotation] | None = None

@@ -52,6 +52,7 @@ ARGUMENT_WORDING = COMMAND_WORDING | {
     "drop-key": "leave out --key, or copy into a database",
     "keep-slot": "add --keep-slot",
     "choose-sheet": "choose one with --table",
+    "read-as-csv": "add --source-format csv",
     "choose-sink": "write {plugin}: before the path",
     "one-schema": "read one schema with --schema",
     "all-schemas": "; leave out --schema to copy all schemas",

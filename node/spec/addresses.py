@@ -125,6 +125,8 @@ def build_source(address: str, file_format: str = "") -> dict[str, Any]:
 
     if address == STANDARD_STREAM:
         chosen = chosen or "jsonl"
+    if suffix == ".geojson" and not chosen:
+        return _build_file(address, "json") | {"records": "features"}
     if suffix == ".py" and not chosen:
         raise InvalidAddress("name the function after the file, as in meters.py:read")
     if chosen not in SOURCE_FORMATS:

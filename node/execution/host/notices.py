@@ -97,6 +97,9 @@ class JobNotices:
             masked = list(map(self._mask_notice, parts))
             self.pending.fields = merge_fields(self.pending.fields, {self._facts.stream_name + suffix: masked})
 
+    def add_plugin_note(self, text: str) -> None:
+        self.add_note(CHOICES, [text])
+
     def add_task_note(self, text: str) -> None:
         """Add a note that names no stream, so that it is shown once however many streams have it."""
         self.pending.fields = merge_fields(self.pending.fields, {CHOICES: [self._mask_notice(text)]})

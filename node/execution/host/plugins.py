@@ -595,6 +595,7 @@ class JobPlugins:
             report_schema_change=self.notices.report_schema_change,
             refresh=self.facts.suggest_rerun(stream=self.facts.stream_name),
             warn=self.notices.warn,
+            note=self.notices.add_plugin_note,
             report_columns=self.notices.report_columns,
             infers_times=TRAITS[self.facts.source].is_api,
             report_times=self.notices.report_times,

@@ -170,7 +170,7 @@ async def _sample_streams(
 
 def _list_notes(result: Sample, source: Source, plugins: JobPlugins) -> list[str]:
     if not isinstance(source, ChoosesOptions):
-        return []
+        return list_notes({CHOICES: plugins.notices.pending.fields.get(plugins.facts.stream_name + CHOICES, [])})
     choices = plugins.notices.mask_text(source.describe_choices())
     times = [name for name, kind in result.fields.items() if kind in INSTANT_KINDS]
     key = propose_key(plugins.facts, result.records)

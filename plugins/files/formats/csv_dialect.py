@@ -1,16 +1,14 @@
-"""The dialect of a CSV file: the options, and what can be detected from its first lines.
-
-A header that does not fit the rows below it is refused with the likely cause, before anything is published.
-"""
+"""The dialect of a CSV file: the options, and what can be detected from its first lines."""
 
 import collections
 import contextlib
 import csv
+import io
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Literal
 
-from collect_node.plugin import Permanent, ordering
+from collect_node.plugin import ordering
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from collect_node.plugin.tables import check_type_names
 from plugins.files.reading.casts import get_domain
@@ -151,11 +149,15 @@ class CsvDialect:
             # Match a null text only as a whole field without quotes. A blank line is not an empty field.
             self._unquoted = re.compile(rf"(?:^(?!\r?$)|(?<={separator}))(?:{texts})(?={separator}|\r?$)", re.MULTILINE)
         self.is_plain = self._unquoted is None and self.delimiter == file_delimiter
+        self._options = options
+        self.prepares_text = options.trim or not self.is_plain
 
-    def insert_sentinels(self, text: str) -> str:
+    def prepare_text(self, text: str) -> str:
         """Prepare a text for Python's CSV reader."""
         if self.delimiter != self.file_delimiter:
             text = text.replace(self.file_delimiter, DELIMITER_SENTINEL)
+        if self._options.trim:
+            text = _trim_after_quotes(text, self.delimiter, self._options)
         return text if self._unquoted is None else self._unquoted.sub(lambda match: NULL_SENTINEL + match[0], text)
 
     def restore_row(self, row: list[str]) -> list[str]:
@@ -170,6 +172,23 @@ class CsvDialect:
     def spell_nulls(self, values: list[str]) -> list[str]:
         """Return restored values with each null as the file spells it, for any use besides a record."""
         return [self._null_spellings.get(value, value) for value in values] if self._null_spellings else values
+
+
+def _trim_after_quotes(text: str, delimiter: str, options: CsvOptions) -> str:
+    """Remove the spaces and tabs after closing quotes, which Python's CSV reader refuses.
+
+    Banks write a tab there, so that Excel shows long numbers in full.
+    """
+    if not options.quotechar or options.escape:
+        return text
+    quote, separator = re.escape(options.quotechar), re.escape(delimiter)
+    blanks = " \t".replace(delimiter, "")
+    field_end = rf"(?={separator}|\r?$)"
+    if re.search(rf"(?m){quote}[{blanks}]+{field_end}", text) is None:
+        return text
+    # Match every quoted field, so that the quotes inside one are not taken for its end.
+    field = rf"(?:^|(?<={separator})) *(?:{quote}[^{quote}]*+{quote})++"
+    return re.sub(rf"(?m)({field})[{blanks}]*{field_end}", r"\1", text)
 
 
 def sniff_dialect(lines: Sequence[str], options: CsvOptions) -> CsvDialect:
@@ -204,6 +223,8 @@ def _count_row_widths(lines: Sequence[str], delimiter: str, options: CsvOptions)
     widths: list[int] = []
     if delimiter not in "".join(lines):
         return widths
+    trimmed = _trim_after_quotes("".join(lines), delimiter, options)
+    lines = io.StringIO(trimmed, newline="\n").readlines()
     with contextlib.suppress(csv.Error):
         widths.extend(map(len, parse_csv(lines, delimiter, options)))  # keeps those before an error
     return widths
@@ -234,17 +255,12 @@ def has_row_names(lines: Sequence[str], header: Sequence[str], rows: Sequence[Se
     return longer[0] and 2 * sum(longer) > len(longer)
 
 
-def check_header(width: int, rows: Sequence[Sequence[str]], line: int, name: str) -> None:
-    """Raise Permanent if the header has fewer columns than most rows below it. `line`: its number in the file."""
+def find_wider_table(width: int, rows: Sequence[Sequence[str]]) -> int | None:
+    """Return the index of the first row of the usual width, if most rows have more than `width` fields."""
     if max(map(len, rows), default=0) <= width:
-        return
+        return None
     widths = [len(row) if has_surplus_values(row, width) else min(len(row), width) for row in rows if row]
     count, common = find_common_width(widths)
     if width < common and 2 * count > len(widths):
-        above = line + next(index for index, row in enumerate(rows) if len(row) == common)
-        has = "1 column" if width == 1 else f"{width} columns"
-        raise Permanent(
-            f"{name}: line {line} is taken for the header. It has {has}, the rows below it {common}. If the "
-            f"table begins in line {above + 1}, set skip_lines = {above}",
-            code="header",
-        )
+        return next(index for index, row in enumerate(rows) if len(row) == common)
+    return None

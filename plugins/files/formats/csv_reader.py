@@ -2,6 +2,9 @@
 
 Record borders are found by parsing, so line ends within quotes never cut a record. If a quote is never closed, or text
 follows it, the first line of the record becomes a dead letter. The reader continues with the next line.
+
+A header that does not fit the rows below it is refused with the likely remedy, before anything is published, unless it
+is clearly a title; see `plugins.files.reading.layout`.
 """
 
 import collections
@@ -13,11 +16,12 @@ import itertools
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from collect_node.plugin import CollectContext, Field, Permanent, Record, Rejected, Schema, ordering, parse_type, types
+from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from plugins.files.formats import csv_dialect
 from plugins.files.formats.csv_dialect import CsvOptions
@@ -39,10 +43,13 @@ from plugins.files.reading.lines import (
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import SAMPLE_RECORDS, FilterFactory, ReadResult
 from plugins.files.stores.charset import is_ascii_superset
-from plugins.files.stores.inputs import build_file_changed_error
+from plugins.files.stores.inputs import build_file_changed_error, translate_read_errors
 from plugins.files.writing.partitions import parse_partition_path
 from plugins.shared.reading.selection import check_field_exists, choose_layout
 from plugins.shared.records.formats import STANDARD, ValueLayout
+
+if TYPE_CHECKING:
+    from plugins.files.formats.csv_layout import CsvLayout
 
 MAX_FIELD_CHARS = 1 << 24
 """The most characters in one field. A longer one means that a quote was never closed."""
@@ -73,17 +80,18 @@ class CsvReader(BlockReader):
     """The rows that begin at the position `_parsed_at`, before and after `_clean_rows`."""
     _row_numbers: dict[int, int]
     """The id of each of those rows -> its line among them. It is filled only if a row or a line is rejected."""
+    _misfit_remedy: str | None = None
+    """The end of the reason for a row that is ragged or malformed. None until there is such a row."""
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
-        options = self.options
         csv.field_size_limit(MAX_FIELD_CHARS)
-        self._open_text()
-        self._header, self.columns = self._read_header()
-        self._encoding_check.check_head()
-        self._parse_rows(options.skip_below_header)
-        sample = self._peek_rows()
+        sample = self._open_table()
+        if self._may_have_title(sample) and self._detect_layout().skips_title:
+            sample = self._skip_title()
         self._check_width(sample)
+        self._warn_of_title(sample)
 
+        options = self.options
         # A name in `types` may be that of a partition folder, such as `year=2024`. The source converts those values.
         folders = parse_partition_path(segment.input_file) if options.hive_partitioning else {}
         typed = [name for name in options.types if name in self.columns or name not in folders]
@@ -101,6 +109,8 @@ class CsvReader(BlockReader):
     def prepare_output(self, context: CollectContext) -> None:
         super().prepare_output(context)
         self._set_types(context.request.schema)
+        if self.options.skip_lines:  # a file with a title often has a footer too
+            self._note_footer()
 
     def _set_types(self, planned: Schema) -> None:
         """Set the casts and the schema. A column that the plan has not sampled is text."""
@@ -186,10 +196,26 @@ class CsvReader(BlockReader):
 
     # ---- from the first byte to the first record
 
+    def _open_table(self) -> list[list[str]]:
+        """Go to the first record, and return a sample of the rows."""
+        self.warnings = []
+        self._open_text()
+        try:
+            self._header, self.columns = self._read_header()
+            self._encoding_check.check_head()
+        except Permanent as error:
+            # Name all options at once, so that the user does not meet one problem after the other.
+            if error.code == "encoding" and (others := self._suggest_options()):
+                raise Permanent(f"{error}; also {others}", code=error.code) from None
+            raise
+        self._parse_rows(self.options.skip_below_header)
+        return self._peek_rows()
+
     def _open_text(self) -> None:
         """Recognise the dialect and go to the header."""
         encoding = re.sub("(?i)^utf[-_]?8[-_]sig$", "utf-8", self.options.encoding)
         self._stream, self._encoding, head = open_text(self._input_file, self._exit_stack, encoding, "CSV")
+        self._whole_file = head if len(head) < HEAD_BYTES else None
         self._encoding_check = EncodingCheck(self._input_file, encoding, head)
         self.line_end = detect_line_end(head)
         source = read_blocks(self._stream, self._name, end=self.line_end, first=head)
@@ -204,14 +230,14 @@ class CsvReader(BlockReader):
         self._encoding_problem = ""
         lines = io.StringIO(head_text, newline="\n").readlines()  # `splitlines` also cuts at other characters
         self._dialect = csv_dialect.sniff_dialect(lines, self.options)
-        self._first_lines = lines[self._dialect.skip :][:2]
+        self._first_lines = lines
 
         self._start_parsing_at_offset(itertools.chain([first[bom_length:]], source), bom_length)
         self._text.skip_lines(self._dialect.skip, ())
         self._reset_parser()
 
     def _start_parsing_at_offset(self, blocks: Iterator[bytes], start: int) -> None:
-        preprocess = None if self._dialect.is_plain else self._dialect.insert_sentinels
+        preprocess = self._dialect.prepare_text if self._dialect.prepares_text else None
         self._text = LineDecoder(blocks, self._encoding, start, self.line_end, preprocess)
         self._reset_parser()
 
@@ -229,7 +255,8 @@ class CsvReader(BlockReader):
         names = self._dialect.spell_nulls(header)
         if options.header is None and csv_dialect.looks_like_data(names):
             problem = f"the first line begins with {names[0].strip()}, but is read as the header"
-            self.warnings = [f"{self._name}: {problem}; if it is data, set header = false, otherwise header = true"]
+            remedy = SetOption("source.header", value=False, text="set header = false")
+            self.warnings = [f"{self._name}: {problem}; if it is data, {remedy}, otherwise header = true"]
 
         if options.header is False:  # the first row is data, and only tells the number of columns
             self._text.rewind()
@@ -263,15 +290,23 @@ class CsvReader(BlockReader):
 
     def _check_width(self, sample: Sequence[Sequence[str]]) -> None:
         """Add a column for R's row names. Raises Permanent if the header is too short for another reason."""
-        if not self.options.columns and csv_dialect.has_row_names(self._first_lines, self._header, sample):
+        lines = self._first_lines[self._dialect.skip :][:2]
+        if not self.options.columns and csv_dialect.has_row_names(lines, self._header, sample):
             self.columns = number_repeated_names([*self.columns, ROW_NAME])[-1:] + self.columns
             problem = f"the rows have one field more than the header, so the first is read as {self.columns[0]}"
             self.warnings = [
                 *self.warnings,
                 f"{self._name}: {problem}; if that is wrong, set header = false and skip_lines",
             ]
-        if self._header:
-            csv_dialect.check_header(len(self.columns), sample, self._line, self._name)
+
+        wider = csv_dialect.find_wider_table(len(self.columns), sample) if self._header else None
+        if wider is not None:
+            raise Permanent(
+                f"{self._name}: line {self._line} is taken for the header. It has "
+                f"{format_count(len(self.columns), 'column')}, the rows below it {len(sample[wider])}. "
+                f"{self._suggest_table_start(self._line + wider, sample[wider])}",
+                code="header",
+            )
 
     def _peek_rows(self) -> list[list[str]]:
         """Peek at the first rows without consuming them."""
@@ -323,6 +358,95 @@ class CsvReader(BlockReader):
             left -= skipped
         self.position = count
 
+    # ---- titles, footers, and the options that the file seems to need
+
+    def _may_have_title(self, sample: Sequence[Sequence[str]]) -> bool:
+        """Check cheaply whether the header is left open, and the first row names far fewer columns than there are."""
+        has_row_names = len(self.columns) > len(self._header)
+        if self.options.header is not None or self.options.skip_lines or has_row_names:
+            return False
+        names = sum(bool(name.strip()) for name in self._dialect.spell_nulls(self._header))
+        return bool(sample) and 3 * names <= 2 * max(map(len, sample))
+
+    def _detect_layout(self) -> "CsvLayout":
+        from plugins.files.formats.csv_layout import CsvLayout
+
+        return CsvLayout(self._first_lines, self._dialect, self.options)
+
+    def _skip_title(self) -> list[list[str]]:
+        """Open the file again as if the task had set `skip_lines`, and return the new sample."""
+        title_lines = self._detect_layout().title_lines
+        self.options = msgspec.structs.replace(self.options, skip_lines=title_lines)
+        self.notes.append(f"header: line {title_lines + 1} (the lines above it are not copied)")
+        self._exit_stack.close()
+        self.position = 0
+        return self._open_table()
+
+    def _warn_of_title(self, sample: Sequence[Sequence[str]]) -> None:
+        if self._may_have_title(sample) and (title_lines := self._detect_layout().title_lines):
+            warning = (
+                f"{self._input_file.label}: the table seems to begin in line {title_lines + 1}; if so, "
+                f"{self._suggest_options()}. If line {self._line} is the header, set header = true"
+            )
+            self.warnings = [warning]
+
+    def _suggest_table_start(self, lines_above: int, row: Sequence[str]) -> str:
+        """Word the remedy for a header that is too short. `row`: the first one of the usual width."""
+        layout = self._detect_layout()
+        if layout.title_lines:
+            lines_above = layout.title_lines
+            settings = {"skip_lines": lines_above} | layout.suggest_header()
+        elif layout.suggest_dialect():
+            return f"They fit if you {self._suggest_options()}"
+        else:
+            settings = {"skip_lines": lines_above}
+            if self.options.header is None and any(csv_dialect.looks_like_data([value]) for value in row):
+                settings["header"] = False  # the header lacks names, and this row must not take its place
+        return f"If the table begins in line {lines_above + 1}, {self._suggest_options(**settings)}"
+
+    def _suggest_options(self, **header: object) -> str:
+        """Word all options that the file seems to need besides its encoding; "" if there are none.
+
+        `header`: the options for the header, if the caller has found them.
+        """
+        from plugins.files.reading.layout import format_settings
+
+        layout = self._detect_layout()
+        settings = (header or layout.suggest_header()) | layout.suggest_dialect()
+        if footer_lines := layout.count_footer_lines(self._read_tail()):
+            settings["skip_footer"] = footer_lines
+        return format_settings(settings)
+
+    def _note_footer(self) -> None:
+        from plugins.files.reading.layout import describe_footer
+
+        if footer_lines := self._detect_layout().count_footer_lines(self._read_tail()):
+            self.notes.append(describe_footer(footer_lines, "line"))
+
+    def _explain_misfit(self, problem: str) -> str:
+        """Return the reason for a ragged or malformed row, with the option that would make such rows fit."""
+        if self._misfit_remedy is None:
+            from plugins.files.reading.layout import format_settings
+
+            settings = self._detect_layout().suggest_dialect()
+            self._misfit_remedy = f"; such rows fit if you {format_settings(settings)}" if settings else ""
+            if not (settings or self.options.skip_lines):
+                self._note_footer()
+        return problem + self._misfit_remedy
+
+    def _read_tail(self) -> str:
+        """Return the last lines of the file; "" if they cannot be reached without reading all others."""
+        tail = self._whole_file
+        if tail is None:
+            if not self._input_file.is_plain or self._input_file.file.unsplittable:
+                return ""
+            with translate_read_errors(self._name):
+                offset = self._stream.tell()
+                self._stream.seek(max(self._input_file.size - HEAD_BYTES, 0))
+                tail = self._stream.read(HEAD_BYTES).partition(self.line_end)[2]
+                self._stream.seek(offset)
+        return tail.replace(self.line_end, b"\n").decode(self._encoding, "replace")
+
     # ---- records
 
     def _parse_rows(self, count: int) -> tuple[list[list[str]], str]:
@@ -372,7 +496,9 @@ class CsvReader(BlockReader):
         if self._is_comment(line):
             chunk.count_ignored_records("a comment")
         elif self._reports_rejects:
-            self._add_rejected_row(_replace_undecoded_bytes(line), error, "malformed", chunk, row=None)
+            self._add_rejected_row(
+                _replace_undecoded_bytes(line), self._explain_misfit(error), "malformed", chunk, row=None
+            )
 
     def _clean_rows(self, rows: list[list[str]]) -> list[list[str]]:
         if not self._dialect.is_plain:
@@ -441,9 +567,8 @@ class CsvReader(BlockReader):
             raw: Record = dict(zip(self.columns, values, strict=False))
             if len(row) > width:
                 raw[EXTRA_FIELD] = values[width:]
-            self._add_rejected_row(
-                raw, f"{format_count(len(row), 'field')}, but there are {width} columns", "ragged", chunk, row=row
-            )
+            reason = self._explain_misfit(f"{format_count(len(row), 'field')}, but there are {width} columns")
+            self._add_rejected_row(raw, reason, "ragged", chunk, row=row)
         return None
 
     def _check_row_encoding(self, row: list[str], chunk: ReadResult) -> bool:

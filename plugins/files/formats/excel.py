@@ -7,6 +7,7 @@ columns and their types from all cells, then to yield the records.
 import asyncio
 import collections
 import contextlib
+import dataclasses
 import datetime as dt
 import functools
 import itertools
@@ -39,9 +40,11 @@ from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from plugins.files.formats import excel_process
+from plugins.files.formats.csv_dialect import DELIMITERS
 from plugins.files.formats.csv_reader import number_repeated_names
 from plugins.files.formats.json_types import TypedJsonOptions
 from plugins.files.formats.sequence import Items, SequenceReader, SequenceSource
+from plugins.files.reading import layout
 from plugins.files.reading.shards import Segment, spread_evenly
 from plugins.files.reading.source import FileOptions, FilterFactory
 from plugins.files.stores.compression import detect_codec
@@ -66,22 +69,38 @@ class ExcelOptions(TypedJsonOptions, kw_only=True):
         ),
     ] = "*"
     header_row: Annotated[
-        int | dict[str, int] | None,
+        int | list[int] | dict[str, int | list[int]] | None,
         about(
-            "The number of the row that names the columns, or a table of numbers by sheet. `0`: there is no header. "
-            "By default the first row with a value.",
+            "The number of the row that names the columns, or `[first, last]` for several rows, or a table of these by "
+            "sheet. `0`: there is no header. By default detected.",
             3,
         ),
     ] = None
-    skip_footer: Annotated[int, about("Rows with values at the end of a sheet, such as a sum.", 1, ge=0)] = 0
+    skip_footer: Annotated[
+        int | dict[str, int],
+        about("Rows with values at the end of a sheet, such as a sum, or a table of these by sheet.", 1),
+    ] = 0
     null: Annotated[list[str], about("Texts and error values that mean null.", ["#N/A", "-"])] = []
 
     def __post_init__(self) -> None:
         super().__post_init__()
         require_package("path", "python_calamine", "excel")
-        rows = self.header_row.values() if isinstance(self.header_row, dict) else [self.header_row or 0]
-        if any(row < 0 for row in rows):
-            raise InvalidOption("header_row", "is negative", allowed="the number of a row, or 0 for no header")
+        for rows in _list_sheet_values(self.header_row or 0):
+            if isinstance(rows, list) and not (len(rows) == 2 and 0 < rows[0] <= rows[1]):
+                raise InvalidOption("header_row", "is no range of rows", allowed="the first and last row, as in [2, 3]")
+            if isinstance(rows, int) and rows < 0:
+                raise InvalidOption("header_row", "is negative", allowed="the number of a row, or 0 for no header")
+        if any(count < 0 for count in _list_sheet_values(self.skip_footer)):
+            raise InvalidOption("skip_footer", "is negative", allowed="a number of rows")
+
+
+def _list_sheet_values(option: Any) -> list[Any]:
+    return list(option.values()) if isinstance(option, dict) else [option]
+
+
+def _get_sheet_value(option: Any, sheet: str) -> Any:
+    """Return the value of an option that may be a table by sheet; None if that table lacks the sheet."""
+    return option.get(sheet) if isinstance(option, dict) else option
 
 
 class _StreamOptions(ExcelOptions, kw_only=True):
@@ -94,6 +113,8 @@ def parse_workbook(input_file: InputFile, action: str, sheet: str) -> Iterator[I
     with tempfile.TemporaryFile() as workbook, tempfile.TemporaryFile() as output:
         with input_file.open() as stream:
             while block := stream.read(1 << 20):
+                if not workbook.tell():
+                    _refuse_delimited_text(block, input_file.name)
                 workbook.write(block)
                 if workbook.tell() > excel_process.MAX_UNPACKED_BYTES:
                     raise _build_workbook_error(input_file.name, excel_process.TOO_LARGE)
@@ -107,6 +128,14 @@ def parse_workbook(input_file: InputFile, action: str, sheet: str) -> Iterator[I
         except subprocess.SubprocessError:
             raise _build_workbook_error(input_file.name, f"it is damaged, or {excel_process.TOO_LARGE}") from None
         yield output
+
+
+def _refuse_delimited_text(head: bytes, name: str) -> None:
+    """Raise Permanent for a text file. Banks often give theirs the suffix .xls, so that Excel opens them."""
+    is_text = b"\0" not in head and not head.startswith(b"PK") and b"<" not in head[:16]
+    if is_text and any(delimiter in head for delimiter in DELIMITERS.encode()):
+        remedy = Phrase("read-as-csv", 'use plugin = "csv"')
+        raise Permanent(f"{name}: this is not a workbook, but delimited text; {remedy}", code="format")
 
 
 def read_messages(output: IO[bytes], name: str) -> Iterator[tuple[str, Any]]:
@@ -141,6 +170,24 @@ def merge_types(first: Type, second: Type) -> Type:
     return types.widen_type(first, second) or types.TEXT
 
 
+@dataclasses.dataclass
+class _Scan:
+    """What the rows below a header show.
+
+    Attributes:
+        classes: The index and the class of each cell.
+        first_wide_row: The number of the first row with more than two values, counted from the header; 0 for none.
+        tail: The last rows.
+
+    """
+
+    classes: set[tuple[int, type]] = dataclasses.field(default_factory=set)
+    first_wide_row: int = 0
+    tail: collections.deque[list[Any]] = dataclasses.field(
+        default_factory=lambda: collections.deque(maxlen=layout.SAMPLE_ROWS)
+    )
+
+
 class ExcelReader(SequenceReader):
     """Reads the selected sheets of one workbook, one after the other."""
 
@@ -153,6 +200,9 @@ class ExcelReader(SequenceReader):
         self._nulls = {"", excel_process.NO_RESULT, *self.options.null}
         self._columns: dict[str, dict[int, str]] = {}
         """Sheet -> index -> name, for the columns that have a name or a value."""
+        self._header_ends: dict[str, int] = {}
+        """Sheet -> the number of the last row of its header."""
+        self._merges: dict[str, list[layout.MergedRange]] = {}
         self._row_counts: dict[str, int] = {}
         self._types: dict[str, Type] = {}
         self.warnings = []
@@ -190,6 +240,8 @@ class ExcelReader(SequenceReader):
             for kind, content in read_messages(self._output, self._name):
                 if kind == "warning":
                     self.warnings = list(dict.fromkeys([*self.warnings, f"{self._name}: {content}"]))
+                elif kind == "merges":
+                    self._merges[sheet] = list(itertools.starmap(layout.MergedRange, content))
                 else:
                     if kind == "sheet":
                         sheet = content
@@ -198,43 +250,67 @@ class ExcelReader(SequenceReader):
         for sheet, chunks in itertools.groupby(label_chunks(), lambda chunk: chunk[0]):
             yield sheet, (row for _, rows in chunks for row in rows)
 
-    def _take_header(self, sheet: str, rows: Iterator[list[Any]]) -> tuple[int | None, list[Any]]:
-        """Consume the rows up to the header. Returns its number if it was detected, and its cells."""
-        number = self.options.header_row
-        if isinstance(number, dict):
-            number = number.get(sheet)
-        if number is None:
-            filled_rows = ((row_number, row) for row_number, row in enumerate(rows, 1) if row.count("") < len(row))
-            return next(filled_rows, (None, []))
-
-        header = next(itertools.islice(rows, number - 1, None), None) if number else []
-        if header is None or (header and header.count("") == len(header)):
-            raise Permanent(f"{self._name}, sheet {sheet}: row {number} is empty; correct header_row", code="header")
-        return None, header
-
     def _scan_sheet(self, sheet: str, rows: Iterator[list[Any]]) -> None:
-        """Find the columns of a sheet, and their types."""
-        detected, header = self._take_header(sheet, rows)
-        may_be_title = len(header) - header.count("") == 1
-        classes: set[tuple[int, type]] = set()
+        """Find the header of a sheet, its columns, and their types."""
+        stated = _get_sheet_value(self.options.header_row, sheet)
+        head = _take_head(rows, max(stated) if isinstance(stated, list) else stated or 0)
+        start = next((number for number, row in enumerate(head, 1) if row), 0)
+        guess = None
+        if stated is None:
+            guess = layout.find_header(head, self._merges.get(sheet, ()))
+            first = last = start
+        else:
+            first, last = stated if isinstance(stated, list) else (stated, stated)
+            if last and not any(head[first - 1 : last]):
+                raise Permanent(f"{self._name}, sheet {sheet}: row {first} is empty; correct header_row", code="header")
+
+        # A single value is never taken for the header of three columns or more, so here a guess changes no result.
+        may_be_title = stated is None and start > 0 and _count_values(head[start - 1]) == 1
+        if guess and guess.is_certain and may_be_title and max(map(_count_values, head)) > 2:
+            first, last = guess.first + 1, guess.last + 1
+            self.notes.append(f"header: {_name_rows(guess)} (the rows above are not copied)")
+            guess, may_be_title = None, False
+
+        self._header_ends[sheet] = last
+        titles = _join_header_rows(head, first, last, self._merges.get(sheet, []))
+        scan = self._scan_rows(sheet, itertools.chain(head[last:], rows))
+        self._add_columns(sheet, titles, scan.classes)
+
+        if may_be_title and scan.first_wide_row:
+            wide = last + scan.first_wide_row - 1
+            guess = guess or layout.Header(wide, wide, is_certain=False)
+            raise Permanent(
+                f"{self._name}, sheet {sheet}: row {start} is taken for the header, but it has only one value. "
+                f"If the header is in {_name_rows(guess)}, {self._suggest_options(sheet, guess, scan)}",
+                code="header",
+            )
+        if guess:
+            self.warnings.append(
+                f"{self._input_file.label}: the header seems to be in {_name_rows(guess)}; if so, "
+                f"{self._suggest_options(sheet, guess, scan)}. If it is row {start} alone, set "
+                f"{self._name_option('header_row', sheet)} = {start}"
+            )
+        elif last > start and (count := self._count_footer_rows(sheet, scan)):
+            self.notes.append(layout.describe_footer(count, "row", self._name_option("skip_footer", sheet)))
+
+    def _scan_rows(self, sheet: str, rows: Iterator[list[Any]]) -> _Scan:
+        """Go through the rows below the header."""
+        scan = _Scan()
         footer = collections.deque[list[Any]]()  # the last rows with values, held back for `skip_footer`
+        footer_rows = _get_sheet_value(self.options.skip_footer, sheet) or 0
         count = formulas = 0
         for row_number, row in enumerate(rows, 1):
             formulas += row.count(excel_process.NO_RESULT)
-            filled = len(row) - row.count("")
-            if filled > 2 and detected and may_be_title:
-                raise Permanent(
-                    f"{self._name}, sheet {sheet}: row {detected} is taken for the header, but it has only one value. "
-                    f"If the table begins in row {detected + row_number}, set header_row = {detected + row_number}",
-                    code="header",
-                )
+            filled = _count_values(row)
+            if filled > 2 and not scan.first_wide_row:
+                scan.first_wide_row = row_number
+            scan.tail.append(row)
             if filled:
                 footer.append([row_number, *self._clean_cells(row)])
-            if len(footer) > self.options.skip_footer:
+            if len(footer) > footer_rows:
                 count, *cells = footer.popleft()
-                classes.update(enumerate(map(type, cells)))
+                scan.classes.update(enumerate(map(type, cells)))
 
-        self._add_columns(sheet, header, classes)
         self._row_counts[sheet] = count
         if formulas:
             self.warnings.append(
@@ -242,10 +318,33 @@ class ExcelReader(SequenceReader):
                 f"null is read for {format_count(formulas, 'formula')} without a stored result; "
                 "open the workbook in Excel and save it"
             )
+        return scan
 
-    def _add_columns(self, sheet: str, header: list[Any], classes: set[tuple[int, type]]) -> None:
+    def _count_footer_rows(self, sheet: str, scan: _Scan) -> int:
+        """Count the rows of totals and remarks at the end of a sheet, unless the task skips some."""
+        if _get_sheet_value(self.options.skip_footer, sheet):
+            return 0
+        tail = list(scan.tail)
+        footer = tail[layout.find_footer(tail, max(map(layout.count_cells, tail), default=0)) :]
+        return sum(_count_values(row) > 0 for row in footer)
+
+    def _suggest_options(self, sheet: str, header: layout.Header, scan: _Scan) -> str:
+        """Word the options that select this header, and leave out the footer."""
+        rows = [header.first + 1, header.last + 1]
+        settings: dict[str, object] = {self._name_option("header_row", sheet): rows[0] if rows[0] == rows[1] else rows}
+        if count := self._count_footer_rows(sheet, scan):
+            settings[self._name_option("skip_footer", sheet)] = count
+        return layout.format_settings(settings)
+
+    def _name_option(self, option: str, sheet: str) -> str:
+        """Return the key that sets an option for this sheet, and leaves the other sheets of the task alone."""
+        if not isinstance(self.options, _StreamOptions):
+            return option
+        is_bare = sheet.isascii() and sheet.isalnum()
+        return f"{option}.{sheet if is_bare else json.dumps(sheet, ensure_ascii=False)}"
+
+    def _add_columns(self, sheet: str, titles: dict[int, str], classes: set[tuple[int, type]]) -> None:
         """Name and type the columns that have a title or a value. `classes`: the index and the class of each cell."""
-        titles = {index: _format_title(cell) for index, cell in enumerate(header) if cell != ""}
         indexes = sorted({*titles, *(index for index, kind in classes if kind is not type(None))})
         names = number_repeated_names([titles.get(index) or f"column_{index + 1}" for index in indexes])
         self._columns[sheet] = dict(zip(indexes, names, strict=True))
@@ -265,14 +364,14 @@ class ExcelReader(SequenceReader):
 
     def _read_items(self, start: int) -> Items:
         for sheet, rows in self._read_sheets():
-            self._take_header(sheet, rows)
+            header_end = self._header_ends[sheet]
             columns = self._columns[sheet].items()
             count = self._row_counts[sheet]
             timed = [
                 (name, self._types[name].kind) for _, name in columns if self._types[name].kind not in _PLAIN_KINDS
             ]
 
-            for row in itertools.islice(rows, min(start, count), count):
+            for row in itertools.islice(rows, header_end + min(start, count), header_end + count):
                 if row.count("") == len(row):
                     yield "an empty row", 1
                     continue
@@ -283,6 +382,47 @@ class ExcelReader(SequenceReader):
                     record[name] = f"{record[name]}T00:00:00" if is_midnight else to_json_value(record[name])
                 yield record, 16 * len(record)
             start = max(start - count, 0)
+
+
+def _count_values(row: list[Any]) -> int:
+    return len(row) - row.count("")
+
+
+def _take_head(rows: Iterator[list[Any]], minimum: int) -> list[list[Any]]:
+    """Consume a sample of the first rows, and at least `minimum` rows. An empty row becomes `[]`."""
+    head = []
+    filled = 0
+    for row in rows:
+        head.append(row if _count_values(row) else [])
+        filled += bool(head[-1])
+        if filled >= layout.SAMPLE_ROWS and len(head) >= minimum:
+            break
+    return head
+
+
+def _name_rows(header: layout.Header) -> str:
+    return f"row {header.first + 1}" if header.first == header.last else f"rows {header.first + 1} to {header.last + 1}"
+
+
+def _join_header_rows(head: list[list[Any]], first: int, last: int, merges: list[layout.MergedRange]) -> dict[int, str]:
+    """Map the index of each column to its title. `first`, `last`: the numbers of the header's rows; 0 for none.
+
+    The title of a group goes before those of its columns, as in "2024 Q1". A group spans its merged cell. In a header
+    without merged cells, it spans the columns up to the next title in its row.
+    """
+    merges = [merge for merge in merges if first <= merge.top + 1 <= last]
+    titles: dict[int, str] = {}
+    for index in reversed(range(max(first - 1, 0), min(last, len(head)))):
+        row = {column: _format_title(cell) for column, cell in enumerate(head[index]) if cell != ""}
+        group_ends = {merge.left: merge.right + 1 for merge in merges if merge.top == index}
+        if not merges:
+            group_ends = dict(itertools.pairwise([*row, len(head[index])]))
+
+        for left, title in row.items():
+            grouped = [column for column in range(left + 1, group_ends.get(left, 0)) if column in titles]
+            for column in (left, *grouped):
+                titles[column] = f"{title.strip()} {titles[column].strip()}" if column in titles else title
+    return titles
 
 
 def _format_title(cell: Any) -> str:

@@ -4,7 +4,8 @@ calamine holds a sheet as a dense table, and aborts its process if memory runs o
 corner of a sheet is enough for that. So it runs in a process of its own, with a memory limit.
 
 Standard input has the workbook. The arguments are "names" or "rows", and the name or pattern of the sheets. Standard
-output gets JSON Lines: ["sheet", name], then ["rows", rows from row 1 on]; ["warning", text] and ["error", text].
+output gets JSON Lines: ["sheet", name], then ["merges", the corners of merged cells] and ["rows", rows from row 1 on];
+["warning", text] and ["error", text].
 
 calamine's Python interface returns an error cell as an empty one, and a date before the epoch as a time of day. The
 functions `_repair_*` rewrite such cells before it sees them.
@@ -34,6 +35,8 @@ MAX_COMPRESSION_RATIO = 200
 """Applies above `MIN_BOMB_BYTES`. Real sheets shrink to a twentieth, and deflate reaches a thousandth."""
 MIN_BOMB_BYTES = 1 << 26
 CHUNK_CELLS = 20_000
+MERGED_ROWS = 1000
+"""Merged cells matter only in a header, so those further down are not reported."""
 NO_RESULT = "\ufdd0"
 """Replaces the missing result of a formula. It is a noncharacter, so no text contains it."""
 TOO_LARGE = "it needs too much memory; delete cells that are very far apart from the table, or save the sheet as CSV"
@@ -180,6 +183,8 @@ def read_workbook(data: bytes, wanted: str, *, with_rows: bool) -> Iterator[tupl
         if sheet.start is not None or name == wanted:  # `start` is None for an empty sheet
             yield "sheet", name
         if with_rows and sheet.start is not None:
+            merges = sheet.merged_cell_ranges or ()  # None for .ods and .xlsb
+            yield "merges", [(*start, *end) for start, end in merges if start[0] < MERGED_ROWS]
             rows = sheet.to_python(skip_empty_area=False)
             if may_be_negative and dt.time in map(type, itertools.chain.from_iterable(rows)):
                 _repair_early_dates(data, name, rows)

@@ -14,12 +14,13 @@ from typing import IO, Annotated, Any
 
 import msgspec
 
-from collect_node.plugin import Permanent, Rejected
+from collect_node.plugin import Permanent, Record, Rejected
 from collect_node.plugin.duplicate_keys import has_all_members, has_duplicate_keys
 from collect_node.plugin.exact_json import from_json, has_long_numbers, parse_exact_number
 from collect_node.plugin.nesting import MAX_DOCUMENT_DEPTH, NestedTooDeeply, check_json_depth
 from collect_node.plugin.options import about
 from collect_node.plugin.ordering import get_column
+from collect_node.plugin.remedies import SetOption
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.reading.lines import MAX_LINE_BYTES, open_text, read_bytes
 from plugins.files.reading.shards import Segment
@@ -40,6 +41,12 @@ _decode_exactly = json.JSONDecoder(parse_float=parse_exact_number).raw_decode
 _decode_as_text = json.JSONDecoder(parse_float=str, parse_int=str).raw_decode
 MIN_READ_BYTES = 1 << 18
 """The minimum size of a read, in bytes."""
+MAX_LIST_DEPTH = 3
+"""How many objects may enclose a list that is suggested for the option `records`."""
+MAX_WRAPPER_KEYS = 20
+"""An object with more keys holds data itself, and is not searched for such a list."""
+_LIST_MEMBER = re.compile(r'"([^".\\]+)"\s*:\s*\[\s*\{')
+_ID_KEY = re.compile(r"(?:^|_)(?:id|ID)$|[a-z]Id$")
 
 
 class JsonOptions(TypedJsonOptions, kw_only=True):
@@ -95,7 +102,9 @@ class JsonScanner:
                 value, end = self._decode_value()
                 check_json_depth(self._text[self._index : end])
             except json.JSONDecodeError as error:
-                if len(self._text) - self._index > MAX_LINE_BYTES or not self._fill_window():
+                if len(self._text) - self._index > MAX_LINE_BYTES:
+                    raise self._build_size_error(error) from None
+                if not self._fill_window():
                     raise self._build_syntax_error(error.msg, error.pos) from None
             except (NestedTooDeeply, RecursionError):
                 raise self._build_syntax_error(str(NestedTooDeeply(MAX_DOCUMENT_DEPTH))) from None
@@ -198,6 +207,18 @@ class JsonScanner:
         self._decode = _decode_exactly if has_long_numbers(self._text.encode("utf-8", "replace")) else _decode
         return bool(more) or not self._ended
 
+    def _build_size_error(self, error: json.JSONDecodeError) -> Permanent:
+        """Build the error for a value that has not ended within `MAX_LINE_BYTES`. It may wrap the list of rows."""
+        member = _LIST_MEMBER.search(self._text, self._index, self._index + MIN_READ_BYTES)
+        is_damaged_early = error.pos - self._index < MAX_LINE_BYTES // 2
+        if member is None or is_damaged_early:
+            return self._build_syntax_error(error.msg, error.pos)
+        return Permanent(
+            f"{self._name}, character {self.offset}: this object is too large for one row; if its list {member[1]} "
+            f"has the rows, {SetOption('source.records', member[1])}",
+            code="records",
+        )
+
     def _build_syntax_error(self, reason: str, window_offset: int | None = None) -> Permanent:
         offset = self.offset if window_offset is None else self._window_start + window_offset
         return Permanent(f"{self._name}, character {offset}: this is not JSON: {reason}", code="source-damaged")
@@ -285,6 +306,11 @@ class JsonReader(TypedJsonReader):
         records = [value for value in values if isinstance(value, dict)]
         if len(records) < len(values) and self._reports_rejects:
             self._reject_non_objects(values, chunk)
+        is_whole_file = self.position == len(records) == 1 and not self._document.peek_char()
+        if is_whole_file and not self.options.records and (paths := find_record_lists(records[0])):
+            others = f" (or {', '.join(paths[1:4])})" if paths[1:] else ""
+            remedy = SetOption("source.records", paths[0])
+            self.notes.append(f"the whole document is one row; for a row from each item of its list, {remedy}{others}")
         self._add_selected_records(records, chunk)
 
     def _take_elements(self, limit: int) -> list[Any]:
@@ -312,6 +338,29 @@ class JsonReader(TypedJsonReader):
             elif not isinstance(value, dict):
                 reason = f"{self._name}, row {number}: this is not an object"
                 chunk.rejected.append(Rejected(value, reason, "not-an-object"))
+
+
+def find_record_lists(document: Record) -> list[str]:
+    """Return the paths of the lists of objects that a document seems to wrap, the longest first.
+
+    A document with an id, such as an order with its lines, is a record itself.
+    """
+    if document.get("type") == "FeatureCollection" and "features" in document:  # GeoJSON
+        return ["features"]
+    if any(map(_ID_KEY.search, document)):
+        return []
+    lengths = dict(_measure_lists(document, ()))
+    return sorted(lengths, key=lambda path: -lengths[path])
+
+
+def _measure_lists(parent: Record, path: tuple[str, ...]) -> Iterator[tuple[str, int]]:
+    for key, value in parent.items():
+        if not key or "." in key:  # the option cannot name it
+            continue
+        if isinstance(value, list) and len(value) > 1 and isinstance(value[0], dict):
+            yield ".".join([*path, key]), len(value)
+        elif isinstance(value, dict) and len(value) <= MAX_WRAPPER_KEYS and len(path) + 1 < MAX_LIST_DEPTH:
+            yield from _measure_lists(value, (*path, key))
 
 
 def _read_documents(document: JsonScanner, path: Sequence[str], name: str) -> Iterator[list[Any]]:

@@ -4,6 +4,8 @@ import codecs
 import re
 from collections.abc import Sequence
 
+from collect_node.plugin.remedies import SetOption
+
 _SAMPLE_LINES = 100
 _MIN_SCORE = 0.55
 _SIGNS = re.compile("[\xa0€£§°²³µ«»“”„‘’–—…•©®™¿¡ºª×½]")  # noqa: RUF001 -- signs of the Windows code pages
@@ -78,10 +80,10 @@ def explain_undecodable(encoding: str, sample: bytes) -> str:
 
 def suggest_encoding(encoding: str, sample: bytes) -> str:
     """Say that these lines are not in this encoding, and which one they probably have."""
-    message = f"not {encoding} text; set the option encoding"
+    remedy = "set the option encoding"
     if guess := guess_encoding(sample):
-        message += f', probably to "{guess}"'
-    return message
+        remedy = str(SetOption("source.encoding", guess, f'{remedy}, probably to "{guess}"'))
+    return f"not {encoding} text; {remedy}"
 
 
 def guess_encoding(sample: bytes) -> str:

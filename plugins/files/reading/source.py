@@ -273,6 +273,8 @@ class SegmentReader:
     position = 0
     warnings: Sequence[str] = ()
     """What the user must know about how the file is read."""
+    notes: list[str]
+    """What the reader has chosen, or suggests. It may add more while it reads; the source removes those it reports."""
     _end: int | None
     """Where the segment ends, if positions count records."""
     _mean_record_bytes = 200.0
@@ -286,6 +288,7 @@ class SegmentReader:
         self._name = segment.input_file.name
         self._end = None if segment.input_file.is_plain else segment.end
         self._exit_stack = contextlib.ExitStack()
+        self.notes = []
         try:
             self._open_segment(segment, make_filter)
         except BaseException:
@@ -398,6 +401,7 @@ class PartitionReader(SegmentReader):
             self.selection = self._reader.selection
         self.position = self._reader.position
         self.warnings = self._reader.warnings
+        self.notes = self._reader.notes
 
     def close(self) -> None:
         self._reader.close()
@@ -575,10 +579,12 @@ class FileSource(Source[FileOptionsT]):
                 await self._call_blocking(reader.prepare_output, context)
                 for warning in reader.warnings:
                     self.context.warn(warning)
+                self._report_notes(reader)
                 reader.schema = self._add_file_field(reader.schema)
 
                 first = position
                 while (chunk := await self._call_blocking(reader.read_chunk, max_records, context.batch_bytes)).scanned:
+                    self._report_notes(reader)
                     if chunk.duplicate_keys:
                         self.context.count_changed_values("any field", DUPLICATE_KEY, chunk.duplicate_keys)
                     end = [number, reader.position] if is_bundle else reader.position
@@ -595,6 +601,10 @@ class FileSource(Source[FileOptionsT]):
             if may_leave_line and await self._call_blocking(has_partial_line, segment.input_file, segment.end):
                 unfinished_line = Dropped(UNFINISHED_LINE, expected=True)
                 yield Batch(self.options.stream, [], position, position, dropped=[unfinished_line])
+
+    def _report_notes(self, reader: SegmentReader) -> None:
+        while reader.notes:
+            self.context.note(reader.notes.pop(0))
 
     async def shutdown(self) -> None:
         self._stop.set()

@@ -142,7 +142,7 @@ async def test_types_make_numbers_and_dates(tmp_path: Path) -> None:
         (b'[{"id": 1},\n {"id": 2}]\n', 'a JSON array; use plugin = "json"'),
         ("id,town\n1,Ulm\n".encode("utf-16-le"), 'encoding = "utf-16-le"'),
         (
-            b"Report of the week\nfrom Monday\n\nid,town,note\n1,Ulm,a\n2,Bern,b\n3,Rom,c\n",
+            b"Report of the week\nfrom Monday\n\nid,town,note\nx,Ulm,a\ny,Bern,b\nz,Rom,c\n",
             "set skip_lines = 3",
         ),
     ],

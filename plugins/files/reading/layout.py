@@ -1,0 +1,200 @@
+"""Finds the table in a file that was made for people: the header below a title, and the totals or remarks at its end.
+
+The rows are those of a CSV file or a sheet: lists of cells, which are texts, or typed values in a workbook.
+
+A reader follows a guess only if it is certain, and only for a file whose table it could not read otherwise. So a task
+that works never changes what it reads. In all other cases the reader names the options that would apply the guess. No
+row below the header is ever left out by a guess.
+"""
+
+import itertools
+import re
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from collect_node.plugin.remedies import SetOption
+from collect_node.plurals import format_count
+from plugins.files.reading.inference import NULL_TEXTS
+
+SAMPLE_ROWS = 200
+"""The rows at the start of a file in which the header is sought, and those at its end that may be a footer."""
+MAX_HEADER_ROWS = 4
+MAX_ROWS_BELOW_EMPTY_TABLE = 20
+MANY_COLUMNS = 5
+"""A line of prose with a few commas is not mistaken for a header of this many columns."""
+
+_VALUE = re.compile(r"\W*\d[\d\WTZeE]*")
+"""A number, an amount, a date or a time."""
+_YEAR = re.compile(r"(?:1[89]|2[01])\d\d(?:\.0)?")
+_TOTAL = re.compile(r"\b(?:(?:sub)?totals?|sum|summe|gesamt)\b|[合总總小][计計]", re.IGNORECASE)
+_LABEL = re.compile("[:\uff1a]")
+"""The colon of a remark such as "Unit: tonnes"."""
+
+Row = Sequence[Any]
+
+
+class MergedRange(NamedTuple):
+    """The indexes of the first and the last row and column of a merged cell."""
+
+    top: int
+    left: int
+    bottom: int
+    right: int
+
+
+class Header(NamedTuple):
+    """The indexes of the first and the last row of a header. `is_certain`: the rows above it are clearly a title."""
+
+    first: int
+    last: int
+    is_certain: bool
+
+
+def find_header(rows: Sequence[Row], merges: Sequence[MergedRange] = ()) -> Header | None:
+    """Find the header among the first rows. Returns None if it is the first row with a value, as in most files."""
+    start = next((index for index, row in enumerate(rows) if count_cells(row)), None)
+    if start is None:
+        return None
+
+    widest = _find_row_below_title(rows, start) or start
+    first = last = widest
+    while first > start and last - first + 1 < MAX_HEADER_ROWS and _continues_header(rows, first - 1, merges):
+        first -= 1
+    while last + 1 < len(rows) and last - first + 1 < MAX_HEADER_ROWS and _continues_header(rows, last, merges):
+        last += 1
+
+    if last == start:
+        return None
+    return Header(first, last, _is_clear_title(rows[start:first], rows[widest], _cut_footer(rows[last:])[1:]))
+
+
+def _find_row_below_title(rows: Sequence[Row], start: int) -> int | None:
+    """Return the index of the row that names the columns, if the row at `start` has too few cells to do so."""
+    counts = list(map(count_cells, rows))
+    most = max(counts)
+    if 3 * counts[start] > 2 * most:
+        return None
+
+    # The header is the fullest row of names before the data begins. A title may have values too, but fewer cells.
+    wide = [index for index, count in enumerate(counts) if 2 * count > most and index > start]
+    from_names = itertools.dropwhile(lambda index: not _has_only_names(rows[index]), wide)
+    names = list(itertools.takewhile(lambda index: _has_only_names(rows[index]), from_names))
+    header = max(names, key=counts.__getitem__, default=None)
+    if header is None or counts[header] <= max(counts[:header]):
+        # The columns may be named by dates or numbers.
+        if counts[start] > 1 or most < 3:
+            return None
+        header = wide[0]
+
+    if _may_lack_names(rows[start:header], rows[header]):
+        return None
+
+    body = _cut_footer(rows[header:])[1:]
+    if not body:  # such as the statement of a month without payments
+        return header if counts[header] >= MANY_COLUMNS and len(rows) - header <= MAX_ROWS_BELOW_EMPTY_TABLE else None
+    return header if 2 * sum(count_cells(row) > counts[start] for row in body) >= len(body) else None
+
+
+def _may_lack_names(above: Sequence[Row], fuller: Row) -> bool:
+    """Check whether the first of the rows `above` a fuller row may be a header that leaves columns without a name."""
+    named = _list_filled_columns(above[0])
+    if len(above) == 1:  # pandas and R do that with the first columns
+        return named[0] > 0 and named[-1] >= _list_filled_columns(fuller)[-1]
+    return 2 * len(named) > count_cells(fuller) and all(map(count_cells, above))
+
+
+def _continues_header(rows: Sequence[Row], index: int, merges: Sequence[MergedRange]) -> bool:
+    """Check whether the row at this index and the next one are two levels of one header."""
+    upper, lower = (_list_filled_columns(row) for row in rows[index : index + 2])
+    if not lower:
+        return False
+    merges = [merge for merge in merges if merge.top <= index <= merge.bottom < merge.top + MAX_HEADER_ROWS]
+    if any(merge.bottom > index and merge.left in _list_filled_columns(rows[merge.top]) for merge in merges):
+        return True
+
+    groups = sum(sum(merge.left <= column <= merge.right for column in lower) > 1 for merge in merges)
+    has_groups = groups > 1 or (groups == 1 and upper[:1] != lower[:1])  # one alone may be part of a remark
+    # Without merged cells, the lower row leaves the first column blank, and fills the gaps of the upper one.
+    fills_gaps = bool(upper) and upper[0] < lower[0] and not set(lower) <= set(upper)
+    if len(upper) < 2 or not (has_groups or fills_gaps) or _LABEL.search("".join(map(str, rows[index]))):
+        return False
+    return _has_only_names(rows[index + 1]) and not all(map(_has_only_names, rows[index + 2 :]))
+
+
+def _is_clear_title(title: Sequence[Row], header: Row, body: Sequence[Row]) -> bool:
+    """Check that the rows above a header are no data, and that the header is none either."""
+    columns = count_cells(header)
+    lines = list(filter(count_cells, title))
+    data_lines = sum(count_cells(row) > 1 and not _has_only_names(row) for row in lines)
+    may_be_table = data_lines > 1 and 2 * data_lines >= len(lines)
+    may_be_short_header = bool(title) and 2 * count_cells(title[-1]) > columns
+    may_be_prose = 2 * sum(str(cell).startswith(" ") for cell in _list_cells(header)) >= columns
+    if may_be_table or may_be_short_header or may_be_prose or not _has_only_names(header):
+        return False
+    return columns >= MANY_COLUMNS or (len(body) >= len(lines) and not all(map(_has_only_names, body)))
+
+
+def find_footer(rows: Sequence[Row], columns: int) -> int:
+    """Return the index at which totals and remarks begin in the last rows of a table; `len(rows)` if there are none."""
+    end = len(rows)
+    while end and (2 * count_cells(rows[end - 1]) <= columns or _is_total(rows[end - 1])):
+        end -= 1
+    if not end:
+        return len(rows)
+
+    # A row of data may have few cells too, so the footer must also begin unlike the rows above it.
+    has_value_first = _is_value(_list_cells(rows[end - 1])[0])
+    patterns = [_list_filled_columns(row) for row in rows[1:end]]
+    for index in range(end, len(rows)):
+        cells = _list_cells(rows[index])
+        is_remark = bool(cells) and not _is_value(cells[0]) and (len(cells) == 1 or has_value_first)
+        is_usual = _list_filled_columns(rows[index]) in patterns
+        if not cells or (is_remark and not is_usual) or _is_total(rows[index]):
+            return index if any(map(count_cells, rows[index:])) else len(rows)
+    return len(rows)
+
+
+def _cut_footer(table: Sequence[Row]) -> list[Row]:
+    """Return the header, which is the first row, and the rows of data that are not blank."""
+    return list(filter(count_cells, table[: find_footer(table, count_cells(table[0]))]))
+
+
+def count_cells(row: Row) -> int:
+    """Count the cells that are not blank."""
+    return len(_list_filled_columns(row))
+
+
+def _list_filled_columns(row: Row) -> list[int]:
+    return [column for column, cell in enumerate(row) if not isinstance(cell, str) or cell.strip()]
+
+
+def _list_cells(row: Row) -> list[Any]:
+    return [row[column] for column in _list_filled_columns(row)]
+
+
+def _is_value(cell: Any) -> bool:
+    return not isinstance(cell, str) or cell in NULL_TEXTS or bool(_VALUE.fullmatch(cell))
+
+
+def _has_only_names(row: Row) -> bool:
+    """Check whether a row has no values, apart from a series of years."""
+    values = [str(cell).strip() for cell in _list_cells(row) if _is_value(cell)]
+    return len(values) != 1 and all(map(_YEAR.fullmatch, values))
+
+
+def _is_total(row: Row) -> bool:
+    cells = _list_cells(row)
+    return bool(cells and _TOTAL.search(str(cells[0]))) and not _has_only_names(row)
+
+
+def format_settings(settings: Mapping[str, object]) -> str:
+    """Word the remedy of setting these options of the source."""
+    return " and ".join(str(SetOption(f"source.{name}", value)) for name, value in settings.items())
+
+
+def describe_footer(count: int, noun: str, option: str = "skip_footer") -> str:
+    """Word the note on a footer of `count` lines or rows."""
+    return (
+        f"the table seems to end with {format_count(count, noun)} of totals or remarks; to leave out that many at the "
+        f"end of every file, {format_settings({option: count})}"
+    )

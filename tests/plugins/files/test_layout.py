@@ -1,0 +1,236 @@
+"""Files that were made for people: titles, totals, headers of several rows, and documents that wrap their rows."""
+
+import csv
+import gzip
+import io
+import json
+import re
+import tomllib
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import openpyxl
+import pytest
+from msgspec.structs import replace
+
+from collect_node.plugin import CollectContext, Permanent
+from collect_node.plugin.testing import FolderRoots, check_source, make_context
+from plugins.files.formats import json as json_source
+from plugins.files.formats.csv import CsvSource
+from plugins.files.formats.excel import ExcelSource
+from plugins.files.formats.json import JsonSource
+from plugins.shared.options.decoding import decode_options
+from tests.plugins.sample_data import make_request
+
+HEADER = "day,payee,kind,amount,balance\n"
+TITLE = "Statement\nAccount: 12, checking\n\n"
+FOOTER = "\nTotal,,,9.50\nPrinted by the bank\n"
+
+
+def make_table(rows: int, line: str = "2024-01-02,商店 {},card,1.50,7\n") -> str:
+    return HEADER + "".join(map(line.format, range(rows)))
+
+
+def parse_table(text: str) -> list[Any]:
+    return list(csv.DictReader(io.StringIO(text)))
+
+
+@dataclass
+class Outcome:
+    records: list[Any] = field(default_factory=list)
+    reasons: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    error: str = ""
+
+    @property
+    def hints(self) -> dict[str, Any]:
+        """The options that the messages suggest."""
+        text = " ".join([self.error, *self.warnings, *self.notes, *self.reasons])
+        settings = set(re.findall(r"set (\S+ = (?:\[.*?\]|\S+)) in the source", text))
+        settings.update(f"encoding = {name}" for name in re.findall('probably to (".*?")', text))
+        return tomllib.loads("\n".join(settings))
+
+
+async def read_file(path: Path, stream: str = "", **options: Any) -> Outcome:
+    plugin: Any = {".json": JsonSource, ".xlsx": ExcelSource}.get(path.suffix, CsvSource)
+    outcome, source = Outcome(), plugin()
+    request = make_request(stream=stream, hints={"shards": 3})
+    chosen = decode_options(plugin.Options, {"path": path.name, **options})
+    context = make_context(chosen, roots=FolderRoots(path.parent))
+    await source.initialize(replace(context, warn=outcome.warnings.append, note=outcome.notes.append))
+    try:
+        for plan in await source.plan(request):
+            async for batch in source.collect(CollectContext(request=request, shard=plan)):
+                outcome.records += batch.records
+                outcome.reasons += [letter.reason for letter in batch.rejected]
+    except Permanent as error:
+        outcome.error = str(error)
+    await source.shutdown()
+    outcome.notes = list(dict.fromkeys(outcome.notes))
+    return outcome
+
+
+@pytest.mark.parametrize("name", ["x.csv", "x.csv.gz"])
+@pytest.mark.parametrize("rows", [0, 1, 40])
+async def test_a_title_is_skipped_with_a_note(tmp_path: Path, name: str, rows: int) -> None:
+    data = (TITLE + make_table(rows)).encode()
+    (tmp_path / name).write_bytes(gzip.compress(data) if name.endswith(".gz") else data)
+    note = "header: line 4 (the lines above it are not copied)"
+    assert await read_file(tmp_path / name) == Outcome(parse_table(make_table(rows)), notes=[note])
+
+
+async def test_a_shard_resumes_below_a_title(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_text(TITLE + make_table(9))
+    options = CsvSource.Options(path="x.csv")
+    await check_source(CsvSource, options, roots=FolderRoots(tmp_path), expected=parse_table(make_table(9)))
+
+
+async def test_a_stated_header_is_not_sought(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_text(TITLE + make_table(9))
+    assert (await read_file(tmp_path / "x.csv", header=True)).hints == {"skip_lines": 3}
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding", "rows"),
+    [
+        (TITLE + make_table(5) + FOOTER, "utf-8", 5),
+        (TITLE + make_table(3000) + FOOTER, "utf-8", 3000),
+        (make_table(5) + FOOTER, "utf-8", 5),
+        ("交易记录明细\n" + make_table(5) + "-----\n共5笔记录\n", "gb18030", 5),
+        ("Statement,,,,\n,,,,\n" + make_table(5) + "Total,,,7.50,\n", "utf-8", 5),
+        ("Account,main\nOpening,1.00\nClosing,2.00\n\n" + make_table(9), "utf-8", 9),
+        (TITLE + make_table(5, '2024-01-02,"商店 {}"\t,card,"1.50" ,7\n'), "utf-8", 5),
+        (make_table(5, '2024-01-02,"商店 {}"\t,card,"1.50"\t,7\n'), "utf-8", 5),
+    ],
+    ids=["footer", "large", "only-footer", "gbk", "padded", "summary", "title-and-tabs", "tabs"],
+)
+async def test_one_round_of_hints_gives_the_table(tmp_path: Path, text: str, encoding: str, rows: int) -> None:
+    path = tmp_path / "x.csv"
+    path.write_text(text, encoding)
+    second = await read_file(path, **(await read_file(path)).hints)
+    assert second.records == parse_table(make_table(rows))
+    assert (second.reasons, second.warnings, second.hints) == ([], [], {})
+
+
+@pytest.mark.parametrize(
+    ("text", "hints"),
+    [
+        ("a,b,c\n1,2\n3,4\n5,6,7\n", {"null_padding": True}),
+        ('a,b\n1,"say \\"hi\\""\n2,x\n', {"escape": "\\"}),
+        ("a,b\n1,'x,y'\n2,'y,z'\n", {"quotechar": "'"}),
+        ('a,b\n1,"5" disk\n2,"3" disk\n', {"quotechar": ""}),
+        ("a,b\n1,2\n# later\n3,4\n", {"comment": "#"}),
+        ("a,b,c\nx,2,3,4\ny,6,7,8\n", {"skip_lines": 1, "header": False}),
+        ("a,b,c\n1,2,3\n4,5,6\n7,8\n", {}),  # the file is cut off
+    ],
+)
+async def test_rejected_rows_suggest_an_option(tmp_path: Path, text: str, hints: dict[str, Any]) -> None:
+    (tmp_path / "x.csv").write_text(text)
+    outcome = await read_file(tmp_path / "x.csv")
+    assert outcome.reasons or outcome.error
+    assert outcome.hints == hints
+
+
+async def test_trim_leaves_the_inside_of_quotes_alone(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_text('a,b\n"x,"\t,""" ,y\n,"" ,z" \n')
+    assert (await read_file(tmp_path / "x.csv", trim=True)).records == [{"a": "x,", "b": '" ,y\n," ,z'}]
+
+
+@pytest.mark.parametrize(
+    ("text", "rows"),
+    [
+        (",value\na,x\nb,3\nc,4\n", 3),
+        (",,value\na,b,x\nb,c,3\nc,d,4\n", 3),
+        ("id,name,\na,b,\nc,d,remark\ne,f,2\n", 3),
+        ("id,name,,,\n1,a,,,\nx,b,see,the,note\n3,c,,,\n4,d,,,\n5,e,,,\n", 5),
+        ("quote\nYes\nI came, I saw, I ate, I left, I slept\nNo\nWhy\n", 3),
+        ("name\nAda\nBob\nEve\nSmith, John\nDoe, 3\n", 3),
+    ],
+)
+async def test_the_first_line_of_an_ordinary_file_stays_its_header(tmp_path: Path, text: str, rows: int) -> None:
+    (tmp_path / "x.csv").write_text(text)
+    outcome = await read_file(tmp_path / "x.csv")
+    assert len(outcome.records) == rows
+    assert outcome.records == (await read_file(tmp_path / "x.csv", header=True)).records
+    assert outcome.reasons or not (outcome.warnings or outcome.notes)
+
+
+async def test_a_title_that_fits_the_columns_is_read_as_before(tmp_path: Path) -> None:
+    (tmp_path / "x.csv").write_text("Statement,,,,\n" + make_table(5))
+    outcome = await read_file(tmp_path / "x.csv")
+    assert [record["Statement"] for record in outcome.records] == ["day", *["2024-01-02"] * 5]
+    assert outcome.hints == {"skip_lines": 1}
+
+
+GROUPS: list[Any] = [["Region", 2023, None, 2024], [None, "Q1", "Q2", "Q1", "Q2"], ["North", 1, 2, 3, 4]]
+GROUPED = [{"Region": "North", "2023 Q1": 1, "2023 Q2": 2, "2024 Q1": 3, "2024 Q2": 4}]
+
+
+def write_sheet(path: Path, rows: list[Any], merges: str = "") -> Path:
+    workbook: Any = openpyxl.Workbook()
+    for row in rows:
+        workbook.active.append(row)
+    for cells in merges.split():
+        workbook.active.merge_cells(cells)
+    workbook.save(path)
+    return path
+
+
+@pytest.mark.slow
+async def test_a_merged_header_below_a_title_is_found(tmp_path: Path) -> None:
+    rows = [["Sales"], *GROUPS, ["Total", 1, 2, 3, 4], [], ["Source: us"]]
+    path = write_sheet(tmp_path / "x.xlsx", rows, "A1:E1 A2:A3 B2:C2 D2:E2")
+    first = await read_file(path, "Sheet")
+    assert first.notes[0].startswith("header: rows 2 to 3")
+    assert [record["Region"] for record in first.records] == ["North", "Total", "Source: us"]
+    assert first.hints == {"skip_footer": {"Sheet": 2}}
+    assert (await read_file(path, "Sheet", **first.hints)).records == GROUPED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("merges", ["A1:A2 B1:C1 D1:E1", "B1:C1 D1:E1", ""])
+async def test_a_header_of_two_rows_is_read_as_before_until_it_is_named(tmp_path: Path, merges: str) -> None:
+    path = write_sheet(tmp_path / "x.xlsx", GROUPS, merges)
+    first = await read_file(path, sheet="")
+    assert [record["2023"] for record in first.records] == ["Q1", 1]
+    assert first.hints == {"header_row": [1, 2]}
+    assert await read_file(path, sheet="", **first.hints) == Outcome(GROUPED)
+
+
+@pytest.mark.slow
+async def test_merged_cells_among_the_data_are_no_header(tmp_path: Path) -> None:
+    rows: list[Any] = [["team", "name", "goals"], ["red", "Ada", None], [None, "Bob", 2], ["Total", None, 2]]
+    outcome = await read_file(write_sheet(tmp_path / "x.xlsx", rows, "A2:A3"), sheet="")
+    assert outcome == Outcome([dict(zip(rows[0], row, strict=True)) for row in rows[1:]])
+
+
+async def test_text_with_the_suffix_of_a_workbook_is_named(tmp_path: Path) -> None:
+    (tmp_path / "x.xlsx").write_text(make_table(2))
+    assert 'use plugin = "csv"' in (await read_file(tmp_path / "x.xlsx", sheet="")).error
+
+
+ITEMS = [{"n": 1}, {"n": 2}]
+
+
+@pytest.mark.parametrize(
+    ("document", "path"),
+    [
+        ({"type": "FeatureCollection", "id": "map", "features": ITEMS[:1]}, "features"),
+        ({"ok": True, "result": {"fields": ITEMS, "rows": ITEMS * 2}}, "result.rows"),
+        ({"order_id": 7, "lines": ITEMS}, ""),
+        ({"name": "Ada", "tags": ["a", "b"]}, ""),
+    ],
+)
+async def test_a_document_stays_one_row_and_suggests_its_list(tmp_path: Path, document: Any, path: str) -> None:
+    (tmp_path / "x.json").write_text(json.dumps(document))
+    outcome = await read_file(tmp_path / "x.json")
+    assert outcome.records == [document]
+    assert outcome.hints == ({"records": path} if path else {})
+
+
+async def test_a_document_that_is_too_large_suggests_its_list(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_source, "MAX_LINE_BYTES", 10_000)
+    (tmp_path / "x.json").write_text(json.dumps({"features": ITEMS * 30_000}))
+    assert (await read_file(tmp_path / "x.json")).hints == {"records": "features"}
