@@ -40,6 +40,8 @@ class Handovers:
         self._results = results
         self._successors: dict[int, NodeId] = {}
         """Closing slot that has not been offered yet -> the node that is to get it."""
+        self.candidates: set[int] = set()
+        """The slots that may have to move. Add a slot when it is adopted, and all slots when the members change."""
 
     @property
     def is_waiting(self) -> bool:
@@ -49,8 +51,11 @@ class Handovers:
     def offer_to_preferred(self) -> None:
         """Offer slots to preferred replicas that are stable and have all data of this node. Call it once a second."""
         scheduler = self._scheduler
+        self.candidates = {slot for slot in self.candidates if self._is_misplaced(slot)}
+        closing = scheduler.closing_slots.keys() & scheduler.owned_slots.keys()
+
         successors = {}
-        for slot in sorted(scheduler.owned_slots):
+        for slot in sorted(self.candidates | closing):
             node = scheduler.ownership.find_successor(slot, scheduler.now)
             if node is not None and scheduler.can_take_over_slot(slot, node) and not self._should_postpone(slot):
                 successors[slot] = node
@@ -87,6 +92,13 @@ class Handovers:
                 self._successors.pop(slot, None)
                 offers[node].append(slot)
         self._scheduler.effects += [Send(node, messages.Handover(slots)) for node, slots in offers.items()]
+
+    def _is_misplaced(self, slot: int) -> bool:
+        """Check whether this node stewards the slot although it is not the preferred replica."""
+        scheduler = self._scheduler
+        return (
+            slot in scheduler.owned_slots and scheduler.me not in scheduler.ownership.placement.get_replicas(slot)[:1]
+        )
 
     def _should_postpone(self, slot: int) -> bool:
         """Check whether the slot may stay here, and a move would now repeat the work of a solo job."""

@@ -47,7 +47,13 @@ UNPARK_INTERVAL = 0.25
 UNPARK_DELAY_PER_ITEM = 0.0001
 """That interval per parked item, while other nodes run bundles. The attempts then take about a fifth of the time."""
 RECHECK_INTERVAL = 1.0
-"""Seconds between two checks of which slots this node should steward or hand over."""
+"""Seconds between two checks of the slots that may need another steward.
+
+The steward of a slot depends on the members and on the slot's facts. Time alone changes it only if there is none. So
+all slots are checked when the members change, and otherwise only those that have changed or have no steward.
+"""
+SWEEP_INTERVAL = 300.0
+"""Seconds between two checks of all slots, as a safety net. One takes about 10 ms if all slots have tasks."""
 MAX_ADOPTED_PER_TICK = 5000
 """Bulk tasks of new slots that are taken up between two ticks: about 20 ms. A node that took up a million at once would
 answer nothing for seconds, and lose its slots as a result.
@@ -104,11 +110,14 @@ class Steward:
         self._ticked_ms = 0
         self._resumed_ms = 0
 
+        self._watched_slots: set[int] = set()
+        """The slots for the next periodic check; see `RECHECK_INTERVAL`."""
         self._recheck_all = False
         self._recheck_at = 0.0
         """When the slots of the nodes that died last can be taken over."""
         self._next_unpark = 0.0
         self._next_recheck = 0.0
+        self._next_sweep = 0.0
 
     # ---- what became known
 
@@ -117,6 +126,7 @@ class Steward:
 
         The next `flush` processes them.
         """
+        self._watched_slots.add(slot)
         for key, fact in changes:
             kind, _, rest = key.partition("|")
             submission = rest.partition("|")[0]
@@ -261,9 +271,13 @@ class Steward:
         if 0.0 < self._recheck_at <= scheduler.now:
             self._recheck_at = 0.0
             self._recheck_all = True
+        if scheduler.now >= self._next_sweep:
+            self._next_sweep = scheduler.now + SWEEP_INTERVAL
+            self._recheck_all = True
         if scheduler.now >= self._next_recheck:
             self._next_recheck = scheduler.now + RECHECK_INTERVAL
-            self._recheck_all = True
+            self._dirty_slots |= self._watched_slots
+            self._watched_slots.clear()
             self.handovers.offer_to_preferred()
         if scheduler.closing_slots:
             self.handovers.offer_closed_slots()
@@ -318,6 +332,7 @@ class Steward:
         if self._recheck_all:
             self._recheck_all = False
             self._dirty_slots.update(self.scheduler.replicator.ledgers)
+            self.handovers.candidates.update(self.scheduler.owned_slots)
         slots = self._dirty_slots
         self._dirty_slots = set()
         for slot in sorted(slots):
@@ -359,7 +374,11 @@ class Steward:
         if ledger is None or not (ledger.submissions or slot in scheduler.owned_slots):
             return
 
-        is_steward = scheduler.ownership.find_steward(slot, ledger.get_claim(), scheduler.now) == scheduler.me
+        steward = scheduler.ownership.find_steward(slot, ledger.get_claim(), scheduler.now)
+        if steward is None:
+            self._watched_slots.add(slot)
+
+        is_steward = steward == scheduler.me
         if is_steward and slot not in scheduler.owned_slots:
             scheduler.owned_slots[slot] = None
             self._adopt_slot(slot)
@@ -376,6 +395,7 @@ class Steward:
 
     def _adopt_slot(self, slot: int) -> None:
         self._adopted_ms[slot] = self.scheduler.wall_ms
+        self.handovers.candidates.add(slot)
         self._unadopted[slot] = sorted(self.scheduler.replicator.ensure_ledger(slot).submissions, reverse=True)
         self._adopt_next_groups()
 
