@@ -157,6 +157,7 @@ sim-day: $(VENV)/ready
 
 sim-limits: $(VENV)/ready
 	$(BIN)/python -m tests.sim.limits
+	$(BIN)/python -m tests.sim.idle
 
 sim-mutants: $(VENV)/ready
 	$(BIN)/python -m tests.sim.mutation --cap $(CAP) --processes $(WORKERS)

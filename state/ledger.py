@@ -68,13 +68,19 @@ class Ledger:
     """The facts of one slot.
 
     client_id: returns a fresh random 53-bit id for each document of this process. check: see `facts.decode_fact`.
+    on_advance(slot): called whenever the heads may have changed.
     """
 
     def __init__(
-        self, slot: int, client_id: Callable[[], int], check: model.FactValidator = model.skip_validation
+        self,
+        slot: int,
+        client_id: Callable[[], int],
+        check: model.FactValidator = model.skip_validation,
+        on_advance: Callable[[int], None] = lambda _slot: None,
     ) -> None:
         self.slot = slot
         self._check = check
+        self._on_advance = on_advance
         self.heads: dict[Writer, int] = {}
         self.floors: dict[Writer, int] = {}
         self.uncompacted_bytes = 0
@@ -157,6 +163,7 @@ class Ledger:
         self.heads[author] = seq
         self.uncompacted_bytes += len(update)
         self._hash = None
+        self._on_advance(self.slot)
 
     def _open_segment(self, author: Writer) -> SegmentId:
         """Return the segment that takes the author's new facts. Opens the next one if it has none, or a full one."""
@@ -490,6 +497,7 @@ class Ledger:
         self._chains.update({author: snapshot.chains.get(str(author), b"") for author in ahead})
         self.floors = dict(self.heads)
         self._hash = None
+        self._on_advance(self.slot)
         return changes, dropped
 
     def _is_in_snapshot(self, submission: SubmissionFacts, snapshot: Snapshot) -> bool:

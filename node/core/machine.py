@@ -34,12 +34,12 @@ from sharding.ownership import NO_TOKEN, Ownership, OwnershipConfig, Token
 from sharding.placement import Candidate, Placement
 from sharding.slots import DEFAULT_REGION, SLOTS, is_valid_slot, make_slot
 from state.envelope import Writer, make_writer
-from state.facts import Fact
+from state.facts import Fact, StewardClaim
 from state.ledger import FactChange
-from state.replication.antientropy import FAR_INTERVAL, SyncSchedule
+from state.replication.antientropy import FAR_INTERVAL, ROUTINE_DIGESTS, SyncSchedule
 from state.replication.copies import CopyTracker
 from state.replication.lag import ReplicationLag
-from state.replication.messages import Send, WriteSettled
+from state.replication.messages import ASKING_PROTOCOL, Send, WriteSettled
 from state.replication.replicator import Replicator
 from state.snapshot import StoredFact, parse_submission_id
 
@@ -50,6 +50,7 @@ class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     `slots`: number per region, the same on all its nodes; only the simulator uses fewer than `SLOTS`.
     `concurrency`: long jobs that this node runs at once. `far_interval`: seconds between digests to a node in another
     region. `protocol`: the newest protocol version that this node speaks; only the simulator sets an older one.
+    `routine_digests`: see `ROUTINE_DIGESTS`; only the simulator uses fewer, so that its meshes behave like large ones.
     """
 
     region: str = DEFAULT_REGION
@@ -57,6 +58,7 @@ class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     slots: int = SLOTS
     concurrency: int = 8
     far_interval: float = FAR_INTERVAL
+    routine_digests: int = ROUTINE_DIGESTS
     ownership: OwnershipConfig = OwnershipConfig()
     leases: LeaseConfig = LeaseConfig()
     protocol: int = PROTOCOL
@@ -98,7 +100,7 @@ class Core:
 
         self.writer = make_writer(me, boot)
         self.ownership = Ownership(me, config.ownership, config.region)
-        sync = SyncSchedule(me, config.far_interval)
+        sync = SyncSchedule(me, config.far_interval, config.routine_digests)
         self.replicator = Replicator(
             me, self.writer, client_id, self._on_facts_changed, self._on_submissions_removed, sync, validate_fact
         )
@@ -148,6 +150,8 @@ class Core:
         self.orphan_submissions: set[tuple[int, str]] = set()
         """(slot, submission) for each submission that has facts here, but neither specs nor a row in the archive."""
 
+        self._stewards: dict[str, list[NodeId | None]] = {}
+        """Region -> its `list_region_stewards`, until the members or a claim change."""
         self._boots: dict[NodeId, Boot] = {}
         self.protocol = config.protocol
         """The newest protocol version that the whole mesh speaks. Dead members count: they may come back with the
@@ -169,10 +173,16 @@ class Core:
         return self.ownership.find_steward(slot, ledger.get_claim() if ledger else NO_TOKEN, self.now)
 
     def list_region_stewards(self, region: str) -> list[NodeId | None]:
-        """Return the steward of each slot of the region, by slot number."""
+        """Return the steward of each slot of the region, by slot number. Callers share the list: do not change it."""
+        if region in self._stewards:
+            return self._stewards[region]
+
         first = make_slot(region, 0)
         claims = {slot: ledger.get_claim() for slot, ledger in self.replicator.ledgers.items()}
-        return self.ownership.find_stewards(range(first, first + self.config.slots), claims, self.now)
+        stewards = self.ownership.find_stewards(range(first, first + self.config.slots), claims, self.now)
+        if None not in stewards:  # a slot without a steward may get one as time passes
+            self._stewards[region] = stewards
+        return stewards
 
     def count_voters(self, region: str) -> int:
         """Count the nodes that vote on a slot of the region. Nodes that have just joined count, because they enter
@@ -213,6 +223,7 @@ class Core:
     def start(self, now: float, wall_ms: int) -> None:
         """Start acting on changes. Call it once the log has been replayed."""
         self._loading = False
+        self._stewards.clear()
         self._set_time(now, wall_ms)
         self.orphan_submissions = {
             (slot, name)
@@ -231,6 +242,7 @@ class Core:
         lost_nodes = [node for node, boot in before.items() if self._boots.get(node) != boot]
 
         self.ownership.members = members
+        self._stewards.clear()
         known = [member.meta for member in members.values() if member.state is not MemberState.LEFT]
         self.protocol = negotiate_protocol(known, self.config.protocol)
         self.scheduler.has_outdated_members = self.protocol < PROTOCOL
@@ -244,7 +256,8 @@ class Core:
         live = self.ownership.get_live_nodes()
         self.leases.update_members(members, now)
         far = frozenset(node for node in live if members[node].meta.region != self.config.region)
-        self.replicator.update_members(self.ownership.placement, live, now, far)
+        outdated = frozenset(node for node in live if self.get_peer_protocol(node) < ASKING_PROTOCOL)
+        self.replicator.update_members(self.ownership.placement, live, now, far, outdated)
         self.scheduler.catch_up.update_members(live, now)
         self.copies.update_placement(self.ownership.placement, live)
         self.executor.update_members(live)
@@ -409,6 +422,8 @@ class Core:
     def _on_facts_changed(self, slot: int, changes: list[FactChange], author: Writer) -> set[str]:
         if self._loading:
             return set()
+        if self._stewards and any(isinstance(fact, StewardClaim) for _, fact in changes):
+            self._stewards.clear()
         if newer := self._load_archived_submissions(slot, changes):
             changes = [change for change in changes if change[0] not in newer]
         self.steward.on_facts_changed(slot, changes, author)

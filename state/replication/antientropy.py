@@ -4,9 +4,20 @@ Replicas compare digests, then heads, then send the missing envelopes. Only sequ
 compared. CRDT state vectors and diffs are never used, because they mix authors and hide or drop pending
 updates.
 
-Near peers (same region) are compared twice a second, so that replicas are equal within one second. Far peers
-(other regions) are compared every few seconds, so that changes travel together. After a partition or a
-restart a far peer is compared as often as a near one, until a comparison shows that nothing is missing here.
+A peer is *confirmed* while the last digest from it equals this node's root over the slots that both hold. So any change
+of such a slot ends that, whoever wrote it. An unconfirmed near peer (same region) gets a digest twice a second, and is
+asked to answer it. An unconfirmed far peer (another region) gets one every few seconds, so that changes travel
+together. After a partition or a restart a far peer is compared as often as a near one, until a comparison shows that
+nothing is missing here. Besides, a few peers get a digest in each round, in turn, so idle traffic does not grow with
+the mesh.
+
+That is enough for replicas of a region to be equal within one second. If two of them differ, one has changed since
+they were last equal, and it sends digests until they are equal again. It need not be the author, which may have died.
+A node that has started, returned or been frozen counts no peer as confirmed. Nothing is concluded from silence: only a
+digest that arrives shows that a peer is in sync, or makes the staleness smaller.
+
+A *stray* is a slot that this node still stores without being responsible for it. It is offered to its replicas with
+every round, until no offer has shown a difference for a while. After that it goes with an occasional routine digest.
 
 The copy of a slot in another region is compared with several replicas, but it asks only one of them for missing
 data (`SyncSchedule.should_request_slot`). So each envelope crosses the wide area once. If that replica does not
@@ -16,8 +27,10 @@ again.
 """
 
 import hashlib
-from collections.abc import Collection, Container, Iterable, Mapping
-from typing import NamedTuple
+import math
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping
 
 from gossip.identity import NodeId
 from sharding.placement import Placement
@@ -25,9 +38,13 @@ from state.envelope import Writer
 from state.ledger import Ledger
 
 NEAR_INTERVAL = 0.5
-"""Seconds between digests to each near peer; replicas should be equal within a second."""
+"""Seconds between two rounds of digests; replicas of a region should be equal within a second."""
+ROUTINE_DIGESTS = 5
+"""Peers that get a digest in each round even if nothing has changed. More: more idle traffic, but a smaller staleness
+in a large mesh.
+"""
 FAR_INTERVAL = 5.0
-"""Seconds between digests to each far peer. Longer: larger messages that compress better, but an older copy."""
+"""Least seconds between digests to a far peer. Longer: larger messages that compress better, but an older copy."""
 NEAR_SNAPSHOT_INTERVAL = 3.0
 """Seconds between two offers of one slot's snapshot to a near peer. It takes a while to arrive."""
 FAR_SNAPSHOT_INTERVAL = 15.0
@@ -42,21 +59,37 @@ answer then wait behind a backlog, on a connection that has backed off. A second
 """
 REPLY_GAP = 1.0
 """Seconds to wait for more envelopes of a slot after some have arrived, because an answer may fill several messages."""
+STRAY_ACTIVE_TIME = 15.0
+"""Seconds for which strays are offered with every round. The handover that follows a join falls within this time, so
+the former replica learns who the new steward is.
+"""
+STRAY_INTERVAL = 20.0
+"""Least seconds between two offers after that. An offer lists each stray, so it costs much more than a digest."""
 
 
 class SyncSchedule:
     """Decides when each peer gets a digest, and which peer is asked for the missing data of a slot.
 
-    near: live nodes of this region. far: live nodes of other regions.
+    near: live nodes of this region. far: live nodes of other regions. peers: both without this node, sorted.
     """
 
-    def __init__(self, me: NodeId, far_interval: float = FAR_INTERVAL) -> None:
+    def __init__(self, me: NodeId, far_interval: float = FAR_INTERVAL, routine_digests: int = ROUTINE_DIGESTS) -> None:
         self.me = me
         self.far: frozenset[NodeId] = frozenset()
         self.near: frozenset[NodeId] = frozenset()
+        self.peers: list[NodeId] = []
         self._interval = far_interval
-        self._next_near = 0.0
+        self._routine_digests = routine_digests
+
+        self.next_round_at = 0.0
+        self._turn = 0
+        """The peer that gets the next routine digest, counted from this node's place among the `peers`. So nodes that
+        start together pick different peers, and no node goes without digests for long.
+        """
+        self._queued: set[NodeId] = set()
         self._next_far: dict[NodeId, float] = {}
+        self._strays_active_until: dict[NodeId, float] = {}
+        self._strays_offered_at: dict[NodeId, float] = {}
         self._pending_requests: dict[int, tuple[NodeId, float]] = {}
         """Slot -> the peer that was asked for it, and until when its answer is awaited."""
 
@@ -66,26 +99,47 @@ class SyncSchedule:
         departed = (self.near | self.far) - live
         self.near = live - far
         self.far = far
-        self._next_far = {node: due_at for node, due_at in self._next_far.items() if node in far - joined}
+        self.peers = sorted(live - {self.me})
+
+        self._queued &= live
+        self._next_far = {node: due_at for node, due_at in self._next_far.items() if node in far and node not in joined}
+        self._strays_offered_at = {node: at for node, at in self._strays_offered_at.items() if node in live}
         self.forget_requests(departed)
-        if joined - far:
-            self._next_near = min(self._next_near, now)
+        if joined:
+            self.next_round_at = min(self.next_round_at, now)
 
-    def take_due_peers(self, live: Iterable[NodeId], synced: Container[NodeId], now: float) -> list[NodeId]:
-        """Return the peers that should get a digest now. synced: peers that this node has been in sync with."""
-        is_near_due = now >= self._next_near
-        if is_near_due:
-            self._next_near = now + NEAR_INTERVAL
+    def start_round(self, urgent: Iterable[NodeId], now: float) -> None:
+        """Queue a digest for the `urgent` peers, for those with active strays, and for those whose turn it is."""
+        self.next_round_at = now + NEAR_INTERVAL
+        self._strays_active_until = {peer: until for peer, until in self._strays_active_until.items() if now < until}
+        self._queued.update(urgent, self._strays_active_until.keys() & self.peers)
 
-        peers = []
-        for peer in sorted(set(live) - {self.me}):
-            if peer not in self.far:
-                if is_near_due:
-                    peers.append(peer)
-            elif now >= self._next_far.get(peer, now):
-                self._next_far[peer] = now + (self._interval if peer in synced else NEAR_INTERVAL)
-                peers.append(peer)
+        own_place = bisect_right(self.peers, self.me)
+        for _ in range(min(self._routine_digests, len(self.peers))):
+            self._queued.add(self.peers[(own_place + self._turn) % len(self.peers)])
+            self._turn = (self._turn + 1) % len(self.peers)
+
+    def take_due_peers(self, synced: Container[NodeId], now: float) -> list[NodeId]:
+        """Return the queued peers that get their digest now. synced: peers that this node has been in sync with."""
+        if not self._queued:
+            return []
+        peers = sorted(peer for peer in self._queued if now >= self._next_far.get(peer, now))
+        self._queued.difference_update(peers)
+        for peer in self.far.intersection(peers):
+            self._next_far[peer] = now + (self._interval if peer in synced else NEAR_INTERVAL)
         return peers
+
+    def activate_strays(self, peer: NodeId, now: float) -> None:
+        """Offer the peer its strays with every round for a while."""
+        self._strays_active_until[peer] = now + STRAY_ACTIVE_TIME
+
+    def should_offer_strays(self, peer: NodeId, now: float) -> bool:
+        """Return True if the peer's strays go with the digest that it gets now."""
+        is_overdue = now >= self._strays_offered_at.get(peer, -math.inf) + STRAY_INTERVAL
+        if not (is_overdue or peer in self._strays_active_until):
+            return False
+        self._strays_offered_at[peer] = now
+        return True
 
     def should_request_slot(self, peer: NodeId, slot: int, synced: Container[NodeId], now: float) -> bool:
         """Return True if this peer should be asked for missing data of the slot.
@@ -120,40 +174,80 @@ class SyncSchedule:
         return FAR_SNAPSHOT_INTERVAL if peer in self.far else NEAR_SNAPSHOT_INTERVAL
 
 
-class SharedSlots(NamedTuple):
-    """The slots that this node compares with one peer.
+class SharedSlots:
+    """Tracks which slots this node compares with each peer, and caches their root, so that a digest of unchanged slots
+    costs nothing.
 
-    both: slots that this node and the peer should hold.
-    strays: slots that the peer replicates and this node still holds.
+    The slots of a peer are *shared* if both nodes should hold them, and *strays* if only the peer should.
+    Add a slot to `changed` whenever its heads change.
     """
 
-    both: list[int]
-    strays: list[int]
-
-
-class SharedSlotCache:
-    """Finds the slots that this node and a peer both hold. Each digest needs them, but they change only with
-    the placement or when this node gets a new slot. So the result is cached.
-    """
-
-    def __init__(self, me: NodeId) -> None:
+    def __init__(self, me: NodeId, ledgers: Mapping[int, Ledger]) -> None:
+        self.changed: set[int] = set()
         self._me = me
-        self._cache_key: tuple[Placement | None, int] = (None, 0)
-        self._by_peer: dict[NodeId, SharedSlots] = {}
+        self._ledgers = ledgers
+        self._placement = Placement((), slots=1)
+        self._shared: defaultdict[NodeId, set[int]] = defaultdict(set)
+        self._strays: defaultdict[NodeId, set[int]] = defaultdict(set)
+        self._roots: dict[NodeId, bytes] = {}
+        self._peers_with_new_strays: set[NodeId] = set()
 
-    def get(self, peer: NodeId, placement: Placement, local_slots: Collection[int]) -> SharedSlots:
-        """Return the shared slots. `local_slots`: the slots held here; their number only grows."""
-        if self._cache_key[0] is not placement or self._cache_key[1] != len(local_slots):
-            self._cache_key = placement, len(local_slots)
-            self._by_peer.clear()
-        if peer not in self._by_peer:
-            holders = placement.get_holders
-            owners = placement.get_replicas
-            me = self._me
-            held = [slot for slot in local_slots if me in holders(slot) and peer in holders(slot)]
-            strays = [slot for slot in local_slots if me not in holders(slot) and peer in owners(slot)]
-            self._by_peer[peer] = SharedSlots(held, strays)
-        return self._by_peer[peer]
+    def update_placement(self, placement: Placement) -> None:
+        if placement is self._placement:
+            return
+        self._index_changes()
+        old_strays = self._strays
+        self._placement = placement
+        self._shared = defaultdict(set)
+        self._strays = defaultdict(set)
+        self._roots = {}
+
+        for slot, ledger in self._ledgers.items():
+            if ledger.heads:
+                self._index_slot(slot)
+        self._peers_with_new_strays.update(peer for peer, slots in self._strays.items() if slots - old_strays[peer])
+
+    def get_root(self, peer: NodeId) -> bytes:
+        """Return the hash over the slots that are shared with the peer."""
+        self._index_changes()
+        if peer not in self._roots:
+            self._roots[peer] = hash_digests(self.collect_shared(peer))
+        return self._roots[peer]
+
+    def collect_shared(self, peer: NodeId) -> dict[int, bytes]:
+        """Return the digests of the slots that are shared with the peer."""
+        self._index_changes()
+        return collect_digests(self._ledgers, self._shared.get(peer, ()))
+
+    def collect_strays(self, peer: NodeId) -> dict[int, bytes]:
+        """Return the digests of the strays of which the peer is a replica."""
+        self._index_changes()
+        return collect_digests(self._ledgers, self._strays.get(peer, ()))
+
+    def take_peers_with_new_strays(self) -> set[NodeId]:
+        """Return the peers that have got another stray since the last call, or one of whose strays has changed."""
+        self._index_changes()
+        peers = self._peers_with_new_strays
+        self._peers_with_new_strays = set()
+        return peers
+
+    def _index_changes(self) -> None:
+        while self.changed:
+            self._peers_with_new_strays.update(self._index_slot(self.changed.pop()))
+
+    def _index_slot(self, slot: int) -> tuple[NodeId, ...]:
+        """File the slot under its peers, and drop the roots that cover it. Returns its replicas if it is a stray."""
+        holders = self._placement.get_holders(slot)
+        if self._me in holders:
+            for peer in holders:
+                self._shared[peer].add(slot)
+                self._roots.pop(peer, None)
+            return ()
+
+        replicas = self._placement.get_replicas(slot)
+        for peer in replicas:
+            self._strays[peer].add(slot)
+        return replicas
 
 
 def collect_digests(ledgers: Mapping[int, Ledger], slots: Iterable[int]) -> dict[int, bytes]:

@@ -14,6 +14,7 @@ here.
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from itertools import islice
 
 import msgspec
 
@@ -69,6 +70,8 @@ class CopyTracker:
         """For slots of which this node is no replica: the heads that each replica has confirmed."""
         self._unconfirmed: dict[int, set[NodeId]] = {}
         """For slots of which this node is a replica: the new and returning replicas that have yet to confirm."""
+        self._awaited_slots: set[int] = set()
+        """Those of them of which this node is the first live replica, and for which it therefore asks."""
         self._pending_queries: dict[NodeId, tuple[int, dict[int, HeadMap]]] = {}
         """The number and the content of the last query to each node."""
         self._unanswered: dict[NodeId, int] = {}
@@ -80,8 +83,9 @@ class CopyTracker:
         self._next_round_at = 0.0
 
         self._placement = Placement((), slots=1)
-        self._replica_slots: set[int] = set()
-        """Slots of which this node is known to be a replica under this placement."""
+        self._foreign_slots: list[int] = []
+        """The slots of which this node is no replica under this placement, among the first `_seen_count` ledgers."""
+        self._seen_count = 0
         self._live: frozenset[NodeId] = frozenset()
         self._wanted_copies: dict[str, int] = {}
 
@@ -104,13 +108,17 @@ class CopyTracker:
 
     def count_missing_copies(self) -> MissingCopies:
         """Count the missing copies of slots of which this node is the first live replica."""
+        ledgers = self._replicator.ledgers
+        # Health checks call this often. While all nodes live, a slot lacks only copies that are being made.
+        are_all_live = all(candidate.id in self._live for candidate in self._placement.candidates)
+
         slots = 0
         dead = Counter[NodeId]()
         copying = Counter[NodeId]()
-        for slot, ledger in self._replicator.ledgers.items():
+        for slot in self._awaited_slots if are_all_live else ledgers:
             owners = self._placement.get_replicas(slot)
             live = [node for node in owners if node in self._live]
-            if not ledger.heads or live[:1] != [self._me]:
+            if not ledgers[slot].heads or live[:1] != [self._me]:
                 continue
             lagging = self._unconfirmed.get(slot, set()).intersection(live)
             if len(live) - len(lagging) >= self.get_wanted_copies(slot):
@@ -148,7 +156,9 @@ class CopyTracker:
         self._placement = placement
         self._live = live
         self._wanted_copies = {}
-        self._replica_slots = set()
+        self._foreign_slots = []
+        self._seen_count = 0
+        self._awaited_slots = set()
 
         for slot, ledger in self._replicator.ledgers.items():
             owners = placement.get_replicas(slot)
@@ -163,6 +173,8 @@ class CopyTracker:
             live_before = old_live.intersection(old_owners)
             if new := {node for node in owners if node in live} - live_before - {self._me}:
                 self._unconfirmed.setdefault(slot, set()).update(new)
+            if slot in self._unconfirmed and [node for node in owners if node in live][:1] == [self._me]:
+                self._awaited_slots.add(slot)
 
     def tick(self, now: float) -> None:
         if now < self._next_round_at:
@@ -192,20 +204,18 @@ class CopyTracker:
     def _iter_due_queries(self) -> Iterable[tuple[int, NodeId]]:
         """Yield the (slot, node) pairs that are still to be asked."""
         # Slots that this node holds without being a replica: ask the replicas that lack some of its data.
-        for slot in self._list_stray_slots():
-            # Confirmations are needed only before this node stops or hands the slot over.
-            if self.draining or self.stopping or self._stewarded(slot):
-                yield from (
-                    (slot, node)
-                    for node in self._list_live_replicas(slot)
-                    if not self._is_replica_up_to_date(slot, node)
-                )
+        # Confirmations are needed only before this node stops or hands the slot over.
+        for slot in self._list_stray_slots(only_stewarded=not (self.draining or self.stopping)):
+            yield from (
+                (slot, node) for node in self._list_live_replicas(slot) if not self._is_replica_up_to_date(slot, node)
+            )
 
         # Slots of which this node is the first live replica: ask the new and returning replicas.
-        for slot, nodes in sorted(self._unconfirmed.items()):
-            live = [node for node in self._placement.get_replicas(slot) if node in self._live]
-            if live[:1] == [self._me]:
-                yield from ((slot, node) for node in sorted(nodes) if node in live)
+        for slot in sorted(self._awaited_slots):
+            nodes = self._unconfirmed.get(slot, set()).intersection(self._list_live_replicas(slot))
+            if not nodes:  # all have confirmed, or are gone
+                self._awaited_slots.remove(slot)
+            yield from ((slot, node) for node in sorted(nodes))
 
     def handle_query(self, sender: NodeId, query: messages.CopyQuery) -> None:
         """Answer a query once everything that was applied here until now is durable."""
@@ -244,13 +254,16 @@ class CopyTracker:
 
     # ---- helpers
 
-    def _list_stray_slots(self) -> list[int]:
+    def _list_stray_slots(self, *, only_stewarded: bool = False) -> list[int]:
         """Return the slots that have data here although this node is not one of their replicas."""
         ledgers = self._replicator.ledgers
-        owners = self._placement.get_replicas
-        others = [slot for slot in ledgers if slot not in self._replica_slots]
-        self._replica_slots.update(slot for slot in others if self._me in owners(slot))
-        return [slot for slot in others if slot not in self._replica_slots and ledgers[slot].heads]
+        if self._seen_count < len(ledgers):  # ledgers are only ever added, at the end
+            added = islice(ledgers, self._seen_count, None)
+            self._foreign_slots += [slot for slot in added if self._me not in self._placement.get_replicas(slot)]
+            self._seen_count = len(ledgers)
+
+        slots = filter(self._stewarded, self._foreign_slots) if only_stewarded else self._foreign_slots
+        return [slot for slot in slots if ledgers[slot].heads]
 
     def _list_live_replicas(self, slot: int) -> list[NodeId]:
         """Return the live replicas. If there are none, the node that keeps the copy in another region."""

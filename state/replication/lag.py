@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 
 from gossip.identity import NodeId
 from state.envelope import Writer
+from state.replication.antientropy import NEAR_INTERVAL
 from state.replication.replicator import Replicator
 
 REPORT_TTL = 3.0
@@ -33,8 +34,9 @@ class ReplicationLag:
         """Note a digest. If no envelope is missing, the comparison that the previous digest began is complete."""
         reported_at, missing = self._reports.get(sender, (now, 0))
         is_behind = missing > 0 and now - reported_at < REPORT_TTL
-        if sender in self._digest_at and sender in self._replicator.synced and not is_behind:
-            self._current_at[sender] = self._digest_at[sender]
+        if sender in self._replicator.synced and not is_behind:
+            # A first digest that is equal needs no second one, which in a large mesh comes much later.
+            self._current_at[sender] = self._digest_at.get(sender, now - NEAR_INTERVAL)
         self._digest_at[sender] = now
 
     def measure_staleness(self, peers: Iterable[NodeId], now: float) -> float | None:

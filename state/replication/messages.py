@@ -7,6 +7,9 @@ import msgspec
 from gossip.identity import NodeId
 from gossip.versions import OLDEST_PROTOCOL
 
+ASKING_PROTOCOL = 7
+"""The protocol that introduced `Digest.asks`."""
+
 
 class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Base of the messages. since: the protocol that introduced the message. Nodes that speak an older one do
@@ -34,11 +37,15 @@ class StoredAck(ReplicaMessage, frozen=True, array_like=True, tag="Stored"):
 
 
 class Digest(ReplicaMessage, frozen=True, array_like=True):
-    """A node sends this to each peer every half second, and to other regions less often: 16 bytes over all
-    slots that both hold. If the receiver's digest differs, it answers SlotDigests.
+    """16 bytes over all slots that the sender and the receiver hold; `antientropy` says when it is sent. If the
+    receiver's digest differs, it answers SlotDigests.
+
+    asks: if the digests are equal, the receiver answers with its own. Nodes before `ASKING_PROTOCOL` neither ask nor
+    answer; they send a digest with every round, and expect the same.
     """
 
     root: bytes
+    asks: bool = False
 
 
 class SlotDigests(ReplicaMessage, frozen=True, array_like=True):

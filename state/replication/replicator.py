@@ -25,11 +25,11 @@ from gossip.identity import NodeId
 from sharding.placement import Placement
 from sharding.slots import is_valid_slot
 from state import envelope as envelopes
-from state.envelope import BadEnvelope, Envelope, Writer, chunk_by_size
+from state.envelope import BadEnvelope, Envelope, Writer, chunk_by_size, get_writer_boot
 from state.facts import Fact, parse_author
 from state.ledger import FactChange, Ledger, SequenceGap
 from state.replication import antientropy, messages
-from state.replication.antientropy import SharedSlotCache, SyncSchedule
+from state.replication.antientropy import SharedSlots, SyncSchedule
 from state.replication.messages import Append, Effect, Resend, Send, SendSnapshot, WriteSettled
 from state.snapshot import Snapshot, StoredFact
 
@@ -166,7 +166,10 @@ class Replicator:
         """`(slot, sequence)` of an envelope of this node -> the id of its write."""
         self._last_write_id = 0
 
-        self._shared_slots = SharedSlotCache(me)
+        self._shared_slots = SharedSlots(me, self.ledgers)
+        self._peer_roots: dict[NodeId, bytes] = {}
+        """The last digest of each peer, if it was equal to this node's when it arrived."""
+        self._outdated: frozenset[NodeId] = frozenset()
         self._heads_sent_at: dict[tuple[NodeId, int], float] = {}
         self._snapshot_offered_at: dict[tuple[NodeId, int], float] = {}
         self._now = 0.0
@@ -175,7 +178,7 @@ class Replicator:
 
     def ensure_ledger(self, slot: int) -> Ledger:
         if slot not in self.ledgers:
-            self.ledgers[slot] = Ledger(slot, self._client_id, self._check)
+            self.ledgers[slot] = Ledger(slot, self._client_id, self._check, self._shared_slots.changed.add)
         return self.ledgers[slot]
 
     def list_peers(self, slot: int) -> list[NodeId]:
@@ -321,10 +324,7 @@ class Replicator:
         if late or len(self._by_envelope) > 4 * len(self._writes) + 1000:
             self._by_envelope = {k: i for k, i in self._by_envelope.items() if i in self._writes}
 
-        for peer in self.sync_schedule.take_due_peers(self.live, self.synced, now):
-            root = antientropy.hash_digests(self._collect_shared_digests(peer))
-            self._effects.append(Send(peer, messages.Digest(root)))
-            self._offer_strays(peer)
+        self._send_digests(now)
 
     def handle_message(self, sender: NodeId, message: messages.ReplicaMessage, now: float) -> None:
         self._now = now
@@ -339,8 +339,8 @@ class Replicator:
                 self.ack_latency.record_ack(
                     sender, ((slot, seq) for slot, author, seq in items if author == self.writer), now
                 )
-            case messages.Digest(root):
-                self._compare_root(sender, root)
+            case messages.Digest(root, asks):
+                self._compare_root(sender, root, asks=asks)
             case messages.SlotDigests(slots):
                 self._compare_slots(sender, slots)
             case messages.Heads(slots, answer):
@@ -354,11 +354,20 @@ class Replicator:
         live: frozenset[NodeId],
         now: float,
         far: frozenset[NodeId] = frozenset(),
+        outdated: frozenset[NodeId] = frozenset(),
     ) -> None:
         """Record a change of the placement or the live members. New members get a digest at once, and writes that
         waited only for dead replicas settle.
+
+        far: the live nodes of other regions. outdated: the live nodes that do not speak `ASKING_PROTOCOL`.
         """
         self.synced &= live
+        self._peer_roots = {peer: root for peer, root in self._peer_roots.items() if peer in live}
+        self._outdated = outdated
+        self._shared_slots.update_placement(placement)
+        for peer in live - self.live:
+            if self._shared_slots.collect_strays(peer):  # it may have missed offers while it was away
+                self.sync_schedule.activate_strays(peer, now)
         self.ack_latency.update_members(live)
         self.sync_schedule.update_members(live, far, now)
         self.placement = placement
@@ -421,23 +430,46 @@ class Replicator:
 
     # ---- anti-entropy
 
-    def _collect_shared_digests(self, peer: NodeId) -> dict[int, bytes]:
-        """Return the digests of the slots that both this node and the peer should hold."""
-        slots = self._shared_slots.get(peer, self.placement, self.ledgers)
-        return antientropy.collect_digests(self.ledgers, slots.both)
+    def _send_digests(self, now: float) -> None:
+        schedule = self.sync_schedule
+        if now >= schedule.next_round_at:
+            for peer in self._shared_slots.take_peers_with_new_strays():
+                schedule.activate_strays(peer, now)
+            urgent = [peer for peer in schedule.peers if peer in self._outdated or not self._is_confirmed(peer)]
+            schedule.start_round(urgent, now)
+
+        for peer in schedule.take_due_peers(self.synced, now):
+            digest = messages.Digest(self._shared_slots.get_root(peer), asks=not self._is_confirmed(peer))
+            self._effects.append(Send(peer, digest))
+            if schedule.should_offer_strays(peer, now):
+                self._offer_strays(peer)
+
+    def _is_confirmed(self, peer: NodeId) -> bool:
+        """Check whether the peer has shown that it holds exactly what this node now holds of their shared slots."""
+        return peer in self.synced and self._peer_roots.get(peer) == self._shared_slots.get_root(peer)
 
     def _offer_strays(self, peer: NodeId) -> None:
         """Offer the peer its slots that this node still holds without being responsible for them."""
-        slots = self._shared_slots.get(peer, self.placement, self.ledgers)
-        if digests := antientropy.collect_digests(self.ledgers, slots.strays):
-            self._effects.append(Send(peer, messages.SlotDigests(digests)))
+        digests = self._shared_slots.collect_strays(peer)
+        if not digests:
+            return
+        self._effects.append(Send(peer, messages.SlotDigests(digests)))
 
-    def _compare_root(self, sender: NodeId, root: bytes) -> None:
-        local_digests = self._collect_shared_digests(sender)
-        if antientropy.hash_digests(local_digests) == root:
-            self.synced.add(sender)
-        else:
-            self._effects.append(Send(sender, messages.SlotDigests(local_digests)))
+        # The steward of a stray learns only through an offer that another node has claimed the slot.
+        claimant = (self.me, get_writer_boot(self.writer))
+        if any(self.ledgers[slot].get_claim()[1:] == claimant for slot in digests):
+            self.sync_schedule.activate_strays(peer, self._now)
+
+    def _compare_root(self, sender: NodeId, root: bytes, *, asks: bool) -> None:
+        if root != self._shared_slots.get_root(sender):
+            self._peer_roots.pop(sender, None)
+            self._effects.append(Send(sender, messages.SlotDigests(self._shared_slots.collect_shared(sender))))
+            return
+
+        self.synced.add(sender)
+        self._peer_roots[sender] = root
+        if asks:
+            self._effects.append(Send(sender, messages.Digest(root)))
 
     def _compare_slots(self, sender: NodeId, slots: Mapping[int, bytes]) -> None:
         """Send a peer the heads of the slots whose digests differ from those that it has sent."""
@@ -449,15 +481,19 @@ class Replicator:
             if differs and self.sync_schedule.should_request_slot(sender, slot, self.synced, self._now):
                 differing[slot] = _copy_heads(self.ensure_ledger(slot).heads)
 
+        is_stray_offer = bool(slots) and not any(self._is_holder(sender, slot) for slot in slots)
+        if is_stray_offer and not differing:
+            return
+
         # The peer sends no digest for a slot of which it has no data.
-        for slot, ledger in self.ledgers.items():
-            if slot not in slots and ledger.heads:
-                holders = self.placement.get_holders(slot)
-                if self.me in holders and sender in holders:
-                    differing[slot] = _copy_heads(ledger.heads)
+        for slot in sorted(self._shared_slots.collect_shared(sender).keys() - slots.keys()):
+            differing[slot] = _copy_heads(self.ledgers[slot].heads)
 
         if differing:
             self._effects.append(Send(sender, messages.Heads(differing)))
+
+    def _is_holder(self, node: NodeId, slot: int) -> bool:
+        return self.placement.is_valid_slot(slot) and node in self.placement.get_holders(slot)
 
     def _compare_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], *, answer: bool) -> None:
         """Send a peer what its heads lack. With `answer`, also ask it for what this node lacks."""
@@ -467,6 +503,8 @@ class Replicator:
         for slot, raw_heads in slots.items():
             if not self.placement.is_valid_slot(slot):
                 continue
+            if not self._is_holder(self.me, slot):  # a stray differs, and may take many offers to send
+                self.sync_schedule.activate_strays(sender, self._now)
             peer_heads = cast("Mapping[Writer, int]", raw_heads)
             ledger = self.ensure_ledger(slot)
             local_heads = ledger.heads

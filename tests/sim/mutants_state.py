@@ -162,7 +162,28 @@ def first_of_a_range_is_not_resent() -> list[Patch]:
 @planted
 def digests_are_ignored() -> list[Patch]:
     """A peer counts as in sync whatever its digest says."""
-    return [(Replicator, "_compare_root", lambda self, sender, root: self.synced.add(sender))]
+    return [(Replicator, "_compare_root", lambda self, sender, root, *, asks: self.synced.add(sender))]
+
+
+@planted
+def changes_stay_confirmed() -> list[Patch]:
+    """A peer that was in sync once gets a digest only when it is its turn, whatever has changed since."""
+    return [(Replicator, "_is_confirmed", lambda self, peer: peer in self.synced)]
+
+
+@planted
+def pushes_reach_everybody() -> list[Patch]:
+    """A replica that receives a write assumes that the other replicas have received it too."""
+
+    def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
+        def take(self: Replicator, sender: Any, items: list[bytes], now: float) -> None:
+            confirmed = list(filter(self._is_confirmed, self.sync_schedule.peers))
+            real(self, sender, items, now)
+            self._peer_roots.update({peer: self._shared_slots.get_root(peer) for peer in confirmed})
+
+        return take
+
+    return [wrap_attribute(Replicator, "_apply_envelopes", wrap)]
 
 
 @planted

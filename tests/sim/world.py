@@ -29,6 +29,7 @@ from tests.sim.clock import Clock
 from tests.sim.disk import RecordId
 from tests.sim.edits import Edits
 from tests.sim.index import compare_index
+from tests.sim.lost_pushes import check_lost_pushes
 from tests.sim.model import ModelSink, decode_spec
 from tests.sim.network import Network
 from tests.sim.node import SimNode
@@ -80,7 +81,12 @@ class World:
         count = self.nodes or self.rng.choice(SIZES)
         self.network.limit = int(MAX_MESSAGE_RATE * count * (self.seconds + 300))
         config = CoreConfig(
-            slots=self.slots, concurrency=4, far_interval=1.0, ownership=OWNERSHIP, leases=LeaseConfig.local()
+            slots=self.slots,
+            concurrency=4,
+            far_interval=1.0,
+            routine_digests=1,
+            ownership=OWNERSHIP,
+            leases=LeaseConfig.local(),
         )
         self.members = [
             self.node_class(
@@ -136,6 +142,7 @@ class World:
             self._run_step()
         self.heal()
         self.settle()
+        check_lost_pushes(self)
         self._count_fault_hits()
 
     def _start_nodes(self) -> None:

@@ -42,7 +42,7 @@ def test_an_unknown_kind_of_message_has_its_own_error() -> None:
 
 def test_fields_that_are_not_known_are_ignored() -> None:
     assert messages.decode_message(
-        bytes((messages.VERSION,)) + encode_msgpack(["Digest", b"r", 7, {"new": 1}])
+        bytes((messages.VERSION,)) + encode_msgpack(["Digest", b"r", False, 7, {"new": 1}])
     ) == Digest(b"r")
     meta = decode_meta(encode_msgpack({"name": "n", "protocol": 9, "novel": [1]}))
     assert (meta.protocol, meta.oldest) == (9, 1)

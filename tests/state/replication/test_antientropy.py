@@ -1,5 +1,8 @@
 """How often a node compares its data with each peer, and which peer it asks for missing data."""
 
+from collections import Counter
+from itertools import permutations
+
 from gossip.identity import NodeId
 from state.replication.antientropy import (
     CATCH_UP_REPLY_TIMEOUT,
@@ -7,6 +10,7 @@ from state.replication.antientropy import (
     FAR_REPLY_TIMEOUT,
     NEAR_INTERVAL,
     REPLY_GAP,
+    ROUTINE_DIGESTS,
     SyncSchedule,
 )
 
@@ -20,12 +24,33 @@ def make_schedule(*far: NodeId) -> SyncSchedule:
     return schedule
 
 
+def run_round(schedule: SyncSchedule, now: float, *urgent: NodeId) -> list[NodeId]:
+    schedule.start_round(urgent, now)
+    return schedule.take_due_peers(SYNCED, now)
+
+
 def test_a_far_peer_is_compared_seldom_once_it_is_equal() -> None:
     schedule = make_schedule(FAR)
-    live = [ME, NEAR, FAR]
-    assert schedule.take_due_peers(live, {FAR}, 0.0) == [FAR, NEAR]
-    assert schedule.take_due_peers(live, {FAR}, NEAR_INTERVAL) == [NEAR]
-    assert FAR in schedule.take_due_peers(live, {FAR}, FAR_INTERVAL)
+    assert run_round(schedule, 0.0) == [FAR, NEAR]
+    assert run_round(schedule, NEAR_INTERVAL, FAR) == [NEAR]
+    assert schedule.take_due_peers(SYNCED, FAR_INTERVAL) == [FAR]
+
+
+def test_nodes_that_start_together_each_get_their_share_of_routine_digests() -> None:
+    """A node that hears nothing for long concludes that its work port is blocked."""
+    nodes = [NodeId(f"{number:02}") for number in range(1 + 4 * ROUTINE_DIGESTS)]
+    schedules = [SyncSchedule(node) for node in nodes]
+    for schedule in schedules:
+        schedule.update_members(frozenset({schedule.me, nodes[0]}), frozenset(), 0.0)
+        run_round(schedule, 0.0)
+        schedule.update_members(frozenset(nodes), frozenset(), 0.0)
+
+    pairs = set()
+    for number in range(4):
+        sent = [(schedule.me, peer) for schedule in schedules for peer in run_round(schedule, number * NEAR_INTERVAL)]
+        assert Counter(peer for _, peer in sent) == dict.fromkeys(nodes, ROUTINE_DIGESTS)
+        pairs.update(sent)
+    assert pairs == set(permutations(nodes, 2))
 
 
 def test_one_far_peer_is_asked_for_a_slot_until_it_has_answered() -> None:
