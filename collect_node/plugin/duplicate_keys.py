@@ -16,7 +16,7 @@ from collect_node.plugin.types import NESTED_KINDS, NULL, Field, Type
 if TYPE_CHECKING:
     import pyarrow as pa
 
-DUPLICATE_KEY = "a JSON object that repeats a key kept only its last value"
+DUPLICATE_KEY = "a JSON object that repeats a key kept only one value of that key"
 """The reason with which a source or sink counts such a value as changed."""
 AMBIGUOUS_KEY = "an expression read a JSON object that repeats a key, and sees only one value of such a key"
 """The reason for the input of an expression, because SQL may take the first value or the last."""

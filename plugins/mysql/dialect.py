@@ -78,6 +78,8 @@ from plugins.sql.values import (
     trim_fraction,
 )
 
+OLDEST_TESTED = {"MySQL": "5.7", "MariaDB": "10.11"}
+"""The versions that docs/install.md names."""
 BINARY_CHARSET = 63
 """The character set of columns that hold bytes."""
 FETCH_ROWS = 500
@@ -342,7 +344,6 @@ class Mysql(ServerDatabase):
         self._kept_limits = ""
 
         self.is_mariadb = "MariaDB" in self.connection.server_version
-        self.is_mysql_5 = self.connection.server_version.startswith("5.")
         exact = "utf8mb4_nopad_bin" if self.is_mariadb else "utf8mb4_bin"
         self.types = {**_TYPES, "name": f"VARCHAR(190) CHARACTER SET utf8mb4 COLLATE {exact}"}
 
@@ -350,9 +351,14 @@ class Mysql(ServerDatabase):
         limit = f"max_statement_time = {timeout}" if self.is_mariadb else f"max_execution_time = {timeout * 1000:.0f}"
         wait = max(1, int(self._lock_wait))
         waits = f"innodb_lock_wait_timeout = {wait}, lock_wait_timeout = {wait}, net_read_timeout = {STALL_TIMEOUT}"
-        [[self.max_packet, self.server_setting, abbreviation]] = await self.fetch_rows(
-            "SELECT @@max_allowed_packet, @@time_zone, @@system_time_zone"
+        # The version in the greeting may be that of a proxy.
+        [[self.max_packet, self.server_setting, abbreviation, version]] = await self.fetch_rows(
+            "SELECT @@max_allowed_packet, @@time_zone, @@system_time_zone, @@version"
         )
+        self.is_mysql_5 = version.startswith("5.") and not self.is_mariadb
+        system = "MariaDB" if "MariaDB" in version else "MySQL"
+        self._check_version(system, version, OLDEST_TESTED[system])
+
         self.server_zone = await identify_zone(self, self.server_setting, abbreviation)
         # The zone is not UTC if a read has had to connect again.
         zone = format_zone(self.time_zone, self.server_zone, self.server_setting)
@@ -387,6 +393,10 @@ class Mysql(ServerDatabase):
     def is_usable(self) -> bool:
         """Whether a block that has failed can still send the statement that cleans up after it."""
         return self._is_open() and not self._interrupted
+
+    @property
+    def has_window_functions(self) -> bool:
+        return not self.is_mysql_5
 
     def quote_name(self, *names: str) -> str:
         return ".".join("`" + name.replace("`", "``") + "`" for name in names)
@@ -811,14 +821,18 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
             row = map(_decode_definition, await cursor.fetchone())
             return dict(zip((column[0] for column in cursor.description), row, strict=True))
 
-    async def show_create(self, kind: str, name: str) -> dict[str, Any]:
+    async def show_create(self, kind: str, name: str, schema: str | None = None) -> dict[str, Any]:
         """Do what `fetch_definition` does, but in a spelling that does not depend on the server's settings."""
-        await self._db.execute("SET @collect_mode = @@sql_mode, sql_mode = '', sql_quote_show_create = 1")
+        # When MySQL 5.7 converts the definition of a table, the bytes of a binary default become question marks.
+        charset = "binary" if self._db.is_mysql_5 and kind == "TABLE" else "utf8mb4"
+        await self._db.execute(
+            f"SET @collect_mode = @@sql_mode, sql_mode = '', sql_quote_show_create = 1, character_set_results = {charset}"
+        )
         try:
-            return await self.fetch_definition(kind, self._db.quote_name(name))
+            return await self.fetch_definition(kind, self._db.quote_table(schema, name))
         finally:
             if self._db.is_usable:
-                await self._db.execute("SET sql_mode = @collect_mode")
+                await self._db.execute("SET sql_mode = @collect_mode, character_set_results = utf8mb4")
 
     async def list_sequences(self) -> list[str]:
         """List the sequences of the database. Only MariaDB has any."""
@@ -1107,6 +1121,20 @@ class MysqlEditor(DatabaseEditor[Mysql]):
             f"RENAME TABLE {self._db.quote_table(schema, name)} TO {self._db.quote_table(schema, new_name)}"
         )
 
+    async def rename_column(self, schema: str | None, table: str, name: str, new_name: str) -> None:
+        """MySQL 5.7 has no RENAME COLUMN, and needs the whole definition of the column again."""
+        db = self._db
+        if not db.is_mysql_5:
+            await super().rename_column(schema, table, name, new_name)
+            return
+
+        shown = await db.catalog.show_create("TABLE", table, schema)
+        old = db.quote_name(name)
+        definition = shown["Create Table"].partition(f"\n  {old} ")[2].partition("\n")[0].removesuffix(",")
+        await self.execute_exclusive(
+            f"ALTER TABLE {db.quote_table(schema, table)} CHANGE {old} {db.quote_name(new_name)} {definition}"
+        )
+
     def choose_column(self, field: Field, key: Sequence[Field] = (), *, compact: bool = False) -> Field:
         column = mysql_types.choose_column(field)
         if any(part.name == field.name for part in key) and column.native:
@@ -1132,6 +1160,8 @@ class MysqlEditor(DatabaseEditor[Mysql]):
         plain, _, collation = declaration.rpartition(" COLLATE ")
         if plain and not await self._db.fetch_rows(_COLLATION_EXISTS, collation):
             return plain
+        if declaration == "geomcollection" and self._db.is_mysql_5:  # MySQL 8 has introduced this spelling
+            return "geometrycollection"
         return None if declaration in _MARIADB_TYPES and not self._db.is_mariadb else declaration
 
     def is_declared_as(self, column: Column, field: Field) -> bool:

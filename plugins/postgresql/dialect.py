@@ -99,6 +99,8 @@ from plugins.sql.values import (
 if TYPE_CHECKING:
     import pyarrow as pa
 
+OLDEST_TESTED = "12"
+"""The version that docs/install.md names."""
 APPLICATION_NAME = "collect-node"
 """Begins the `application_name` of each transaction."""
 LOCK_TIMEOUT = "55P03"
@@ -258,7 +260,9 @@ class Postgresql(ServerDatabase):
                 self.connection = await connect(ssl=False)
         detect_dead_peer(self.connection._transport)  # noqa: SLF001 -- the driver has no option for keepalive
         # The server announces its zone at the login, before any setting of ours.
-        self.server_zone = parse_zone(getattr(self.connection.get_settings(), "TimeZone", UTC))
+        announced = self.connection.get_settings()
+        self.server_zone = parse_zone(getattr(announced, "TimeZone", UTC))
+        self._check_version(self.name, getattr(announced, "server_version", ""), OLDEST_TESTED)
         return self
 
     async def is_standby(self) -> bool:

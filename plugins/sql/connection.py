@@ -217,8 +217,12 @@ async def connect_database(
 
     db = settings.create_database() if pooled and url.host else None  # a file is not pooled
     if isinstance(db, ServerDatabase) and context.shared is not None:
-        return await db.use_pool(_get_pool(context, settings, db.label))
-    return await _open_connection(settings, context.network)
+        await db.use_pool(_get_pool(context, settings, db.label))
+    else:
+        db = await _open_connection(settings, context.network)
+    if db.version_warning:
+        context.warn(db.version_warning)
+    return db
 
 
 def _get_pool(context: PluginContext, settings: ConnectionSettings, label: str) -> ConnectionPool:

@@ -423,6 +423,8 @@ class Database(abc.ABC):
 
     label: str
     """The server and database, for error messages; without credentials."""
+    version_warning = ""
+    """Says that the server is older than any that is tested, if it is."""
     hides_details = False
     """Whether errors leave out the details that may quote stored rows, because a scope will read them."""
     server_zone = UTC
@@ -439,6 +441,11 @@ class Database(abc.ABC):
     def is_reusable(self) -> bool:
         """Whether the connection is open and idle, so that another task may use it."""
         return False
+
+    @property
+    def has_window_functions(self) -> bool:
+        """Without them, only a table with an integer key is read in several shards."""
+        return True
 
     def quote_name(self, *names: str) -> str:
         """Build a quoted identifier, such as "schema"."table"."""
@@ -946,6 +953,10 @@ class DatabaseEditor(DatabaseRole[D_co]):
         """Give a table another name in its schema."""
         quoted = self._db.quote_name(self._db.locate_table(schema, new_name)[1])
         await self.execute_exclusive(f"ALTER TABLE {self._db.quote_table(schema, name)} RENAME TO {quoted}")
+
+    async def rename_column(self, schema: str | None, table: str, name: str, new_name: str) -> None:
+        names = f"{self._db.quote_name(name)} TO {self._db.quote_name(new_name)}"
+        await self.execute_exclusive(f"ALTER TABLE {self._db.quote_table(schema, table)} RENAME COLUMN {names}")
 
     async def is_swappable(self, schema: str | None, name: str) -> bool:  # noqa: ARG002 -- for others
         """Check that a table is no more than its columns, its primary key and its rows, and nothing depends on it."""

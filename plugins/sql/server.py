@@ -193,6 +193,7 @@ class ServerDatabase(Database):
             other = cast("Self", self._borrowed.db)
             self._take_connection(other)
             self._has_answered = True
+            self.version_warning = other.version_warning
             # A dialect may connect again by itself. It must then use the address that `[network]` has checked.
             self._settings = replace(self._settings, address=other._settings.address)  # noqa: SLF001 -- the same class
 
@@ -238,8 +239,25 @@ class ServerDatabase(Database):
         remedy = "the database is read-only, so make it writable or connect to its primary"
         return self._build_error(text, Retryable, READ_ONLY, remedy)
 
+    def _check_version(self, system: str, version: str, oldest_tested: str) -> None:
+        """Set `version_warning`. An older server is not refused, because most of what a task needs may work there."""
+        numbers = _parse_version(version)
+        if numbers and numbers < _parse_version(oldest_tested):
+            self.version_warning = (
+                f"the server is {system} {'.'.join(map(str, numbers))}, and the oldest tested version is "
+                f"{oldest_tested}; upgrade it if a statement fails"
+            )
+
     def _build_error(self, text: str, kind: type[CollectError], code: str, remedy: Remedy) -> CollectError:
+        if code == "query":  # an old server may lack the syntax
+            remedy = remedy or self.version_warning
         return kind(f"{self.label}: {text}" + (f"; {format_remedy(remedy)}" if remedy else ""), code=code)
+
+
+def _parse_version(text: str) -> tuple[int, ...]:
+    """Return the numbers with which a version begins: (10, 6, 4) for `10.6.4-MariaDB`."""
+    match = re.match(r"\d+(\.\d+)*", text)
+    return tuple(map(int, match[0].split("."))) if match else ()
 
 
 def detect_dead_peer(transport: asyncio.BaseTransport) -> None:

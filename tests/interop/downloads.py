@@ -40,11 +40,13 @@ def install_application(name: str, *requirements: str) -> Path:
     return folder / "bin"
 
 
-def install_conda_package(name: str, version: str) -> Path:
-    """Return the folder `bin` of a package of conda-forge, without its dependencies."""
+def install_conda_package(name: str, version: str, *, with_dependencies: bool = False) -> Path:
+    """Return the folder `bin` of a package of conda-forge."""
     folder = CACHE / name
     if not (folder / "ready").exists():
-        options = ("--yes", "--quiet", "--no-deps", "--channel", "conda-forge", "--prefix", folder)
+        options = ["--yes", "--quiet", "--channel", "conda-forge", "--prefix", str(folder)]
+        # PostgreSQL 12 needs tzdata, but its package does not say so.
+        options.append("tzdata" if with_dependencies else "--no-deps")
         run_program(find_program("micromamba"), "create", *options, f"{name}={version}")
         (folder / "ready").touch()
     return folder / "bin"

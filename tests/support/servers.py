@@ -351,19 +351,24 @@ def mariadb(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 @contextlib.contextmanager
-def run_mysql(folder: Path, *flags: str, port: int = 0) -> Iterator[str]:
-    """MySQL 8. Yields its URL without a database. The user root has no password. The binary log has whole rows."""
+def run_mysql(folder: Path, *flags: str, port: int = 0, program: str = "") -> Iterator[str]:
+    """Yields its URL without a database. The user root has no password. The binary log has whole rows.
+
+    `program`: the path of the server, if it is not MySQL 8.
+    """
     port = port or reserve_ports(1)
     data = folder / "data"
-    server = [find_program("mysqld"), "--no-defaults", "--user=root", f"--datadir={data}", f"--tmpdir={folder}"]
+    program = program or find_program("mysqld")
+    server = [program, "--no-defaults", "--user=root", f"--datadir={data}", f"--tmpdir={folder}"]
     if b"MariaDB" in subprocess.run([server[0], "--version"], check=True, capture_output=True).stdout:
         pytest.skip("MySQL 8 is not installed: the program mysqld belongs to MariaDB")
-    server += ["--innodb-buffer-pool-size=32M", "--innodb-redo-log-capacity=16M", "--innodb-doublewrite=OFF"]
+    server += ["--innodb-buffer-pool-size=32M", "--innodb-doublewrite=OFF"]
+    server += ["--loose-innodb-redo-log-capacity=16M"]  # "loose": MySQL 5.7 ignores an option that it lacks
     if not data.exists():
         subprocess.run([*server, "--initialize-insecure"], check=True, capture_output=True)
     command = [
         *server,
-        *(f"--port={port}", "--bind-address=127.0.0.1", f"--socket={folder / 'sock'}", "--mysqlx=OFF"),
+        *(f"--port={port}", "--bind-address=127.0.0.1", f"--socket={folder / 'sock'}", "--loose-mysqlx=OFF"),
         *("--log-bin=binlog", "--server-id=1", "--sync-binlog=0", "--innodb-flush-log-at-trx-commit=0"),
         *("--performance-schema=OFF", *flags),
     ]

@@ -155,7 +155,9 @@ class _Planner:
         own_sequence = re.escape(f"nextval({self._sink.quote_name(self._database)}.")
         sql = replace_code(own_sequence, "nextval(", self._inventory.definitions[name])
         table = parse_table(replace_code(_COLLATION, self._choose_collation, sql), is_mysql=True)
-        if self._source.is_mariadb and not self._sink.is_mariadb:
+        if self._sink.is_mysql_5:
+            self._report_newer_features(name, table)
+        elif self._source.is_mariadb and not self._sink.is_mariadb:
             self._rename_checks(name, table)
 
         late = self._add_indexes(name, table)
@@ -174,6 +176,21 @@ class _Planner:
         self._add_statement("tables", "table", name, f"{table.head}(\n  {body}\n){self._choose_options(name, table)}")
         if not self._is_same_version:
             await self._try_columns(name, body)
+
+    def _report_newer_features(self, name: str, table: ParsedTable) -> None:
+        """Report the checks, which MySQL 5.7 ignores silently, and leave out the indexes that it would refuse."""
+        remedy = "migrate to MySQL 8 to keep it"
+        for check in table.checks:
+            subject = f"{name}.{check.name or check.column}"
+            message = "MySQL 5.7 has no CHECK constraints"
+            self.plan.findings.append(Finding("loss", "constraint", subject, message, remedy, check.expression.text))
+
+        for index in list(table.indexes):
+            if any(part.tokens[0].kind == "group" for part in index.parts):
+                table.indexes.remove(index)
+                table.items.remove(index.text)
+                message = "MySQL 5.7 cannot index an expression"
+                self.plan.findings.append(Finding("loss", "index", f"{name}.{index.name}", message, remedy, index.text))
 
     def _rename_checks(self, name: str, table: ParsedTable) -> None:
         """Give the checks of MariaDB names that are unique in the database, as MySQL needs them.
@@ -255,7 +272,9 @@ class _Planner:
 
             own_settings = _SESSION_COLLATION.sub(lambda match: self._choose_collation(match[0]), program.settings)
             settings = f"{self._settings}, {own_settings}"
-            if not self._sink.is_mariadb:  # MySQL 8 has dropped this mode, which is a default of the others
+            if not (
+                self._sink.is_mariadb or self._sink.is_mysql_5
+            ):  # MySQL 8 has dropped this mode, which is a default of the others
                 settings = re.sub(r"NO_AUTO_CREATE_USER,|,?NO_AUTO_CREATE_USER", "", settings)
             phase = _PHASES.get(program.kind, "tables")
             self.plan.statements.append(DdlStatement(phase, program.kind, program.name, program.sql, settings))

@@ -80,8 +80,7 @@ class TableEditor(SinkPart):
         await self.ownership.refresh_claims(name)
         await self.ownership.claim_types(name, [replace(column.field, name=new)])
         self.schemas.forget_table(name)
-        table = self.schemas.quote_table(name)
-        await db.editor.execute_exclusive(f"ALTER TABLE {table} RENAME COLUMN {column.quoted} TO {db.quote_name(new)}")
+        await db.editor.rename_column(self.schemas.schema, name, column.name, new)
         self._report_change(name, old, f"column {old} of table {name} was renamed to {new}, as in the source")
 
     async def _rename_table(self, name: str, new_name: str) -> None:

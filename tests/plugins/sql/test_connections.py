@@ -3,21 +3,24 @@
 import asyncio
 import contextlib
 import math
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from collect_node.plugin import Batch, Checkpoint, Retryable, RunSummary, SinkContext
+from collect_node.plugin import Batch, Checkpoint, Permanent, Retryable, RunSummary, SinkContext
 from collect_node.plugin.copies import CopyContext
+from collect_node.plugin.table_suite import SinkDriver
 from collect_node.plugin.testing import make_context
 from plugins.mysql.binlog_stream import BinlogStream
 from plugins.shared.options.decoding import OptionErrors, decode_options
-from plugins.sql.connection import name_target
+from plugins.sql.connection import connect_database, name_target
 from plugins.sql.url import ConnectionSettings, parse_database_url
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase
+from tests.plugins.shared.tables.stores import ServerStore
 from tests.plugins.test_deadlines import DEADLINE, FOR_EVER, Relay, run_plugin
 from tests.support.ports import reserve_ports
 
@@ -300,3 +303,24 @@ async def test_the_server_sees_the_encryption_of_the_url(mysql8: str, mode: str,
 def test_other_parameters_are_refused_by_name(query: str, message: str) -> None:
     with pytest.raises(OptionErrors, match=message):
         decode_options(SqlSink.Options, {"url": f"postgresql://u@h/d?{query}", "table": "t"})
+
+
+@pytest.mark.parametrize(("server", "system"), [("postgresql", "PostgreSQL"), ("mariadb", "MariaDB")])
+async def test_a_server_older_than_the_tested_ones_works_with_a_warning(
+    server: str, system: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver = SinkDriver(ServerStore(request.getfixturevalue(server)))
+    await driver.load([{"id": 1, "v": 1}])
+    assert not driver.warnings
+
+    monkeypatch.setattr("plugins.postgresql.dialect.OLDEST_TESTED", "100")
+    monkeypatch.setattr("plugins.mysql.dialect.OLDEST_TESTED", {"MariaDB": "100"})
+    await driver.load([{"id": 1, "v": 2}])
+    driver.expect_rows({1: 2}, "an old server is not refused")
+    message = rf"the server is {system} 1\d\.[\d.]+, and the oldest tested version is 100"
+    assert re.match(message, driver.warnings[0])
+    async with contextlib.AsyncExitStack() as stack:
+        db = await connect_database(make_context(driver.build_options()))
+        stack.push_async_callback(db.close)
+        with pytest.raises(Permanent, match=message):
+            await db.execute("NEWER SYNTAX")

@@ -593,5 +593,5 @@ async def test_a_json_column_that_drops_a_repeated_key_says_so(db: Loader) -> No
     stored = [str(doc) for _, doc in db.run_sql("SELECT id, doc FROM t")]
     dropped = sum(text.count("1") > doc.count("1") for text, doc in zip(texts, stored, strict=True))
     assert dropped == (2 if db.server in ("postgresql", "mysql8") else 0)
-    notice = str(("doc", "a JSON object that repeats a key kept only its last value", dropped))
+    notice = str(("doc", "a JSON object that repeats a key kept only one value of that key", dropped))
     assert [told for told in db.told if "repeats a key" in told] == [notice] * bool(dropped)
