@@ -106,6 +106,8 @@ PACKET_HEADER = 16
 OVERFLOW_MARKER = 7_140_921
 """An arbitrary number by which the overflow of `build_upsert_clause` is recognised in the server's message."""
 MAX_INT64 = INTEGER_RANGES["int64"][1]
+MAX_NAME_LENGTH = 64
+"""Characters, whatever their bytes, of the name of a table, a column or an index."""
 MAX_KEY_LENGTH = 3072
 """The most characters in a value of a key. No index holds more, and `_READ_SETTINGS` lets the server sort that many."""
 _READ_SETTINGS = """
@@ -305,7 +307,6 @@ class Mysql(ServerDatabase):
     name = "MySQL"
     sequence_privileges = "SELECT and INSERT"
     exact_text = "CAST(CAST({} AS CHAR) AS BINARY)"
-    max_name_bytes = 64
     for_share = " LOCK IN SHARE MODE"
     table_options = " CHARACTER SET utf8mb4"
     null_test = "<=> NULL"  # IS NULL is also true of a zero date
@@ -397,6 +398,11 @@ class Mysql(ServerDatabase):
     @property
     def has_window_functions(self) -> bool:
         return not self.is_mysql_5
+
+    def explain_long_name(self, name: str) -> str:
+        if len(name) <= MAX_NAME_LENGTH:
+            return ""
+        return f"the name {name!r} is longer than {MAX_NAME_LENGTH} characters, which {self.name} does not allow"
 
     def quote_name(self, *names: str) -> str:
         return ".".join("`" + name.replace("`", "``") + "`" for name in names)
@@ -825,9 +831,8 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
         """Do what `fetch_definition` does, but in a spelling that does not depend on the server's settings."""
         # When MySQL 5.7 converts the definition of a table, the bytes of a binary default become question marks.
         charset = "binary" if self._db.is_mysql_5 and kind == "TABLE" else "utf8mb4"
-        await self._db.execute(
-            f"SET @collect_mode = @@sql_mode, sql_mode = '', sql_quote_show_create = 1, character_set_results = {charset}"
-        )
+        settings = f"sql_mode = '', sql_quote_show_create = 1, character_set_results = {charset}"
+        await self._db.execute(f"SET @collect_mode = @@sql_mode, {settings}")
         try:
             return await self.fetch_definition(kind, self._db.quote_table(schema, name))
         finally:

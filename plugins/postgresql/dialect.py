@@ -6,6 +6,7 @@ between; see `session`.
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import asyncio
+import codecs
 import contextlib
 import functools
 import hashlib
@@ -262,6 +263,7 @@ class Postgresql(ServerDatabase):
         # The server announces its zone at the login, before any setting of ours.
         announced = self.connection.get_settings()
         self.server_zone = parse_zone(getattr(announced, "TimeZone", UTC))
+        self.name_encoding = _find_codec(getattr(announced, "server_encoding", "UTF8"))
         self._check_version(self.name, getattr(announced, "server_version", ""), OLDEST_TESTED)
         return self
 
@@ -462,6 +464,7 @@ class Postgresql(ServerDatabase):
         self.connection = other.connection
         self._session = other._session
         self.server_zone = other.server_zone
+        self.name_encoding = other.name_encoding
         other.connection = None
 
     def _is_open(self) -> bool:
@@ -1328,6 +1331,14 @@ def _number_placeholders(statement: str) -> str:
     """Replace the placeholders of a statement by `$1`, `$2`…"""
     first, *rest = statement.split(PLACEHOLDER)
     return first + "".join(f"${number}{part}" for number, part in enumerate(rest, 1))
+
+
+def _find_codec(encoding: str) -> str:
+    """Return Python's codec for the encoding of a database. Without one, as for SQL_ASCII, names count as UTF-8."""
+    try:
+        return codecs.lookup(encoding.replace("WIN", "cp").replace("KOI8", "koi8-")).name
+    except LookupError:
+        return "utf-8"
 
 
 def _hash_target(target: str) -> int:

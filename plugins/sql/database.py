@@ -398,7 +398,9 @@ class Database(abc.ABC):
     for_share: ClassVar[str] = " FOR SHARE"
     """Like `for_update`, but others may take the same shared lock."""
     max_name_bytes: ClassVar[int] = 1000
-    """Bytes of the name of a table or column."""
+    """Bytes of the name of a table or column; see `explain_long_name`."""
+    name_encoding = "utf-8"
+    """The codec in which the database counts these bytes."""
     exact_text: ClassVar[str] = "CAST({} AS TEXT)"
     """A column as text that compares case and accents exactly."""
     table_options: ClassVar[str] = ""
@@ -446,6 +448,12 @@ class Database(abc.ABC):
     def has_window_functions(self) -> bool:
         """Without them, only a table with an integer key is read in several shards."""
         return True
+
+    def explain_long_name(self, name: str) -> str:
+        """Say that the name of a table, a column or an index is too long for the database; "" if it is not."""
+        if len(name.encode(self.name_encoding, "replace")) <= self.max_name_bytes:
+            return ""
+        return f"the name {name!r} is longer than {self.max_name_bytes} bytes, which {self.name} does not allow"
 
     def quote_name(self, *names: str) -> str:
         """Build a quoted identifier, such as "schema"."table"."""

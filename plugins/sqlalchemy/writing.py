@@ -283,12 +283,17 @@ class Writer:
     def _check_names(self, table: str, fields: Sequence[str]) -> None:
         limit = self._store.db.dialect.max_identifier_length
         remedy = "rename it with the transform `fields`"
-        if len(table.encode()) > limit:
-            raise Permanent(f"the name {table!r} has more than {limit} bytes; set a shorter `table`", code="options")
+        unit = "characters" if self._system in ("mariadb", "mssql", "mysql") else "bytes"
+
+        def measure_name(name: str) -> int:
+            return len(name if unit == "characters" else name.encode())
+
+        if measure_name(table) > limit:
+            raise Permanent(f"the name {table!r} has more than {limit} {unit}; set a shorter `table`", code="options")
         for name in fields:
-            if not 0 < len(name.encode()) <= limit or name != name.rstrip():
+            if not 0 < measure_name(name) <= limit or name != name.rstrip():
                 raise Permanent(
-                    f"a column's name has 1 to {limit} bytes and no space at its end, unlike the field {name!r}; "
+                    f"a column's name has 1 to {limit} {unit} and no space at its end, unlike the field {name!r}; "
                     f"{remedy}",
                     code="column",
                 )

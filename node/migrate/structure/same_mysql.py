@@ -272,9 +272,8 @@ class _Planner:
 
             own_settings = _SESSION_COLLATION.sub(lambda match: self._choose_collation(match[0]), program.settings)
             settings = f"{self._settings}, {own_settings}"
-            if not (
-                self._sink.is_mariadb or self._sink.is_mysql_5
-            ):  # MySQL 8 has dropped this mode, which is a default of the others
+            # MySQL 8 has dropped this mode, which is a default of the others.
+            if not (self._sink.is_mariadb or self._sink.is_mysql_5):
                 settings = re.sub(r"NO_AUTO_CREATE_USER,|,?NO_AUTO_CREATE_USER", "", settings)
             phase = _PHASES.get(program.kind, "tables")
             self.plan.statements.append(DdlStatement(phase, program.kind, program.name, program.sql, settings))

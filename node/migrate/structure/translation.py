@@ -97,14 +97,19 @@ class _SchemaWriter:
     def quote(self, name: str) -> str:
         return quote_name(self.schema, name)
 
+    def shorten_name(self, name: str, *, spare_bytes: int = 0) -> str:
+        """Cut a name between two characters, so that it fits into the sink with bytes to spare."""
+        while self.sink.explain_long_name(name + "_" * spare_bytes):
+            name = name[:-1]
+        return name
+
     def choose_name(self, *wishes: str, taken: set[str] | None = None) -> str:
         """Take the first name that is free and short enough, or else the last one with a number."""
         if taken is None:
             taken = self.taken
-        limit = self.sink.max_name_bytes
-        stem = wishes[-1].encode()[: limit - 5].decode(errors="ignore")
+        stem = self.shorten_name(wishes[-1], spare_bytes=5)
         names = itertools.chain(filter(None, wishes), (f"{stem}{number}" for number in itertools.count(1)))
-        name = next(name for name in names if name not in taken and len(name.encode()) <= limit)
+        name = next(name for name in names if name not in taken and not self.sink.explain_long_name(name))
         taken.add(name)
         return name
 
@@ -242,7 +247,7 @@ class _TableWriter:
     def _create_table(self) -> None:
         table = self._table
         for name in (table.name, *(column.name for column in table.columns.values())):
-            if len(name.encode()) > self._writer.sink.max_name_bytes:
+            if self._writer.sink.explain_long_name(name):
                 subject = table.name if name == table.name else f"{table.name}.{name}"
                 remedy = f"rename it in the source, or {LEAVE_OUT}"
                 self._add_finding(Finding("obstacle", "name", subject, "PostgreSQL allows only 63 bytes", remedy))
@@ -424,8 +429,7 @@ class _TableWriter:
 
     def _create_index(self, index: ParsedIndex, label: str, body: str) -> None:
         writer = self._writer
-        shortened = index.name.encode()[: writer.sink.max_name_bytes].decode(errors="ignore")
-        name = writer.choose_name(shortened, f"{self._table.name}_{label}")
+        name = writer.choose_name(writer.shorten_name(index.name), f"{self._table.name}_{label}")
         if index.name not in ("", name):
             writer.renamed.append(name)
         unique = "" if index.kind == "plain" else "UNIQUE "

@@ -120,10 +120,9 @@ class ChangeWriter(ShardWriter):
     def validate_records(self, records: Sequence[Record]) -> int:
         """Also refuse a record with a name that is too long, so that it does not stop the log of all tables."""
         if not isinstance(records, Columns):
-            limit = self.db.max_name_bytes
             for name in set[str]().union(*records):
-                if len(name.encode()) > limit:
-                    reason = f"the name {name!r} is longer than {limit} bytes; rename it with the transform `fields`"
+                if problem := self.db.explain_long_name(name):
+                    reason = f"{problem}; rename it with the transform `fields`"
                     raise RecordError(next(record for record in records if name in record), reason, code="column")
         return super().validate_records(records)
 

@@ -443,13 +443,11 @@ class SchemaManager:
                 code="column",
             )
 
-        for name in (self._db.locate_table(self.schema, table)[1], *fields):
-            if len(name.encode()) > self._db.max_name_bytes:
-                raise Permanent(
-                    f"the name {name!r} is longer than {self._db.max_name_bytes} bytes, which {self._db.name} does not "
-                    "allow; rename the field",
-                    code="column",
-                )
+        if problem := self._db.explain_long_name(self._db.locate_table(self.schema, table)[1]):
+            raise Permanent(f"{problem}; give the sink a shorter `table`", code="column")
+        for name in fields:
+            if problem := self._db.explain_long_name(name):
+                raise Permanent(f"{problem}; rename it with the transform `fields`", code="column")
 
 
 @dataclasses.dataclass(eq=False)

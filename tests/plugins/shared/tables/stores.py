@@ -79,18 +79,18 @@ class ServerStore(SqlStore):
     """PostgreSQL or MySQL."""
 
     def __init__(self, url: str) -> None:
-        self._db = ScratchDatabase(url)
+        self.db = ScratchDatabase(url)
 
     def locate_table(self, name: str) -> Mapping[str, Any]:
-        return {"url": self._db.url, "table": name}
+        return {"url": self.db.url, "table": name}
 
     def fetch_rows(self, statement: str) -> list[tuple[Any, ...]]:
-        return [tuple(row.values()) for row in self._db.fetch_rows(statement)]
+        return [tuple(row.values()) for row in self.db.fetch_rows(statement)]
 
     def describe_table(self, name: str) -> Mapping[str, str]:
         rows = self.fetch_rows(
             "SELECT column_name, concat(data_type, is_nullable) FROM information_schema.columns "
-            f"WHERE table_schema IN ('public', '{self._db.name}') AND table_name = '{name}' ORDER BY ordinal_position"
+            f"WHERE table_schema IN ('public', '{self.db.name}') AND table_name = '{name}' ORDER BY ordinal_position"
         )
         return dict(rows)
 
