@@ -126,6 +126,9 @@ class ColumnProfile:
         if kinds <= _NUMBER_KINDS and mixes_floats:
             return types.DECIMAL if "decimal" in kinds or self._has_large_integers else types.FLOAT64
 
+        if "boolean" in kinds and len(kinds) > 1:  # True must not become 1 unreported
+            return None
+
         common: Type | None = types.NULL
         for candidate in candidates:
             common = common and types.widen_type(common, candidate)

@@ -9,6 +9,7 @@ through it. Afterwards `schema` says which columns the destination must have.
     another declared type of number                changes nothing; the first value that does not fit stops the stream
     any other declared type                        stops the stream, because every row would be affected
     a value that does not fit an inferred column   widens the column if that is possible without loss
+    an empty text in an inferred number or time    becomes null, and is counted, unless it is in a key
     any other value that does not fit              makes its record a dead letter
     a text key that an integer column would respell   makes its record a dead letter, as "7.0" would become 7
     a text key that any other column respells      is counted; a dead letter if its batch has both spellings
@@ -73,6 +74,7 @@ _NUMBER_KINDS = frozenset({"decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES}
 _CONVERSIONS: dict[str, ZoneUse] = {"datetime": "to_local", "timestamp": "to_instant"}
 """By the kind of a column: what happens there to a time of the other kind."""
 _ZERO_DATE = "a zero date was stored as null"
+_EMPTY_TEXT = "an empty text was stored as null"
 TYPED_COLUMNS = "columns that are not text"
 """Takes the place of the field for `describe_null_text`, so that a marker is reported once."""
 _KEY_REMEDY = "make the column text, or cast the field with the transform `fields` if the spelling does not matter"
@@ -93,6 +95,15 @@ def transpose_records(records: Sequence[Record]) -> dict[str, list[Any]]:
 def describe_null_text(text: str) -> str:
     """Say that a marker such as NA was taken for null, although the source does not declare it."""
     return f"the text {text} was stored as null; if it marks a missing value, {SetOption('source.null', [text])}"
+
+
+def takes_empty_text_for_null(field: Field | None, column: Type) -> bool:
+    """Check whether a column of this type stores "" from a field as null. Documents often have it for a missing value.
+
+    That is so only if nobody has declared the type. A format such as CSV has its own `null_texts`.
+    """
+    is_guessed = field is None or (field.inferred and not field.null_texts)
+    return is_guessed and column.kind not in ("null", "text", "json", "binary", "interval")
 
 
 def _list_null_texts(field: Field | None, column: Field) -> tuple[str, ...]:
@@ -644,6 +655,9 @@ class SchemaEvolution:
             if own is None:
                 values = [value or None for value in values]  # an empty field is how CSV writes null
             values, text_misfits = parse_json_texts(values)
+        empty_texts = dict[str, int]()
+        if takes_empty_text_for_null(field, column.type) and not is_pinned and name not in self._key:
+            values, empty_texts = _replace_null_texts(values, [""])
 
         earlier_type = column.type
         column, converted, misfits = self._fit_values(field, own, column, values, is_pinned=is_pinned)
@@ -651,6 +665,7 @@ class SchemaEvolution:
             misfits = self._check_text_keys(column, earlier_type, values, converted) | misfits
         for text, count in null_counts.items():
             self._count_null_texts(column, text, count)
+        self._count_changed_values(column, _EMPTY_TEXT, empty_texts.get("", 0))
         if self._zones is not None and column.type.kind in _CONVERSIONS:
             converted = self._convert_zones(name, own, values, converted, misfits)
 

@@ -658,6 +658,37 @@ async def _check_other_number_type(driver: SinkDriver, mode: str) -> None:
     driver.expect_rows({1: 0.5, 2: 3}, "a small integer fits into a column of floats", "w")
 
 
+async def _check_widened_flag(driver: SinkDriver, mode: str) -> None:
+    """A source takes MySQL's `tinyint(1)` for a boolean, except in the batches that have other numbers."""
+    flags = build_schema(_KEY, id="int64", v="boolean")
+    await driver.load([{"id": 1, "v": True}], mode, flags)
+    run = driver.begin_run(mode)
+    before, after = (_build_batch([{"id": key, "v": False}], flags) for key in (2, 4))
+    numbers = _build_batch([{"id": 3, "v": 2}], build_schema(_KEY, id="int64", v="int8"))
+    await driver.write_shard(run, [before], [numbers, after])
+    await driver.publish_run(run)
+    await driver.load([{"id": 5, "v": True}], mode, flags)
+    driver.expect_rows({1: 1, 2: 0, 3: 2, 4: 0, 5: 1}, "the sink's own boolean column is widened for a number")
+
+
+async def _check_empty_text(driver: SinkDriver) -> None:
+    if not driver.target.column_types:
+        return  # a document keeps any value
+    inferred = Schema(tuple(replace(field, inferred=True) for field in _SCHEMA.fields), _KEY)
+    await driver.load([{"id": 1, "v": 30}], schema=inferred)
+    await driver.load([{"id": 2, "v": ""}, {"id": "", "v": 1}], schema=inferred)
+    driver.expect_rows({1: 30, 2: None}, "an empty text in a column with an inferred type is null")
+    driver.expect_refused([""], "an empty key is not taken for null")
+
+
+async def _check_empty_text_in_user_table(driver: SinkDriver) -> None:
+    if "int64" not in driver.target.column_types:
+        return
+    driver.target.create_table(TABLE, _SCHEMA, [])
+    await driver.load([{"id": 1, "v": 30}, {"id": 2, "v": ""}], "append", Schema())
+    driver.expect_refused([2], "the user's column takes only what it holds exactly")
+
+
 async def _check_text_into_json(driver: SinkDriver) -> None:
     if "json" not in driver.target.column_types:
         return
@@ -744,6 +775,10 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "kept_definition": _check_kept_definition,
     "other_number_type_append": functools.partial(_check_other_number_type, mode="append"),
     "other_number_type_upsert": functools.partial(_check_other_number_type, mode="upsert"),
+    "widened_flag_append": functools.partial(_check_widened_flag, mode="append"),
+    "widened_flag_upsert": functools.partial(_check_widened_flag, mode="upsert"),
+    "empty_text": _check_empty_text,
+    "empty_text_in_user_table": _check_empty_text_in_user_table,
     "text_into_json": _check_text_into_json,
     "distinct_keys": _check_distinct_keys,
     "column_twin": _check_column_twin,

@@ -237,6 +237,8 @@ def widen_type(first: Type, second: Type) -> Type | None:
     if first == NULL:
         return second
 
+    if "boolean" in kinds and kinds <= {"boolean", *INTEGER_RANGES}:  # false is 0 and true is 1, as in MySQL
+        return second if first == BOOLEAN else first
     if kinds <= {*INTEGER_RANGES, "decimal"}:
         return _widen_exact_numbers(first, second)
     if kinds <= {*FLOAT_KINDS, *INTEGER_RANGES} - {"int64", "uint64"}:  # a float64 has only 53 bits for an integer

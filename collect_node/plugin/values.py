@@ -492,6 +492,8 @@ def widen_for_values(current: Type, values: Sequence[Any]) -> Type:
     if current.kind in (*INTEGER_RANGES, *types.FLOAT_KINDS, "decimal"):
         numbers = [number for number in map(_parse_number, values) if number is not None]
         return _widen_for_numbers(current, numbers) if numbers else current
+    if current == types.BOOLEAN and int in map(type, values):  # what looked like a flag also has other numbers
+        return types.INT64
     if current.kind == "text":  # a text is too long
         return types.TEXT
 

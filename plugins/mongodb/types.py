@@ -136,8 +136,21 @@ def infer_schema(documents: Sequence[Record], key: tuple[str, ...] = ()) -> Sche
         return Schema(key=key)
     columns = transpose_records(documents).items()
     return Schema(
-        tuple(Field(name, infer_type(values), name not in key, inferred=True) for name, values in columns), key
+        tuple(Field(name, _choose_type(values), name not in key, inferred=True) for name, values in columns), key
     )
+
+
+def _choose_type(values: Sequence[Any]) -> Type:
+    """Choose a type that holds all values. Unlike a line of a file, a stored document is never taken for faulty."""
+    commonest = infer_type(values)
+    if len(set(map(type, values)) - {type(None)}) > 1:
+        try:
+            for value in values:
+                convert_value(value, commonest)
+        except ValueError:
+            has_nested_values = any(isinstance(value, dict | list) for value in values)
+            return Type("json" if has_nested_values else "text")
+    return commonest
 
 
 def mark_native_fields(schema: Schema) -> Schema:

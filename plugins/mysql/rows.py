@@ -1,7 +1,6 @@
 """Turns the rows in the binary log of MySQL or MariaDB into changes."""
 
 from collections.abc import Sequence
-from typing import Any
 
 from collect_node.plugin import Record, Schema
 from collect_node.plugin.changes import CHANGE, CHANGED_AT, PREVIOUS_KEY, UNCHANGED
@@ -9,7 +8,6 @@ from plugins.changes.log import Change
 from plugins.mysql.binlog_events import TableMap
 from plugins.mysql.binlog_rows import ImageDecoder, TableMismatch
 from plugins.mysql.catalog import TableDefinition
-from plugins.sql.database import Column
 from plugins.sql.reading.relation import Relation
 
 RowPair = tuple[Record | None, Record | None]
@@ -37,11 +35,11 @@ class ChangeDecoder:
         self._schema = Schema(tuple(field for field in schema.fields if field.name not in added), schema.key)
         self._generated = definition.generated if layout.is_mariadb else set()
         """MariaDB may omit these columns although they have changed."""
-        self._narrow = [column for column in columns if column.fallback and column.value_type.kind in _OUTLIERS]
+        self._narrow = [column for column in columns if column.may_have_outliers]
 
     def find_outliers(self, rows: Sequence[RowPair]) -> list[str]:
         """Name the columns that have a value for which they need their `Column.fallback`."""
-        return [column.name for column in self._narrow if any(_is_outlier(column, after) for _, after in rows)]
+        return [column.name for column in self._narrow if column.has_outlier(after for _, after in rows if after)]
 
     def build_changes(self, rows: Sequence[RowPair], changed_at: str, unknown: list[Record]) -> list[Change]:
         """Return the changes. A row whose key has changed, or that has none, is deleted and inserted.
@@ -94,14 +92,3 @@ class ChangeDecoder:
             if before is None or not self._generated.isdisjoint(omitted):
                 unknown.append(row)
         return row
-
-
-_OUTLIERS: dict[str, Any] = {
-    "boolean": lambda value: not isinstance(value, bool),
-    "time": lambda text: text[0] == "-" or int(text.partition(":")[0]) >= 24,
-}
-
-
-def _is_outlier(column: Column, row: Record | None) -> bool:
-    value = row and row.get(column.name)
-    return bool(value and _OUTLIERS[column.value_type.kind](value))

@@ -912,7 +912,9 @@ class PostgresqlEditor(DatabaseEditor[Postgresql]):
             old = table.columns[column.name]
             _, declaration = column.native or ("", "")
             if declaration != old.declaration:
-                value = "NULL" if change.empty else f"{old.quoted}::{declaration}"
+                needs_detour = old.value_type.kind == "boolean" and declaration in ("smallint", "bigint")
+                stored = f"{old.quoted}::integer" if needs_detour else old.quoted  # it has no direct cast to these
+                value = "NULL" if change.empty else f"{stored}::{declaration}"
                 actions.append(f"ALTER {old.quoted} TYPE {declaration} USING {value}")
             if column.nullable != old.nullable:
                 actions.append(f"ALTER {old.quoted} {'DROP' if column.nullable else 'SET'} NOT NULL")

@@ -106,6 +106,18 @@ class Column(msgspec.Struct, frozen=True, kw_only=True):
         return Field(self.name, self.value_type, self.nullable, self.native, self.inferred)
 
     @property
+    def may_have_outliers(self) -> bool:
+        """Whether it has the narrow one of two types, so that a new value may need its `fallback`."""
+        return self.fallback is not None and self.value_type.kind in ("boolean", "time")
+
+    def has_outlier(self, records: Iterable[Record]) -> bool:
+        """Check for a value that needs the `fallback`, such as 2 in a boolean or 25:00 in a time of day."""
+        values = filter(None, (record.get(self.name) for record in records))
+        if self.value_type.kind == "boolean":
+            return any(value is not True for value in values)
+        return any(text[0] == "-" or int(text.partition(":")[0]) >= 24 for text in values)
+
+    @property
     def declaration(self) -> str:
         return self.native[1] if self.native else ""
 

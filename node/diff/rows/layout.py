@@ -15,7 +15,7 @@ from collect_node.plugin import Batch, Columns, Field, JsonText, Type, arrow, ty
 from collect_node.plugin.changes import CHANGE_FIELDS
 from collect_node.plugin.context import SITE
 from collect_node.plugin.copies import RowSelection, StoredCopy
-from collect_node.plugin.evolution import holds_plain_text
+from collect_node.plugin.evolution import holds_plain_text, takes_empty_text_for_null
 from collect_node.plugin.tables import DELETED_AT
 from collect_node.plugin.time_zones import UTC
 from node.diff.rows.columns import ColumnPair, FieldComparer
@@ -88,10 +88,11 @@ class RowLayout:
     def _build_comparer(self, name: str, given: Field | None, stored: Field | None) -> FieldComparer:
         """Choose how a field is compared, from its declarations in the source and in the copy."""
         copy = self._copy
-        given = given or Field(name, types.NULL)
 
         # `null_text` is set if the copy has only text, as CSV does. Its column types then say nothing.
         column = stored.type if stored and copy.null_text is None else types.NULL
+        is_empty_text_null = takes_empty_text_for_null(given, column)
+        given = given or Field(name, types.NULL)
         compared = _choose_type(given, column)
 
         holds_json_text = column.kind == "text" and compared.kind in ("json", *types.NESTED_KINDS)
@@ -104,6 +105,8 @@ class RowLayout:
         # The source's texts for null, such as an empty CSV field, stay as they are in a column of text.
         if compared != types.TEXT:
             null_texts += given.null_texts
+        if is_empty_text_null:
+            null_texts += ("",)
         is_padded = compared == types.TEXT and bool(stored and stored.is_padded)
         return FieldComparer(
             name,

@@ -167,6 +167,8 @@ def merge_types(first: Type, second: Type) -> Type:
     """Return the type of a column with cells of both types. Text holds any cell."""
     if {first, second} == {types.INT64, types.FLOAT64}:
         return types.FLOAT64
+    if {first, second} == {types.INT64, types.BOOLEAN}:  # TRUE must not become 1
+        return types.TEXT
     return types.widen_type(first, second) or types.TEXT
 
 

@@ -17,7 +17,7 @@ from collect_node.plugin.exact_json import to_json
 from plugins.shared.tables.row_marks import (
     find_newest_indexes,
 )
-from plugins.sql.database import Database, RowPage
+from plugins.sql.database import Column, Database, RowPage
 from plugins.sql.reading import scan
 from plugins.sql.reading.relation import Relation
 from plugins.sql.reading.row_filter import FilterResult, RowFilter
@@ -96,6 +96,22 @@ def _fill_records(batch: Batch, rows: KeysetScan, page: RowPage, row_filter: Row
     batch.dropped = filtered.dropped
     batch.max_cursor = filtered.max_cursor
     batch.bytes = estimate_bytes(records)
+    for column in rows.columns.values():
+        if column.may_have_outliers and column.has_outlier(filtered.records):
+            _use_fallback(batch, column)
+
+
+def _use_fallback(batch: Batch, column: Column) -> None:
+    """Give a field of a batch its wider type, for a value that was written after `probing` has chosen the narrow one.
+
+    The sink then widens its column. Such a value cannot be converted in Arrow, so the batch has records.
+    """
+    assert column.fallback is not None
+    fields = batch.schema.index_fields() | {column.name: column.fallback[1]}
+    batch.schema = Schema(tuple(fields.values()), batch.schema.key)
+    for record in batch.records:
+        if type(record[column.name]) is bool:
+            record[column.name] = int(record[column.name])
 
 
 def _fill_encoded_rows(
