@@ -41,7 +41,7 @@ _URL = re.compile(
 )
 _SERVER = re.compile(r"(?P<host>\[[^\]]*\]|[^:]*)(?::(?P<port>[0-9]*|[0-9]*\{target\.[^{}]+\}))?")
 _ENCODED_PLACEHOLDER = re.compile(r"%7Btarget\..+?%7D")
-_DRIVER_SCHEME = re.compile(r"^(?:jdbc:)?(postgresql|postgres|mysql|mariadb)(?:\+\w+)?://")
+_DRIVER_SCHEME = re.compile(r"^(postgresql|postgres|mysql|mariadb)(?:\+\w+)?://")
 _MISTYPED_SCHEME = re.compile(r"([a-z][a-z0-9+.-]*)(?::|;?//)")
 _URL_WITHOUT_SCHEME = re.compile(r"[^/:]+:[^/]*@|([^/]+@)?[\w.-]+:[0-9]{4,5}(/|$)")
 _PGPASS_LINE = re.compile(r"((?:[^:\\]|\\.)*):" * 4 + r"((?:[^:\\]|\\.|\\$)*)")
@@ -206,6 +206,10 @@ def describe_password_sources(url: str) -> str:
 
 def _normalize_scheme(address: str) -> str:
     """Accept the URLs of JDBC and SQLAlchemy. Refuse a mistyped URL, which as a sink would become a folder."""
+    if address.startswith("jdbc:"):
+        from node.logins.jdbc import convert_jdbc_url
+
+        address = convert_jdbc_url(address)
     address = _DRIVER_SCHEME.sub(r"\1://", address)
     if "://" not in address and _is_mistyped_url(address) and not os.path.exists(address.partition("/")[0]):  # noqa: PTH110 -- never raises
         raise UsageError("a URL has the form scheme://user@host:port/database; if this is a path, begin it with ./")

@@ -184,6 +184,8 @@ class PasswordInUrl(ValueError):
 def parse_database_url(url: str) -> DatabaseUrl:
     """Parse a URL. Raises ValueError with a message for the user."""
     scheme, colon, rest = url.partition(":")
+    if scheme == "jdbc":
+        raise ValueError("is a JDBC URL; remove `jdbc:` and the driver's parameters, and put the user before the host")
     dialect = next((dialect for dialect in load_dialects() if scheme.lower() in dialect.schemes), None)
     if not colon or dialect is None:
         *others, last = (dialect.prefix for dialect in load_dialects())

@@ -48,6 +48,13 @@ def complete(url: str) -> ConnectionSpec:
         ("redis://:pw@cache/0", "redis://cache/0", "pw"),
         ("https://example.org/a@b?c=%20+", "https://example.org/a@b?c=%20+", None),
         ("jdbc:mysql://me@db/shop", "mysql://me@db/shop", None),
+        (
+            "jdbc:mysql://db:3306/shop?useUnicode=true&serverTimezone=GMT%2B8&useSSL=false&user=me&password=p@w",
+            "mysql://me@db:3306/shop?sslmode=disable",
+            "p@w",
+        ),
+        ("jdbc:mysql://me@db/x?verifyServerCertificate=true&new=1", "mysql://me@db/x?sslmode=verify-ca&new=1", None),
+        ("jdbc:sqlite:a.db", "sqlite:a.db", None),
         ("postgresql+psycopg2://me:pw@db/shop", "postgresql://me@db/shop", "pw"),
         ("sqlite:a.db", "sqlite:a.db", None),
         ("data/a.csv", "data/a.csv", None),
@@ -64,6 +71,20 @@ def test_a_malformed_url_is_refused_without_showing_the_password(rest: str) -> N
     with pytest.raises(UsageError) as caught:
         complete(f"postgresql://{rest}")
     assert "hunter" not in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("url", "remedy"),
+    [
+        ("jdbc:sqlserver://db;password=hunter2", "scheme://user@host:port/database"),
+        ("jdbc:oracle:thin:me/hunter2@db:1521:shop", "scheme://user@host:port/database"),
+        ("jdbc:postgresql://db/shop?currentSchema=sales&password=hunter2", "the option `schema`"),
+    ],
+)
+def test_a_jdbc_url_that_cannot_be_converted_is_refused_with_our_form(url: str, remedy: str) -> None:
+    with pytest.raises(UsageError, match=remedy) as caught:
+        complete(url)
+    assert "hunter2" not in str(caught.value)
 
 
 @pytest.mark.parametrize("address", ["postgresql:/me@db/x", "mysql//db/x", "me:pw@db/x", "db:5432/x", "s3:/b/x"])
