@@ -565,7 +565,8 @@ class SchemaEvolution:
             return  # an inferred field widens its column only by its values, and a type in `types` never changes
 
         wanted = self._choose_field(field)
-        if not {column.type.kind, field.type.kind} <= _NUMBER_KINDS:  # for numbers, the values decide
+        kinds = {column.type.kind, field.type.kind}
+        if not (kinds <= _NUMBER_KINDS or kinds == {"time", "duration"}):  # for these, the values decide
             self._require_common_type(column, field, wanted)
         self._widen_column(column, wanted)
 
@@ -655,9 +656,8 @@ class SchemaEvolution:
             if own is None:
                 values = [value or None for value in values]  # an empty field is how CSV writes null
             values, text_misfits = parse_json_texts(values)
-        empty_texts = dict[str, int]()
-        if takes_empty_text_for_null(field, column.type) and not is_pinned and name not in self._key:
-            values, empty_texts = _replace_null_texts(values, [""])
+        may_gain_nulls = takes_empty_text_for_null(field, column.type) and not is_pinned and name not in self._key
+        values, empty_texts = _replace_null_texts(values, [""] if may_gain_nulls else [])
 
         earlier_type = column.type
         column, converted, misfits = self._fit_values(field, own, column, values, is_pinned=is_pinned)

@@ -671,6 +671,15 @@ async def _check_widened_flag(driver: SinkDriver, mode: str) -> None:
     driver.expect_rows({1: 1, 2: 0, 3: 2, 4: 0, 5: 1}, "the sink's own boolean column is widened for a number")
 
 
+async def _check_widened_time(driver: SinkDriver) -> None:
+    """A source takes MySQL's `time` for a time of day, except in the batches that have longer or negative ones."""
+    for key, (kind, text) in enumerate([("time", "01:00:00"), ("duration", "25:00:00"), ("time", "01:00:00")]):
+        await driver.load([{"id": key, "v": text}], schema=build_schema(_KEY, id="int64", v=kind))
+    stored = {row["id"]: row["v"] for row in driver.target.read_table(TABLE)}
+    assert len(stored) == 3, f"the sink's own column of times is widened for a duration, but it has {stored}"
+    assert stored[0] == stored[2] != stored[1], f"a widened column keeps the times apart, but it has {stored}"
+
+
 async def _check_empty_text(driver: SinkDriver) -> None:
     if not driver.target.column_types:
         return  # a document keeps any value
@@ -777,6 +786,7 @@ _CASES: dict[str, Callable[[SinkDriver], Awaitable[None]]] = {
     "other_number_type_upsert": functools.partial(_check_other_number_type, mode="upsert"),
     "widened_flag_append": functools.partial(_check_widened_flag, mode="append"),
     "widened_flag_upsert": functools.partial(_check_widened_flag, mode="upsert"),
+    "widened_time": _check_widened_time,
     "empty_text": _check_empty_text,
     "empty_text_in_user_table": _check_empty_text_in_user_table,
     "text_into_json": _check_text_into_json,

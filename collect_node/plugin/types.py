@@ -248,7 +248,7 @@ def widen_type(first: Type, second: Type) -> Type | None:
 
     if kinds == {"date", "datetime"}:
         return first if first.kind == "datetime" else second
-    if kinds == {"duration", "interval"}:
+    if kinds in ({"duration", "interval"}, {"time", "interval"}):
         return Type("interval")
     is_same_kind = len(kinds) == 1
     if (is_same_kind and first.kind in TIMED_KINDS) or kinds == {"time", "duration"}:

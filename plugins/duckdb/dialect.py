@@ -429,7 +429,7 @@ class DuckdbEditor(DatabaseEditor[Duckdb]):
         """Create the table again if possible. DuckDB cannot alter a key, or any column of a table with an index."""
         schema, name = self._db.locate_table(schema, name)
         if await self._is_copyable(schema, name):
-            await self._rebuild_table(schema, name, change)
+            await self._rebuild_table(schema, name, table, change)
             return
 
         if change.key is not None and tuple(change.key) != table.key:
@@ -438,19 +438,20 @@ class DuckdbEditor(DatabaseEditor[Duckdb]):
             old = table.columns[new.name]
             alter = f"ALTER TABLE {self._db.quote_table(schema, name)} ALTER {self._db.quote_name(new.name)}"
             if new.native and new.native != old.native:
-                using = " USING NULL" if change.empty else ""
-                await self._db.execute(f"{alter} TYPE {new.native[1]}{using}")
+                value = "NULL" if change.empty else _select_for_cast(old, change)
+                await self._db.execute(f"{alter} TYPE {new.native[1]} USING {value}")
             if new.nullable != old.nullable:
                 await self._db.execute(f"{alter} {'DROP' if new.nullable else 'SET'} NOT NULL")
 
-    async def _rebuild_table(self, schema: str | None, name: str, change: TableChange) -> None:
+    async def _rebuild_table(self, schema: str | None, name: str, table: TableSchema, change: TableChange) -> None:
         """Replace a table by a changed copy, which gets its rows and its indexes."""
         copy = "_collect_altered"
         await self._create_copy(schema, name, copy, change)
         indexes = await self._db.catalog.read_view("indexes", "sql", schema, name)
         if not change.empty:
             quoted = self._db.quote_table(schema, name)
-            await self._db.execute(f"INSERT INTO {self._db.quote_table(schema, copy)} SELECT * FROM {quoted}")
+            values = ", ".join(_select_for_cast(column, change) for column in table.columns.values())
+            await self._db.execute(f"INSERT INTO {self._db.quote_table(schema, copy)} SELECT {values} FROM {quoted}")
 
         await self._replace_table(schema, name, copy)
         for (statement,) in indexes:
@@ -554,6 +555,12 @@ class DuckdbWriter(DatabaseWriter[Duckdb]):
         into = self.build_insert_prefix(self._db.quote_table(schema, table), listed)
         statement = f"{into} SELECT {listed} FROM {source} WHERE true {on_conflict}"
         await self._db.execute(statement, ArrowParameter(rows.rename_columns(names)))
+
+
+def _select_for_cast(column: Column, change: TableChange) -> str:
+    """Select a column so that DuckDB can cast it to its new type. A TIME becomes an INTERVAL only by way of text."""
+    becomes_interval = any(new.name == column.name and new.type.kind == "interval" for new in change.columns)
+    return f"{column.quoted}::VARCHAR" if becomes_interval and column.value_type.kind == "time" else column.quoted
 
 
 def _has_words(definition: str, pattern: str) -> bool:

@@ -58,4 +58,4 @@ def test_an_empty_text_for_a_number_is_counted_and_compares_as_equal() -> None:
     result = read_result("t.jsonl", "b.db", "--key", "id")
     assert "an empty text was stored as null" in str(result)
     assert query_sqlite(Path("b.db"), "SELECT age FROM t ORDER BY id") == [(key or None,) for key in range(9)]
-    assert run_command(["diff", "t.jsonl", "b.db", "--key", "id"]) == 0
+    assert run_command(["diff", "t.jsonl", "b.db"]) == 0

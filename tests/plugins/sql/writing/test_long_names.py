@@ -33,8 +33,8 @@ async def test_a_name_is_measured_as_by_the_server(
         await driver.load(rows, schema=build_schema(**{longest: "int64"}), key=(longest,), replaces=True)
         assert db.read_table(table) == rows
 
-    with pytest.raises(Permanent, match="is longer than 6.*; rename it"):
+    with pytest.raises(Permanent, match=r"is longer than 6.*; rename it"):
         await driver.load([{longest: 3, f"{longest}x": 3}], schema=build_schema(), key=(longest,))
     driver.options = {"table": f"{table}x"}
-    with pytest.raises(Permanent, match="is longer than 6.*; give the sink a shorter `table`"):
+    with pytest.raises(Permanent, match=r"is longer than 6.*; give the sink a shorter `table`"):
         await driver.load([{"id": 1}])
