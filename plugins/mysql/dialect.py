@@ -395,15 +395,6 @@ class Mysql(ServerDatabase):
         """Whether a block that has failed can still send the statement that cleans up after it."""
         return self._is_open() and not self._interrupted
 
-    @property
-    def has_window_functions(self) -> bool:
-        return not self.is_mysql_5
-
-    def explain_long_name(self, name: str) -> str:
-        if len(name) <= MAX_NAME_LENGTH:
-            return ""
-        return f"the name {name!r} is longer than {MAX_NAME_LENGTH} characters, which {self.name} does not allow"
-
     def quote_name(self, *names: str) -> str:
         return ".".join("`" + name.replace("`", "``") + "`" for name in names)
 
@@ -945,6 +936,10 @@ class MysqlReader(DigestingReader[Mysql]):
             return PLACEHOLDER, _round_to_stored_double(value, column.key_type)
         return PLACEHOLDER, _format_utc_time(value) if column.kind in TIME_KINDS else value
 
+    @property
+    def has_window_functions(self) -> bool:
+        return not self._db.is_mysql_5
+
     def select_clock(self) -> str:
         if self._db.time_zone != UTC:  # the instant of a local time is ambiguous once a year
             return "CAST(UNIX_TIMESTAMP() + TIMESTAMPDIFF(MICROSECOND, NOW(), SYSDATE(6)) * 0.000001 AS CHAR)"
@@ -1125,6 +1120,11 @@ class MysqlEditor(DatabaseEditor[Mysql]):
         await self.execute_exclusive(
             f"RENAME TABLE {self._db.quote_table(schema, name)} TO {self._db.quote_table(schema, new_name)}"
         )
+
+    def explain_long_name(self, name: str) -> str:
+        if len(name) <= MAX_NAME_LENGTH:
+            return ""
+        return f"the name {name!r} is longer than {MAX_NAME_LENGTH} characters, which {self._db.name} does not allow"
 
     async def rename_column(self, schema: str | None, table: str, name: str, new_name: str) -> None:
         """MySQL 5.7 has no RENAME COLUMN, and needs the whole definition of the column again."""

@@ -20,7 +20,7 @@ class _Connection(asyncmy.Connection):
     """
 
     def read_packet(self: Any, packet_type: Any = MysqlPacket) -> Awaitable[Any]:  # type: ignore[override]  # no second coroutine for a row
-        packet: Awaitable[Any] = super().read_packet(packet_type)
+        packet: Awaitable[Any] = super().read_packet(packet_type)  # type: ignore[no-untyped-call]  # Cython
         return _limit_column_length(packet) if packet_type is FieldDescriptorPacket else packet
 
     def _set_keep_alive(self: Any) -> None:

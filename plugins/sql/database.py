@@ -410,7 +410,7 @@ class Database(abc.ABC):
     for_share: ClassVar[str] = " FOR SHARE"
     """Like `for_update`, but others may take the same shared lock."""
     max_name_bytes: ClassVar[int] = 1000
-    """Bytes of the name of a table or column; see `explain_long_name`."""
+    """Bytes of the name of a table or column; see `DatabaseEditor.explain_long_name`."""
     name_encoding = "utf-8"
     """The codec in which the database counts these bytes."""
     exact_text: ClassVar[str] = "CAST({} AS TEXT)"
@@ -455,17 +455,6 @@ class Database(abc.ABC):
     def is_reusable(self) -> bool:
         """Whether the connection is open and idle, so that another task may use it."""
         return False
-
-    @property
-    def has_window_functions(self) -> bool:
-        """Without them, only a table with an integer key is read in several shards."""
-        return True
-
-    def explain_long_name(self, name: str) -> str:
-        """Say that the name of a table, a column or an index is too long for the database; "" if it is not."""
-        if len(name.encode(self.name_encoding, "replace")) <= self.max_name_bytes:
-            return ""
-        return f"the name {name!r} is longer than {self.max_name_bytes} bytes, which {self.name} does not allow"
 
     def quote_name(self, *names: str) -> str:
         """Build a quoted identifier, such as "schema"."table"."""
@@ -815,6 +804,11 @@ class DatabaseReader(DatabaseRole[D_co]):
         """Return SQL for the approximate bytes of a value of any type."""
         return f"length(CAST({column.quoted} AS text))"
 
+    @property
+    def has_window_functions(self) -> bool:
+        """Without them, only a table with an integer key is read in several shards."""
+        return True
+
     def select_clock(self) -> str:
         """Return SQL for the server's clock in seconds since 1970, as text. It is NULL if there is no server."""
         return "NULL"
@@ -973,6 +967,13 @@ class DatabaseEditor(DatabaseRole[D_co]):
         """Give a table another name in its schema."""
         quoted = self._db.quote_name(self._db.locate_table(schema, new_name)[1])
         await self.execute_exclusive(f"ALTER TABLE {self._db.quote_table(schema, name)} RENAME TO {quoted}")
+
+    def explain_long_name(self, name: str) -> str:
+        """Say that the name of a table, a column or an index is too long for the database; "" if it is not."""
+        limit = self._db.max_name_bytes
+        if len(name.encode(self._db.name_encoding, "replace")) <= limit:
+            return ""
+        return f"the name {name!r} is longer than {limit} bytes, which {self._db.name} does not allow"
 
     async def rename_column(self, schema: str | None, table: str, name: str, new_name: str) -> None:
         names = f"{self._db.quote_name(name)} TO {self._db.quote_name(new_name)}"

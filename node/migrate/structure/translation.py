@@ -99,7 +99,7 @@ class _SchemaWriter:
 
     def shorten_name(self, name: str, *, spare_bytes: int = 0) -> str:
         """Cut a name between two characters, so that it fits into the sink with bytes to spare."""
-        while self.sink.explain_long_name(name + "_" * spare_bytes):
+        while self.sink.editor.explain_long_name(name + "_" * spare_bytes):
             name = name[:-1]
         return name
 
@@ -109,7 +109,7 @@ class _SchemaWriter:
             taken = self.taken
         stem = self.shorten_name(wishes[-1], spare_bytes=5)
         names = itertools.chain(filter(None, wishes), (f"{stem}{number}" for number in itertools.count(1)))
-        name = next(name for name in names if name not in taken and not self.sink.explain_long_name(name))
+        name = next(name for name in names if name not in taken and not self.sink.editor.explain_long_name(name))
         taken.add(name)
         return name
 
@@ -247,7 +247,7 @@ class _TableWriter:
     def _create_table(self) -> None:
         table = self._table
         for name in (table.name, *(column.name for column in table.columns.values())):
-            if self._writer.sink.explain_long_name(name):
+            if self._writer.sink.editor.explain_long_name(name):
                 subject = table.name if name == table.name else f"{table.name}.{name}"
                 remedy = f"rename it in the source, or {LEAVE_OUT}"
                 self._add_finding(Finding("obstacle", "name", subject, "PostgreSQL allows only 63 bytes", remedy))

@@ -199,7 +199,7 @@ async def _find_split_points(db: Database, relation: Relation, request: CollectR
         cuts = sorted({low - 1 + (top - low + 1) * part // shard_count for part in range(1, shard_count)})
         return [low - 1 if low > MIN_INTEGER_KEY else None, *(cut for cut in cuts if low <= cut < top), last_position]
 
-    can_split = shard_count > 1 and (relation.unique or relation.indexes) and db.has_window_functions
+    can_split = shard_count > 1 and (relation.unique or relation.indexes) and db.reader.has_window_functions
     return [None, *(await _find_quantiles(db, relation, shard_count) if can_split else ()), last_position]
 
 

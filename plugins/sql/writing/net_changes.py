@@ -121,7 +121,7 @@ class ChangeWriter(ShardWriter):
         """Also refuse a record with a name that is too long, so that it does not stop the log of all tables."""
         if not isinstance(records, Columns):
             for name in set[str]().union(*records):
-                if problem := self.db.explain_long_name(name):
+                if problem := self.db.editor.explain_long_name(name):
                     reason = f"{problem}; rename it with the transform `fields`"
                     raise RecordError(next(record for record in records if name in record), reason, code="column")
         return super().validate_records(records)

@@ -443,10 +443,10 @@ class SchemaManager:
                 code="column",
             )
 
-        if problem := self._db.explain_long_name(self._db.locate_table(self.schema, table)[1]):
+        if problem := self._db.editor.explain_long_name(self._db.locate_table(self.schema, table)[1]):
             raise Permanent(f"{problem}; give the sink a shorter `table`", code="column")
         for name in fields:
-            if problem := self._db.explain_long_name(name):
+            if problem := self._db.editor.explain_long_name(name):
                 raise Permanent(f"{problem}; rename it with the transform `fields`", code="column")
 
 
