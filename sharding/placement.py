@@ -72,6 +72,40 @@ class Placement:
     def __hash__(self) -> int:
         return hash((self.candidates, self.replicas, self.slots))
 
+    def inherit_rankings(self, previous: "Placement") -> None:
+        """Rank the slots that `previous` has ranked, at a cost that does not grow with the number of members.
+
+        A node that did not hold a slot cannot get it while all its holders stay. So only the holders and the added
+        candidates are ranked, and the result equals that of ranking all. Other slots are ranked when asked for.
+        """
+        if (previous.replicas, previous.slots) != (self.replicas, self.slots):
+            return
+
+        # A candidate whose weight, zone or region has changed counts as removed and added.
+        kept_nodes = {candidate.id for candidate in set(self.candidates).intersection(previous.candidates)}
+        kept = {column[0]: column for column in self._columns if column[0] in kept_nodes}
+        regions = self._by_region.keys() & previous._by_region.keys()
+        added = {
+            region: [column for column in columns if column[0] not in kept]
+            for region, columns in self._by_region.items()
+        }
+
+        for slot, replicas in previous._cache.items():
+            home = get_region(slot)
+            if home not in regions or not kept_nodes.issuperset(replicas):
+                continue
+            if added[home]:
+                columns = [kept[node] for node in replicas] + added[home]
+                self._cache[slot] = self._spread_over_zones(_rank_nodes_for_slot(columns, slot))
+            else:
+                self._cache[slot] = replicas
+
+        for slot, copy in previous._copies.items():
+            home = get_region(slot)
+            if home in regions and copy in kept:
+                rivals = [column for region, columns in added.items() if region != home for column in columns]
+                self._copies[slot] = _rank_nodes_for_slot([kept[copy], *rivals], slot)[0]
+
     def is_valid_slot(self, slot: int) -> bool:
         return is_valid_slot(slot, self.slots)
 

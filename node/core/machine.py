@@ -251,6 +251,7 @@ class Core:
 
         placement = self._compute_placement(members, now)
         if placement != self.ownership.placement:
+            placement.inherit_rankings(self.ownership.placement)
             self.ownership.placement = placement
 
         live = self.ownership.get_live_nodes()

@@ -2,14 +2,15 @@
 
 import random
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossip.identity import NodeId
-from sharding.placement import Candidate, Placement, rank_nodes
-from sharding.slots import SLOTS
+from sharding.placement import Candidate, Placement, _rank_nodes_for_slot, rank_nodes
+from sharding.slots import SLOTS, make_slot
 
 NAMES = [NodeId(f"node-{n}") for n in range(8)]
 SLOT_COUNT = 256
@@ -116,3 +117,38 @@ def test_ranking_is_stable_and_spread() -> None:
     assert max(first.values()) < 200
     without = [n for n in NAMES if n != NAMES[3]]
     assert rank_nodes("key", without) == [n for n in rank_nodes("key", NAMES) if n != NAMES[3]]
+
+
+REGIONS = ("local", "eu", "us")
+CHANGED_CANDIDATES = st.builds(
+    Candidate,
+    st.sampled_from([NodeId(f"node-{n}") for n in range(14)]),
+    st.sampled_from([1.0, 1.0, 0.0, 0.3, 5.0]),
+    st.sampled_from(["", "a", "b", "c", "d"]),
+    st.sampled_from(["local", "local", *REGIONS]),
+)
+
+
+@given(st.lists(st.lists(CHANGED_CANDIDATES, min_size=1, max_size=8), min_size=2, max_size=8), st.integers(1, 4))
+def test_inherited_rankings_equal_the_full_ranking(changes: list[list[Candidate]], replicas: int) -> None:
+    """Nodes with different histories, and those of version 3.2.0, must place alike. Weight 0 removes a node."""
+    slots = [make_slot(region, number) for region in REGIONS for number in range(8)]
+    members: dict[NodeId, Candidate] = {}
+    previous = Placement((), slots=1)
+    for change in changes:
+        members |= {candidate.id: candidate for candidate in change}
+        inheriting, full = (Placement(members.values(), replicas=replicas, slots=8) for _ in range(2))
+        inheriting.inherit_rankings(previous)
+        assert list(map(inheriting.get_holders, slots)) == list(map(full.get_holders, slots))
+        previous = inheriting
+
+
+def test_a_join_ranks_only_the_replicas_and_the_new_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    candidates = [Candidate(NodeId(f"node-{n}")) for n in range(40)]
+    before, after = Placement(candidates[1:], slots=SLOT_COUNT), Placement(candidates, slots=SLOT_COUNT)
+    list_owners(before)
+    rank = Mock(wraps=_rank_nodes_for_slot)
+    monkeypatch.setattr("sharding.placement._rank_nodes_for_slot", rank)
+    after.inherit_rankings(before)
+    list_owners(after)
+    assert [len(call.args[0]) for call in rank.call_args_list] == [4] * SLOT_COUNT
