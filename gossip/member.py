@@ -1,5 +1,6 @@
 """Describes one member, and decides which of two claims about it is newer, and which protocol members speak."""
 
+import bisect
 import enum
 import math
 import re
@@ -83,6 +84,26 @@ class Member(msgspec.Struct, frozen=True):
     address: str
     meta: Meta
     since: float
+
+
+class PeerRotation:
+    """Takes peers in turn, so that a repeated message costs the same in a mesh of any size.
+
+    Each node begins with the peer whose id follows its own, so that the nodes do not all pick the same peers.
+    """
+
+    def __init__(self, me: NodeId, per_turn: int) -> None:
+        self._last = me
+        self._per_turn = per_turn
+
+    def take_turn(self, peers: Iterable[NodeId]) -> list[NodeId]:
+        """Return the next `per_turn` of these peers, or all if there are no more."""
+        ordered = sorted(peers)
+        start = bisect.bisect_right(ordered, self._last)
+        taken = (ordered[start:] + ordered[:start])[: self._per_turn]
+        if taken:
+            self._last = taken[-1]
+        return taken
 
 
 _decoder = msgspec.msgpack.Decoder(Meta)

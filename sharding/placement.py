@@ -14,7 +14,7 @@ import math
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import NamedTuple
+from typing import NamedTuple, Self
 
 import xxhash
 
@@ -72,7 +72,7 @@ class Placement:
     def __hash__(self) -> int:
         return hash((self.candidates, self.replicas, self.slots))
 
-    def inherit_rankings(self, previous: "Placement") -> None:
+    def inherit_rankings(self, previous: Self) -> None:
         """Rank the slots that `previous` has ranked, at a cost that does not grow with the number of members.
 
         A node that did not hold a slot cannot get it while all its holders stay. So only the holders and the added

@@ -105,7 +105,14 @@ class Core:
             me, self.writer, client_id, self._on_facts_changed, self._on_submissions_removed, sync, validate_fact
         )
         self.leases = QuorumLeases(
-            me, boot, config.leases, replicas=config.replicas, slots=config.slots, rng=rng, founded=founded
+            me,
+            boot,
+            config.leases,
+            replicas=config.replicas,
+            slots=config.slots,
+            rng=rng,
+            founded=founded,
+            get_peer_protocol=self.get_peer_protocol,
         )
 
         owned_slots: dict[int, Token | None] = {}
@@ -314,7 +321,12 @@ class Core:
                 self.leases.handle_permit_request(sender, message, not_leased, self.now)
             case messages.PermitReply():
                 self.executor.handle_permit_reply(sender, message, self.now)
-            case messages.VoteRequests() | messages.VoteReplies() | messages.ElectorateSync():
+            case (
+                messages.VoteRequests()
+                | messages.VoteReplies()
+                | messages.ElectorateSync()
+                | messages.ElectorateDigest()
+            ):
                 self.leases.handle_message(sender, message, self.now)
             case messages.Handover(slots):
                 self.steward.accept_handover([slot for slot in slots if is_valid_slot(slot, self.config.slots)])

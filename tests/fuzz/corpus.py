@@ -72,6 +72,7 @@ VALID_INPUTS: dict[str, list[bytes]] = {
             messages.Reports([], (1, 1)),
             messages.HeldJobs([_KEY]),
             messages.Handover([1]),
+            messages.ElectorateDigest(1, asks=True, versions=[b"x" * 8], settled=True, status_hash=b"y" * 8),
             messages.NameReply(messages.NameQuery(1, "eu", []), []),
             messages.RpcRequest(1, "list", {"a": [1]}),
             messages.RpcResponse(1, True, {"a": 1.5}),

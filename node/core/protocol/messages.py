@@ -5,7 +5,7 @@ never by the content. `gossip.versions` says what may change between versions.
 """
 
 import zlib
-from typing import Annotated, Any, get_args
+from typing import Annotated, Any, ClassVar, get_args
 
 import msgspec
 
@@ -205,6 +205,8 @@ class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMap
     """Any node -> any node, twice a second while an electorate changes: the electorates in force at the sender. If
     `asks` is set, the receiver answers with the same message once its own electorates are on disk. If both have the
     same newest electorate, the answer includes all that the receiver has promised.
+
+    From protocol 7 on, it is sent only to a peer for which an `ElectorateDigest` was not enough.
     """
 
     number: int
@@ -214,6 +216,21 @@ class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMap
     forgotten: list[str] = []
     promises: list[Promise] = []
     statuses: VoterStatuses = {}
+
+
+class ElectorateDigest(ReplicaMessage, frozen=True, array_like=True, tag="Maps"):
+    """An `ElectorateSync` with hashes in place of its lists. `versions`: of its `maps`. `status_hash`: of its
+    `forgotten` and `statuses`. An answer with a hash that the receiver does not know counts as lost.
+    """
+
+    since: ClassVar[int] = 7
+
+    number: int
+    asks: bool
+    versions: list[bytes]
+    settled: bool
+    status_hash: bytes
+    promises: list[Promise] = []
 
 
 class PermitRequest(ReplicaMessage, frozen=True, array_like=True, tag="PauseAsk"):
@@ -277,6 +294,7 @@ AnyMessage = (
     | VoteRequests
     | VoteReplies
     | ElectorateSync
+    | ElectorateDigest
     | PermitRequest
     | PermitReply
     | RpcRequest

@@ -59,6 +59,14 @@ Electorates
 - Being alone never makes a node the founder, because it may only be cut off. A founder has made the key itself, was
   the first to use a new key, or was appointed by an operator; see `node.mesh.membership.founding`.
 
+Hashes in place of lists
+- Each member asks every other to confirm a change. With lists of all members in these messages, the traffic of a node
+  would grow with the square of the mesh. So they carry hashes (`ElectorateDigest`), except to nodes of 3.2.0.
+- An answer counts only if the receiver knows all its hashes, and then exactly as its lists would. Otherwise it counts
+  as lost, so the rules above are unchanged. A query needs only the hash of the newest electorate to be answered.
+- If an answer has an unknown hash, or shows that its sender may lack news, the query is repeated with lists. The
+  answer to that has lists too, unless they add nothing. `QueryPacer` limits such queries, and all repeated ones.
+
 Adding a node while another is absent
 - A change cannot be confirmed while a member is dead, suspected or stopped. New members would count toward the
   majorities of the new electorate, but could not vote. So a settled node admits no member until the absent ones are

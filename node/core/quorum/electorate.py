@@ -3,9 +3,12 @@
 import hashlib
 from collections.abc import Iterable, Mapping
 from functools import cached_property
+from typing import NamedTuple, Self, TypeVar
+
+import msgspec
 
 from gossip.identity import NodeId
-from node.core.protocol.leases import ElectorateList, ElectorateState, VoterStatuses
+from node.core.protocol.leases import ElectorateList, ElectorateState, VoterStatus, VoterStatuses
 from node.core.quorum.resignations import Resignations, choose_kept_voters
 from sharding.placement import Candidate, Placement
 from sharding.slots import DEFAULT_REGION, make_slot
@@ -15,6 +18,10 @@ MAX_ELECTORATES = 8
 members are reachable it adds one anyway, because two nodes with different newest electorates can only agree on a newer
 one.
 """
+MAX_KNOWN_HASHES = 4 * MAX_ELECTORATES
+"""Electorates, and lists of statuses, that a node recognises by their hash. For others it has to ask for the lists."""
+
+T = TypeVar("T")
 
 
 class Electorate:
@@ -38,15 +45,33 @@ class Electorate:
 
     def has_majority_among(self, nodes: set[NodeId]) -> bool:
         """Check whether these nodes are a majority of the voters of any slot."""
-        return bool(nodes & self.members) and any(2 * len(nodes & voters) > len(voters) for voters in self._voter_sets)
+        fewest_voters = min(len(self.get_voters(make_slot(region, 0))) for region in self._regions)
+        if 2 * len(nodes & self.members) <= fewest_voters:  # the usual case, which needs no ranking of all slots
+            return False
+        return any(2 * len(nodes & voters) > len(voters) for voters in self._voter_sets)
+
+    @cached_property
+    def _regions(self) -> set[str]:
+        return {DEFAULT_REGION, *(candidate.region for candidate in self.candidates)}
 
     @cached_property
     def _voter_sets(self) -> set[frozenset[NodeId]]:
-        regions = {DEFAULT_REGION, *(candidate.region for candidate in self.candidates)}
-        return {frozenset(self.get_voters(make_slot(region, n))) for region in regions for n in range(self._slots)}
+        slots = (make_slot(region, number) for region in self._regions for number in range(self._slots))
+        return {frozenset(self.get_voters(slot)) for slot in slots}
+
+    def inherit_rankings(self, previous: Self) -> None:
+        self._placement.inherit_rankings(previous._placement)
 
     def to_list(self) -> ElectorateList:
         return [(str(c.id), float(c.weight), _format_zone(c)) for c in self.candidates]
+
+
+class PeerView(NamedTuple):
+    """What another node has reported. `statuses` may lack entries that this node has merged already."""
+
+    electorates: list[Electorate]
+    forgotten: list[str]
+    statuses: VoterStatuses
 
 
 class Electorates:
@@ -70,6 +95,8 @@ class Electorates:
         """Nodes that would have to confirm the admission of a new member, but are dead, suspected or stopped."""
         self._alive: frozenset[NodeId] = frozenset()
         self._reported_members: dict[NodeId, Candidate] = {}
+        self._reported_versions: set[bytes] = set()
+        """The electorates whose members are in `_reported_members`."""
         self._acks: dict[NodeId, bool] = {}
         self.query_number = 0
         """Number of the last query to the other members. A reply counts only if its query was sent after the
@@ -78,6 +105,12 @@ class Electorates:
         self._min_query_number = 0
         self._staying: list[Candidate] = []
         self._stable_since = 0.0
+
+        self._known_electorates: dict[bytes, Electorate] = {}
+        self._known_statuses: dict[bytes, tuple[list[str], VoterStatuses]] = {}
+        """Status hash -> the forgotten nodes, and those of the statuses that this node may not have merged yet."""
+        self._last_hashed: tuple[set[NodeId], VoterStatuses | None, bytes] = (set(), None, b"")
+        """The forgotten nodes and the statuses of this node when they were last hashed, and their hash."""
 
     @property
     def version(self) -> bytes:
@@ -116,8 +149,29 @@ class Electorates:
         """Whether this node still has to hear from other members."""
         return bool(self.active) and (len(self.active) > 1 or not self.settled)
 
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether this node has needed confirmations, and has all of them now."""
+        # This is asked after each answer, so rule out most cases without going through the members.
+        most_accounted_for = 1 + len(self._acks) + len(self.forgotten) + len(self.resignations.resigned)
+        if not self.needs_confirmation or most_accounted_for < len(self.newest_members):
+            return False
+        return not self.find_awaited_members()
+
+    @property
+    def has_queried(self) -> bool:
+        """Whether a query has been sent whose replies would count."""
+        return self.query_number >= self._min_query_number
+
     def build_electorate(self, plain: ElectorateList) -> Electorate:
-        return Electorate((_parse_candidate(*member) for member in plain), replicas=self._replicas, slots=self._slots)
+        return self._make_electorate(_parse_candidate(*member) for member in plain)
+
+    def _make_electorate(self, candidates: Iterable[Candidate]) -> Electorate:
+        """Return the electorate of these candidates. From now on it is known by its hash."""
+        electorate = Electorate(candidates, replicas=self._replicas, slots=self._slots)
+        electorate = self._known_electorates.get(electorate.version, electorate)
+        _remember_hash(self._known_electorates, electorate.version, electorate)
+        return electorate
 
     def load_state(self, saved: ElectorateState) -> None:
         self.active = [self.build_electorate(plain) for plain in saved.maps]
@@ -136,6 +190,41 @@ class Electorates:
         self.active = [self.build_electorate([(str(self.me), 1.0, "")])]
         self.settled = True
         return True
+
+    # ---- hashes in place of lists
+
+    def hash_own_statuses(self) -> bytes:
+        """Return the status hash of this node. From now on it is known, also when the statuses have changed."""
+        forgotten, statuses, status_hash = self._last_hashed
+        if forgotten != self.forgotten or statuses is not self.resignations.statuses:
+            status_hash = hash_statuses(self.forgotten, self.resignations.statuses)
+            self._last_hashed = (set(self.forgotten), self.resignations.statuses, status_hash)
+        if status_hash not in self._known_statuses:
+            _remember_hash(self._known_statuses, status_hash, (sorted(self.forgotten), {}))
+        return status_hash
+
+    def read_lists(self, maps: list[ElectorateList], forgotten: list[str], statuses: VoterStatuses) -> PeerView:
+        """Return the view that a peer has sent in full, and remember its hashes. The caller must merge it."""
+        _remember_hash(self._known_statuses, hash_statuses(forgotten, statuses), (forgotten, {}))
+        return PeerView(list(map(self.build_electorate, maps)), forgotten, statuses)
+
+    def find_view(self, versions: list[bytes], status_hash: bytes) -> PeerView | None:
+        """Return the view that has these hashes. None if any of them is unknown."""
+        self.hash_own_statuses()
+        known = self._known_electorates | {electorate.version: electorate for electorate in self.active}
+        if status_hash not in self._known_statuses or not known.keys() >= set(versions):
+            return None
+        return PeerView([known[version] for version in versions], *self._known_statuses[status_hash])
+
+    def _foresee_resignations(self) -> None:
+        """Learn the status hash of a member that has completed the change to the newest electorate. Otherwise all
+        nodes would ask the first such member for its lists.
+        """
+        statuses = self.resignations.statuses
+        leaving = self.resignations.resigning - self.newest_members
+        if resigned := {str(node): (statuses[node][0], VoterStatus.RESIGNED) for node in leaving}:
+            status_hash = hash_statuses(self.forgotten, statuses | resigned)
+            _remember_hash(self._known_statuses, status_hash, (sorted(self.forgotten), resigned))
 
     # ---- a new electorate
 
@@ -179,7 +268,11 @@ class Electorates:
         if len(self.active) >= MAX_ELECTORATES and not (self.members - removed - {self.me}).issubset(alive):
             return False
 
-        self.active.append(Electorate(wanted, replicas=self._replicas, slots=self._slots))
+        electorate = self._make_electorate(wanted)
+        if self.active:
+            electorate.inherit_rankings(self.active[-1])
+        self.active.append(electorate)
+        self._foresee_resignations()
         self._discard_confirmations()
         return True
 
@@ -211,7 +304,8 @@ class Electorates:
     def merge_peer_view(self, electorates: list[Electorate], forgotten: Iterable[NodeId]) -> None:
         """Learn from another node which members it knows, and which nodes are forgotten."""
         self.forgotten.update(forgotten)
-        if electorates:
+        if electorates and electorates[-1].version not in self._reported_versions:
+            self._reported_versions.add(electorates[-1].version)
             for candidate in electorates[-1].candidates:
                 self._reported_members.setdefault(candidate.id, candidate)
 
@@ -219,9 +313,10 @@ class Electorates:
         """Learn from another node which nodes resign. `electorates`: those in which that node votes. Returns whether
         anything is new.
         """
-        unconfirmed = self.list_unconfirmed_members()
+        removed_before = self.removed
         changed = self.resignations.merge_statuses(statuses)
-        if not self.resignations.resigned.isdisjoint(unconfirmed):
+        newly_resigned = self.resignations.resigned - removed_before - {self.me}
+        if any(node in self.members and node not in self._acks for node in newly_resigned):
             self._discard_confirmations()  # another member has got their promises, perhaps after it confirmed
             if not self.settled:
                 self.active = []  # built from gossip, which does not say who has resigned
@@ -266,7 +361,7 @@ class Electorates:
         A node that has never voted also needs a member that has. If there is none, it waits until the members have
         been the same for three times `wait` seconds.
         """
-        if not self.needs_confirmation or self.find_awaited_members():
+        if not self.is_confirmed:
             return False
         early = not self._acks or now < self._stable_since + 3 * wait
         if not self.settled and not any(self._acks.values()) and early:
@@ -286,6 +381,19 @@ class Electorates:
 
     def _has_majority_among(self, nodes: set[NodeId]) -> bool:
         return any(electorate.has_majority_among(nodes) for electorate in self.active)
+
+
+def hash_statuses(forgotten: Iterable[str], statuses: VoterStatuses) -> bytes:
+    """Return the *status hash*, which stands for the forgotten nodes and the statuses in a message."""
+    return hashlib.blake2b(msgspec.msgpack.encode((sorted(forgotten), statuses)), digest_size=8).digest()
+
+
+def _remember_hash(known: dict[bytes, T], key: bytes, value: T) -> None:
+    """Store the value as the newest entry, and drop the oldest if there are too many."""
+    known.pop(key, None)
+    known[key] = value
+    if len(known) > MAX_KNOWN_HASHES:
+        del known[next(iter(known))]
 
 
 def _format_zone(candidate: Candidate) -> str:

@@ -1,12 +1,14 @@
 """One node's part in all majority leases: it votes, asks other voters, and holds slot leases."""
 
+import math
 import random
 from collections.abc import Callable, Mapping
 
 import msgspec
 
 from gossip.identity import Boot, NodeId
-from gossip.member import LIVE, Member, MemberState
+from gossip.member import LIVE, Member, MemberState, PeerRotation
+from gossip.versions import PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, SavePromises
 from node.core.protocol.jobs import JobKey
@@ -19,7 +21,7 @@ from node.core.protocol.leases import (
     VoterStatus,
     compute_lease_margin,
 )
-from node.core.quorum.electorate import Electorate, Electorates
+from node.core.quorum.electorate import Electorate, Electorates, PeerView, hash_statuses
 from node.core.quorum.holder import SlotLeases
 from node.core.quorum.request import ROUND_TIMEOUT, LeaseResult, VotingRound
 from node.core.quorum.voter import Voter
@@ -29,6 +31,12 @@ from state.replication.messages import Send
 
 EXCHANGE_INTERVAL = 0.5
 """Seconds between two queries to members that have not confirmed the newest electorate."""
+MAX_REPEATED_QUERIES = 32
+"""Members that one round asks again. Without a limit, late answers in a large mesh would cause ever more queries."""
+LISTED_MEMBERS_PER_ROUND = 64
+"""Limits the queries with lists: a mesh of 8 nodes may send 8 in a round, and one of 320 nodes one in 5 rounds."""
+UPDATE_INTERVAL_PER_MEMBER = 0.0005
+"""Seconds between two checks for a new electorate. A check goes through all members, so a large mesh makes fewer."""
 POLL_NUMBER = -1
 """The number of a query whose answer has no promises, and so is no confirmation."""
 FORGET_INTERVAL = 600.0
@@ -61,11 +69,76 @@ class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 _decoder: "msgspec.msgpack.Decoder[VoterRecord]" = msgspec.msgpack.Decoder(VoterRecord)
 
+SyncMessage = messages.ElectorateSync | messages.ElectorateDigest
+
+
+class QueryPacer:
+    """Decides which members a round of queries asks, and which of them get lists. It only delays messages, so it has
+    no part in the safety of leases.
+
+    Gossip usually brings all nodes to the same lists within moments. So the larger the mesh, the longer a node waits
+    before it sends its own.
+    """
+
+    def __init__(self, me: NodeId) -> None:
+        self._rotation = PeerRotation(me, MAX_REPEATED_QUERIES)
+        self._asked: set[NodeId] = set()
+        self._unreadable: set[NodeId] = set()
+        """Members whose answer had an unknown hash."""
+
+        self._list_size = 0
+        self._list_budget = 0.0
+        """Both are counted in members."""
+        self._got_lists: set[NodeId] = set()
+        self._has_denied_lists = False
+
+    def restart(self, *, needs_lists: bool) -> None:
+        """Ask all members again. `needs_lists`: this node is new, so gossip cannot tell it what the others know."""
+        self._asked.clear()
+        self._got_lists.clear()
+        self._list_budget = math.inf if needs_lists else 0.0
+
+    def start_round(self, unconfirmed: set[NodeId], *, list_size: int) -> list[NodeId]:
+        """Return the members to ask: all that have not been asked yet, and some of the others."""
+        self._list_size = list_size
+        max_budget = max(list_size, LISTED_MEMBERS_PER_ROUND)
+        self._list_budget = min(self._list_budget + LISTED_MEMBERS_PER_ROUND, max_budget)
+        if not self._has_denied_lists:  # otherwise the member that answers first would get them each time
+            self._got_lists.clear()
+        self._has_denied_lists = False
+
+        recipients = sorted(unconfirmed - self._asked) + self._rotation.take_turn(unconfirmed & self._asked)
+        self._asked.update(recipients)
+        return recipients
+
+    def ask_again(self, node: NodeId) -> None:
+        self._asked.discard(node)
+
+    def on_unknown_hash(self, node: NodeId) -> None:
+        self._unreadable.add(node)
+
+    def on_lists_received(self) -> None:
+        """Ask the members with unknown hashes again, because these may be known now."""
+        self._asked -= self._unreadable
+        self._unreadable.clear()
+
+    def try_grant_lists(self, node: NodeId) -> bool:
+        """Return whether the node may be sent lists now. If so, they count as sent."""
+        if node in self._got_lists:
+            return False
+        if self._list_budget < self._list_size:
+            self._has_denied_lists = True
+            return False
+        self._list_budget -= self._list_size
+        self._got_lists.add(node)
+        return True
+
 
 class QuorumLeases:
     """One node's part in all majority leases.
 
     `founded`: this node founds a new mesh, so it votes without hearing from other members first.
+    `get_peer_protocol(node)`: the newest protocol version that both nodes speak.
     """
 
     def __init__(
@@ -78,6 +151,7 @@ class QuorumLeases:
         slots: int,
         rng: random.Random,
         founded: bool = False,
+        get_peer_protocol: Callable[[NodeId], int] = lambda _: PROTOCOL,
     ) -> None:
         self.me = me
         self.boot = boot
@@ -88,6 +162,9 @@ class QuorumLeases:
         self._peer_versions: dict[NodeId, bytes] = {}
         """The electorates that other nodes have reported since this node began to stop."""
         self._asked_again: set[NodeId] = set()
+        self._get_peer_protocol = get_peer_protocol
+        self._pacer = QueryPacer(me)
+        self._poll_rotation = PeerRotation(me, MAX_REPEATED_QUERIES)
 
         self.voter = Voter()
         self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot_lease)
@@ -106,7 +183,7 @@ class QuorumLeases:
         # Numbers of an earlier boot never come again, so late answers to it match no question.
         self._serial = self.electorates.query_number = int(boot) << 32
         self._votes_from = self._settled_at = 0.0
-        self._next_exchange = self._next_forget = 0.0
+        self._next_update = self._next_exchange = self._next_forget = 0.0
         self._dirty = False
         self._save_serial = self._durable_serial = 0
 
@@ -222,7 +299,7 @@ class QuorumLeases:
                 self._cast_votes(sender, version, items)
             case messages.VoteReplies(items, electorates):
                 self._handle_votes(sender, items, [self.electorates.build_electorate(plain) for plain in electorates])
-            case messages.ElectorateSync():
+            case messages.ElectorateSync() | messages.ElectorateDigest():
                 self._handle_sync(sender, message)
 
     def handle_permit_request(
@@ -242,7 +319,9 @@ class QuorumLeases:
 
     def tick(self, now: float) -> None:
         self.now = now
-        self._update_electorates()
+        if now >= self._next_update:
+            self._next_update = now + UPDATE_INTERVAL_PER_MEMBER * len(self._present)
+            self._update_electorates()
         self.slot_leases.tick(now)
         for request in list(self._rounds.values()):
             if now >= request.deadline:
@@ -393,8 +472,7 @@ class QuorumLeases:
     def _settle_electorates(self) -> None:
         electorates = self.electorates
         had_settled = self.electorates.settled
-        confirmed = electorates.needs_confirmation and not electorates.find_awaited_members()
-        majority_lost = confirmed and electorates.majority_forgotten
+        majority_lost = electorates.is_confirmed and electorates.majority_forgotten
         if electorates.try_drop_old_electorates(self.now, self.config.stable_after):
             self._dirty = True
             self._settled_at = self.now
@@ -405,42 +483,108 @@ class QuorumLeases:
                 self._votes_from = self.now + self.config.ttl + compute_lease_margin(self.config.ttl)
 
     def _query_electorates(self) -> None:
-        self.electorates.query_number += 1
-        recipients = set(self.electorates.list_unconfirmed_members() if self.electorates.needs_confirmation else ())
-        if not self.electorates.settled:  # a node without slots may have founded the mesh, and voted so far
+        electorates = self.electorates
+        if not electorates.has_queried:
+            self._pacer.restart(needs_lists=not electorates.settled)
+        electorates.query_number += 1
+
+        recipients = set(electorates.list_unconfirmed_members() if electorates.needs_confirmation else ())
+        if not electorates.settled:  # a node without slots may have founded the mesh, and voted so far
             recipients.update(node for node in self.live - {self.me} if not self._present[node].weight)
-        for node in sorted(recipients):
-            self._replies.append(Send(node, self._build_sync_message(self.electorates.query_number, asks=True)))
-        if self._is_stopping or recipients & self.electorates.resignations.resigning:
-            poll = msgspec.structs.replace(self._build_sync_message(POLL_NUMBER, asks=True), maps=[], statuses={})
-            others = (self.electorates.newest_members & self.live) - recipients - {self.me}
-            self._replies += [Send(node, poll) for node in sorted(others)]
+        for node in self._pacer.start_round(recipients, list_size=len(electorates.members)):
+            self._send_query(node, electorates.query_number)
 
-    def _build_sync_message(self, number: int, *, asks: bool, promises: bool = False) -> messages.ElectorateSync:
+        if self._is_stopping or recipients & electorates.resignations.resigning:
+            others = (electorates.newest_members & self.live) - recipients - {self.me}
+            # A stopping node must hear from all members. Any other needs only one that has completed the change.
+            for node in sorted(others) if self._is_stopping else self._poll_rotation.take_turn(others):
+                self._send_query(node, POLL_NUMBER)
+
+    def _reads_digests(self, node: NodeId) -> bool:
+        return self._get_peer_protocol(node) >= messages.ElectorateDigest.since
+
+    def _send_query(self, node: NodeId, number: int, *, lists: bool = False) -> None:
+        """Ask a node for its electorates. `lists`: send lists even if it reads digests, and so ask for its lists."""
+        query: SyncMessage
+        if lists or not self._reads_digests(node):
+            query = self._build_lists(number, asks=True)
+            if number == POLL_NUMBER:
+                query = msgspec.structs.replace(query, maps=[], statuses={})
+        else:
+            query = self._build_digest(number, asks=True)
+            if number == POLL_NUMBER:
+                query = msgspec.structs.replace(query, versions=[])
+        self._replies.append(Send(node, query))
+
+    def _build_lists(self, number: int, *, asks: bool) -> messages.ElectorateSync:
         known = self.electorates.dump_state()
-        promised = self.voter.export_promises(self.now) if promises else []
-        return messages.ElectorateSync(
-            number, asks, known.maps, known.settled, known.forgotten, promised, known.statuses
-        )
+        return messages.ElectorateSync(number, asks, known.maps, known.settled, known.forgotten, [], known.statuses)
 
-    def _handle_sync(self, sender: NodeId, message: messages.ElectorateSync) -> None:
+    def _build_digest(self, number: int, *, asks: bool) -> messages.ElectorateDigest:
+        electorates = self.electorates
+        versions = [electorate.version for electorate in electorates.active]
+        return messages.ElectorateDigest(number, asks, versions, electorates.settled, electorates.hash_own_statuses())
+
+    def _handle_sync(self, sender: NodeId, message: SyncMessage) -> None:
         """Merge what another node knows about the electorates. Then answer its query, or record its confirmation."""
-        electorates = [self.electorates.build_electorate(plain) for plain in message.maps]
-        if message.settled and electorates and not self.electorates.settled:
-            self.electorates.borrowed = electorates
+        view: PeerView | None
+        if isinstance(message, messages.ElectorateSync):
+            view = self.electorates.read_lists(message.maps, message.forgotten, message.statuses)
+            versions = [electorate.version for electorate in view.electorates]
+            status_hash = hash_statuses(message.forgotten, message.statuses)
+            self._pacer.on_lists_received()
+        else:
+            versions, status_hash = message.versions, message.status_hash
+            view = self.electorates.find_view(versions, status_hash)
+        if view is not None:
+            self._merge_view(view, settled=message.settled)
 
-        before = len(self.electorates.forgotten)
-        self.electorates.merge_peer_view(electorates, {NodeId(node) for node in message.forgotten} - self.live)
-        self._dirty |= len(self.electorates.forgotten) != before
-        if self.electorates.merge_resignations(electorates if message.settled else [], message.statuses):
+        own = self._build_digest(message.number, asks=False)
+        has_same_newest = bool(versions) and versions[-1:] == own.versions[-1:]
+        has_same_statuses = status_hash == own.status_hash
+        if message.asks:
+            knows_our_hashes = has_same_statuses and set(own.versions) <= set(versions)
+            wants_lists = isinstance(message, messages.ElectorateSync) and not knows_our_hashes
+            self._answer_query(sender, message.number, lists=wants_lists, promises=has_same_newest)
+            if has_same_newest:  # it can confirm now, which it perhaps could not when it was asked
+                self._pacer.ask_again(sender)
+            return
+
+        if view is None:
+            self._pacer.on_unknown_hash(sender)
+        else:
+            self._handle_answer(sender, message, view.electorates)
+
+        # A node that has no electorate yet needs no lists. It will ask for them itself.
+        if isinstance(message, messages.ElectorateDigest) and versions:
+            may_lack_news = message.number != POLL_NUMBER and not (has_same_newest and has_same_statuses)
+            if (view is None or may_lack_news) and self._pacer.try_grant_lists(sender):
+                self._send_query(sender, message.number, lists=True)
+
+    def _merge_view(self, view: PeerView, *, settled: bool) -> None:
+        electorates = self.electorates
+        if settled and view.electorates and not electorates.settled:
+            electorates.borrowed = view.electorates
+
+        before = len(electorates.forgotten)
+        electorates.merge_peer_view(view.electorates, {NodeId(node) for node in view.forgotten} - self.live)
+        self._dirty |= len(electorates.forgotten) != before
+        if electorates.merge_resignations(view.electorates if settled else [], view.statuses):
             self._dirty = True
             self._update_electorates()  # a resignation must reach the disk together with the members that took over
 
-        if message.asks:
-            same = self.electorates.has_same_newest_electorate(electorates)
-            self._replies.append(Send(sender, self._build_sync_message(message.number, asks=False, promises=same)))
-            return
+    def _answer_query(self, sender: NodeId, number: int, *, lists: bool, promises: bool) -> None:
+        answer: SyncMessage
+        if lists or not self._reads_digests(sender):
+            answer = self._build_lists(number, asks=False)
+        else:
+            answer = self._build_digest(number, asks=False)
+        if promises:
+            answer = msgspec.structs.replace(answer, promises=self.voter.export_promises(self.now))
+        self._replies.append(Send(sender, answer))
 
+    def _handle_answer(self, sender: NodeId, message: SyncMessage, electorates: list[Electorate]) -> None:
+        """Record the confirmation in an answer. `electorates`: those in force at the sender."""
         if sender not in self._asked_again and self.voter.has_rival_grant(message.promises, self.now):
             self._asked_again.add(sender)  # probably a failed take, soon undone; a merge would block the holder
             return

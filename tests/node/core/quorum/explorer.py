@@ -11,6 +11,7 @@ import msgspec
 
 from gossip.identity import Boot, NodeId
 from gossip.member import Member, MemberState, Meta
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.effects import SavePromises
 from node.core.protocol.leases import LeaseToken
@@ -70,7 +71,10 @@ class SimulatedNode:
         self.up, self.frozen, self.held_back = True, False, []
         self.holds, self.asking = {}, set()
         rng = random.Random(self.world.rng.random())
-        self.leases = QuorumLeases(self.name, Boot(self.boot), CONFIG, replicas=3, slots=SLOTS, rng=rng)
+        self.leases = QuorumLeases(
+            self.name, Boot(self.boot), CONFIG, replicas=3, slots=SLOTS, rng=rng,
+            get_peer_protocol=lambda peer: OLDEST_PROTOCOL if self.world.outdated & {self.name, peer} else PROTOCOL,
+        )  # fmt: skip
         for item in self.disk:
             self.leases.load_record(item)
         self.leases.founded = founded
@@ -192,6 +196,8 @@ class LeaseSimulation:
         self.peers = {NodeId(name): SimulatedNode(name, self) for name in names[:size]}
         self.spare = [NodeId(name) for name in names[size : size + 2]]
         self.members = {name: self.make_member(name) for name in self.peers}
+        self.outdated = {NodeId(name) for name in self.rng.sample(names, self.rng.choice((0, 0, 2)))}
+        """Nodes that send and get lists of voters, never their hashes."""
         self.sides: dict[NodeId, int] = {}
         self.busy_until: dict[NodeId, float] = {}
         self.loss = self.rng.choice((0.0, 0.05, 0.2))
@@ -205,6 +211,7 @@ class LeaseSimulation:
 
     def send(self, source: NodeId, to: NodeId, message: messages.ReplicaMessage) -> None:
         payload = messages.encode_message(message)
+        self.seen[type(message).__name__] += 1
         if self.sides.get(source, 0) != self.sides.get(to, 0) or (self.rng.random() < self.loss and not self.calm):
             return
         for _ in range(1 + (self.rng.random() < 0.05)):

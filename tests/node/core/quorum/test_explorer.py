@@ -41,5 +41,7 @@ def test_i3_no_two_nodes_hold_the_same_lease(size: int) -> None:
             "accuse",
             "replacement",
             "won without a vote",
+            "ElectorateSync",
+            "ElectorateDigest",
         ):
             assert seen[path] > 0, f"{path} never happened: {seen}"
