@@ -100,6 +100,8 @@ class NodeApp(LocalNode):
         self._clone_guard: CloneGuard | None = None
         self._follows_network = config.mesh.bind.host in WILDCARDS and not config.mesh.advertise
         self._stopping = False
+        self._greeted_members: dict[NodeId, Member] = {}
+        """The members when this node last sent its facts because one had arrived."""
 
     async def _start_parts(self, stack: AsyncExitStack) -> StartDecision:
         config = self.config
@@ -325,7 +327,10 @@ class NodeApp(LocalNode):
             log.warning("run failed", **about)
 
     def _on_member_changed(self, member: Member, before: MemberState | None) -> None:
-        self.driver.update_members(self.membership.get_members())
+        # A node that joins gets one event for each member, and all of them see the same list.
+        members = self.membership.get_members()
+        if members != self.core.ownership.members:
+            self.driver.update_members(members)
         change = {"node": member.id, "name": member.meta.name, "state": str(member.state), "before": str(before or "")}
         self.events.publish("member", change)
 
@@ -337,7 +342,8 @@ class NodeApp(LocalNode):
 
         if member.state in (MemberState.DEAD, MemberState.LEFT) and member.id != self.me:
             self._plane.disconnect(member.id)
-        elif before is None or before in (MemberState.DEAD, MemberState.LEFT):
+        elif before not in LIVE and members != self._greeted_members:
+            self._greeted_members = members
             self.health.broadcast_facts()
 
     async def _monitor_health(self) -> None:

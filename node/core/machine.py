@@ -24,6 +24,7 @@ from node.core.protocol.wire import unpack_bundle, unpack_job, unpack_report
 from node.core.quorum.permit import RunPermits
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from node.core.quorum.request import LeaseResult
+from node.core.scheduling.eligibility import FactsRecipients, hash_node_facts
 from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.sides import InspectPlugin, PluginUse
 from node.core.scheduling.state import SchedulerState
@@ -146,6 +147,7 @@ class Core:
         )
         self.steward.leasing.inspect_plugin = inspect_plugin
 
+        self._facts_recipients = FactsRecipients(me)
         self.name_conflicts = NameConflicts(self.scheduler, self.find_steward)
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
@@ -268,7 +270,8 @@ class Core:
         self.replicator.update_members(self.ownership.placement, live, now, far, outdated)
         self.scheduler.catch_up.update_members(live, now)
         self.copies.update_placement(self.ownership.placement, live)
-        self.executor.update_members(live)
+        outdated = frozenset(node for node in live if self.get_peer_protocol(node) < messages.HeldJobsQuery.since)
+        self.executor.update_members(live, outdated)
         self.steward.on_members_changed(sorted(lost_nodes))
 
     def _compute_placement(self, members: Mapping[NodeId, Member], now: float) -> Placement:
@@ -286,6 +289,14 @@ class Core:
         if not any(candidate.weight for candidate in ranked if candidate.id in self.ownership.get_live_nodes()):
             ranked = [candidate._replace(weight=1.0) for candidate in ranked]
         return Placement(ranked, replicas=self.config.replicas, slots=self.config.slots)
+
+    def update_own_facts(self, facts: messages.NodeFacts) -> list[NodeId]:
+        """Record what this node offers. Returns the peers to which the caller must send it.
+
+        Call it when the facts change, when a node joins, and every few seconds, which repeats what was lost.
+        """
+        self.scheduler.node_facts[self.me] = facts
+        return self._facts_recipients.choose_peers(facts, self.ownership.members)
 
     def handle_message(self, sender: NodeId, message: ReplicaMessage, now: float, wall_ms: int) -> None:
         self._set_time(now, wall_ms)
@@ -313,7 +324,9 @@ class Core:
                 self.steward.handle_bundle_success(sender, message)
             case messages.HeldJobs(keys, failing):
                 self.steward.leasing.avoidance.handle_announcement(sender, failing)
-                self.steward.leasing.reconcile_jobs(sender, keys)
+                self.steward.leasing.handle_held_jobs(sender, keys)
+            case messages.HeldJobsQuery():
+                self.executor.handle_query(sender)
             case messages.Acknowledged(keys):
                 self.executor.handle_ack(keys)
             case messages.PermitRequest(jobs=jobs):
@@ -339,7 +352,10 @@ class Core:
             case messages.Heads(slots, answer):
                 self._handle_heads(sender, slots, answer=answer)
             case messages.NodeFacts():
-                self.steward.leasing.node_facts[sender] = message
+                self.scheduler.node_facts[sender] = message
+                self.scheduler.effects.append(Send(sender, messages.FactsReceived(self.boot, hash_node_facts(message))))
+            case messages.FactsReceived():
+                self._facts_recipients.record_receipt(sender, message)
             case _:
                 self.replicator.handle_message(sender, message, self.now)
 
@@ -381,6 +397,7 @@ class Core:
         self.copies.tick(now)
         self.executor.tick(now)
         self.steward.tick()
+        self.steward.leasing.query_silent_executors()
         self.name_conflicts.tick()
 
     def write_facts(

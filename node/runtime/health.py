@@ -26,7 +26,7 @@ from collect_node.schema.cluster import NODE_ROLES
 from collect_node.schema.connections import ConnectionInfo
 from gossip.member import LIVE, MemberState, Meta
 from gossip.versions import OLDEST_PROTOCOL
-from node.clock import read_boottime, read_wall_ms
+from node.clock import read_boottime
 from node.config.config import Config
 from node.core.protocol import messages
 from node.core.scheduling.eligibility import PROGRAM_PREFIX
@@ -55,7 +55,7 @@ FLAP_WINDOW = 120.0
 GOSSIP_SILENCE_LIMIT = 6.0
 """Seconds; in the slowest profile a member is probed every five seconds."""
 WORK_SILENCE_LIMIT = 12.0
-"""Seconds. Members send each other their facts every five seconds. The value exceeds that interval plus
+"""Seconds. Each member sends its facts to a few others every five seconds. The value exceeds that interval plus
 `GOSSIP_SILENCE_LIMIT`, so that a partitioned node is not mistaken for a deaf one.
 """
 
@@ -420,10 +420,9 @@ class NodeHealth:
         return self.secret_catalog.list_connections() | self._secrets.list_connections()
 
     def broadcast_facts(self) -> None:
-        """Tell every live node what this node has."""
+        """Send what this node offers to the live nodes that do not know it yet."""
         facts = self.build_node_facts()
-        self._core.handle_message(self._core.me, facts, read_boottime(), read_wall_ms())
-        for node in sorted(self._core.ownership.get_live_nodes() - {self._core.me}):
+        for node in self._core.update_own_facts(facts):
             self._driver.send(node, facts)
 
     def build_gossip_meta(self) -> Meta:

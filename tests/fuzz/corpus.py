@@ -71,6 +71,8 @@ VALID_INPUTS: dict[str, list[bytes]] = {
             messages.Rates([(_KEY, 2.5)], (1, "a", 1)),
             messages.Reports([], (1, 1)),
             messages.HeldJobs([_KEY]),
+            messages.HeldJobsQuery(),
+            messages.FactsReceived(1, b"x" * 8),
             messages.Handover([1]),
             messages.ElectorateDigest(1, asks=True, versions=[b"x" * 8], settled=True, status_hash=b"y" * 8),
             messages.NameReply(messages.NameQuery(1, "eu", []), []),

@@ -340,11 +340,10 @@ class SimNode:
             paused=self.core.executor.paused,
             region=self.config.region,
         )
-        self.core.handle_message(self.name, facts, self.now, self.wall)
         if self.config.protocol >= Later.since:
             peers = sorted(self.core.ownership.get_live_nodes() - {self.name})
             self.core.replicator._effects += [Send(peer, Later()) for peer in peers]
-        for peer in sorted(self.core.ownership.get_live_nodes() - {self.name}):
+        for peer in self.core.update_own_facts(facts):
             self.send(peer, facts)
 
     def _on_report(self, report: JobReport | BundleReport) -> None:

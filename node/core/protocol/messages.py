@@ -51,6 +51,7 @@ MAX_DECOMPRESSED_BYTES = 32 << 20
 
 class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
     """Any node -> any node, at first contact and on change: what this node offers, for eligibility and display.
+    Answer: FactsReceived.
 
     `holds`: the regions whose tasks it stores. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
     version. `load`: see `collect_node.schema.cluster.Node.load`. `bindings`: secret -> the only hosts that it may go
@@ -72,6 +73,15 @@ class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
     bindings: dict[str, tuple[str, ...]] = {}
     collects: bool = True
     root_errors: dict[str, str] = {}
+
+
+class FactsReceived(ReplicaMessage, frozen=True, array_like=True):
+    """The answer to NodeFacts. `boot`: of the node that answers. `digest`: a hash of the facts that it has now."""
+
+    since: ClassVar[int] = 7
+
+    boot: int
+    digest: bytes
 
 
 class LeaseJobs(ReplicaMessage, frozen=True, array_like=True, tag="Lease"):
@@ -144,6 +154,12 @@ class HeldJobs(ReplicaMessage, frozen=True, array_like=True, tag="Holding"):
 
     keys: list[JobKey]
     failing: list[EndpointFailure] = []
+
+
+class HeldJobsQuery(ReplicaMessage, frozen=True, array_like=True):
+    """Steward -> executor from which it has not heard as expected. Answer: HeldJobs, and Reports with the credit."""
+
+    since: ClassVar[int] = 7
 
 
 class Acknowledged(ReplicaMessage, frozen=True, array_like=True, tag="Noted"):
@@ -278,6 +294,7 @@ AnyMessage = (
     | ArchivedRows
     | SnapshotChunk
     | NodeFacts
+    | FactsReceived
     | LeaseJobs
     | LeaseBundle
     | BundleSucceeded
@@ -285,6 +302,7 @@ AnyMessage = (
     | Rates
     | Reports
     | HeldJobs
+    | HeldJobsQuery
     | Acknowledged
     | Handover
     | NameQuery

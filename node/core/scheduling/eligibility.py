@@ -1,5 +1,6 @@
-"""Which nodes can run a task, and why the others cannot."""
+"""Which nodes can run a task, why the others cannot, and how the nodes learn what each of them offers."""
 
+import hashlib
 from collections.abc import Mapping
 from typing import Any
 
@@ -7,7 +8,8 @@ import msgspec
 
 from collect_node.schema.spec import PlacementSpec, TaskSpec
 from gossip.identity import NodeId
-from node.core.protocol.messages import NodeFacts
+from gossip.member import LIVE, Member, PeerRotation
+from node.core.protocol.messages import FactsReceived, NodeFacts
 from node.spec.functions import CODE_OFFER, DIGEST_MARK, is_sent_offer
 
 PROGRAM_PREFIX = "program:"
@@ -15,6 +17,8 @@ PROGRAM_PREFIX = "program:"
 _ANYWHERE = PlacementSpec()
 NO_FOLDER = "?"
 """The fingerprint of a root that no node can have."""
+FACTS_REPEATED_PER_TURN = 8
+"""Peers that get the facts of a node again, although they have confirmed them."""
 
 
 class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,3 +135,34 @@ def find_secret_names(values: list[Any]) -> frozenset[str]:
                 names.add(value["secret"])
             pending += value.values()
     return frozenset(names)
+
+
+def hash_node_facts(facts: NodeFacts) -> bytes:
+    return hashlib.blake2b(msgspec.msgpack.encode(facts), digest_size=8).digest()
+
+
+class FactsRecipients:
+    """Decides which peers are sent the facts of this node: all that have not confirmed them, and a few others in turn.
+
+    Nodes of 3.2.0 never confirm, so they get the facts each time, as they expect. The turns repair what reordered
+    messages have left wrong.
+    """
+
+    def __init__(self, me: NodeId) -> None:
+        self._me = me
+        self._rotation = PeerRotation(me, FACTS_REPEATED_PER_TURN)
+        self._receipts: dict[NodeId, FactsReceived] = {}
+
+    def record_receipt(self, peer: NodeId, receipt: FactsReceived) -> None:
+        self._receipts[peer] = receipt
+
+    def choose_peers(self, facts: NodeFacts, members: Mapping[NodeId, Member]) -> list[NodeId]:
+        """Return the live peers that should get these facts now."""
+        digest = hash_node_facts(facts)
+        boots = {node: member.boot for node, member in members.items() if member.state in LIVE and node != self._me}
+        self._receipts = {
+            peer: receipt
+            for peer, receipt in self._receipts.items()
+            if (receipt.boot, receipt.digest) == (boots.get(peer), digest)
+        }
+        return sorted(boots.keys() - self._receipts.keys()) + self._rotation.take_turn(self._receipts)

@@ -13,19 +13,23 @@ Past durations say nothing about the next URL, and a job that has started cannot
 `concurrency` also limits the short jobs that may wait. The rest stays in the steward's queue, for any node. A
 steward exceeds the credit for work that waits for something else: see `flows`.
 
+Reports. At each `HOLDING_INTERVAL` the node reports to the stewards of its jobs, to the peers whose credit has changed,
+and to a few others in turn. A steward that misses a report asks for it: see `Leasing.query_silent_executors`.
+
 Bundles. The members of a bundle share one lease. A member gets a lease of its own as soon as anything concerns it
 alone, so all rules above hold for it too. In the same way members share their final report, until it must be repeated.
 """
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import NamedTuple
 
 import msgspec
 
 from gossip.identity import NodeId
+from gossip.member import PeerRotation
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SetRate, StopJob
 from node.core.protocol.jobs import BundleReport, DoneReport, Job, JobBundle, JobKey, JobReport, Jobs, StoppedReport
@@ -56,8 +60,8 @@ RESEND_INTERVAL = 1.0
 MAX_RESENDS_PER_TICK = 500
 """Reports that one tick sends again: about 10 ms. Thousands are unconfirmed if a steward of bundles is late."""
 HOLDING_INTERVAL = 2.0
-MANY_PEERS = 8
-"""With so many peers, an idle node reports half as often. Its traffic grows with their number."""
+REPORTS_PER_TURN = 8
+"""Peers that get a report at each `HOLDING_INTERVAL` although it has no news. This bounds the idle traffic."""
 MAX_POSITIONS = 64
 """Reported positions that are remembered for a job. A new steward continues from one of the latest."""
 FAILURE_WINDOW_MINUTES = 60
@@ -158,6 +162,12 @@ class Executor:
         self._effects: list[Effect] = []
         self._jobs_to_start: list[Job] = []
         self._peers: frozenset[NodeId] = frozenset()
+        self._outdated_peers: frozenset[NodeId] = frozenset()
+        self._rotation = PeerRotation(me, REPORTS_PER_TURN)
+        self._reported_credit: dict[NodeId, Credit] = {}
+        """What each peer was told last."""
+        self._reported_failures: Mapping[int, tuple[float, float]] = {}
+        self._queried_by: set[NodeId] = set()
         self._next_holding = 0.0
         self._next_resend_at = 0.0
 
@@ -468,8 +478,15 @@ class Executor:
             if tenant in (None, lease.job.tenant) and not lease.stopping:
                 self._stop_job(key, lease, drain=True)
 
-    def update_members(self, live: frozenset[NodeId]) -> None:
+    def update_members(self, live: frozenset[NodeId], outdated: frozenset[NodeId] = frozenset()) -> None:
+        """Record the live nodes. `outdated`: those that never ask for a report, and so must get every one."""
         self._peers = live - {self.me}
+        self._outdated_peers = outdated - {self.me}
+        self._reported_credit = {peer: credit for peer, credit in self._reported_credit.items() if peer in live}
+
+    def handle_query(self, steward: NodeId) -> None:
+        """Include the steward in the next report."""
+        self._queried_by.add(steward)
 
     def tick(self, now: float) -> None:
         for effect in self.permits.tick(now):
@@ -480,8 +497,7 @@ class Executor:
             self._outbox.setdefault(owner, [])
         if now >= self._next_resend_at:
             self._resend_reports(now)
-        is_quiet = len(self._peers) >= MANY_PEERS and not self.active_count
-        if now >= self._next_holding + (HOLDING_INTERVAL if is_quiet else 0.0):
+        if now >= self._next_holding:
             self._next_holding = now + HOLDING_INTERVAL
             self._stop_orphaned_jobs()
             self._report_held_jobs(now)
@@ -508,11 +524,12 @@ class Executor:
                 self._stop_job(key, lease, drain=True)
 
     def _report_held_jobs(self, now: float) -> None:
-        """Tell each steward which of its jobs run here, and each peer how many more jobs this node would take.
+        """Tell each steward which of its jobs run here, and the peers how many more jobs this node would take.
 
         If a job's slot has a new steward that has not leased the job yet, both are told.
         """
-        keys: dict[NodeId, list[JobKey]] = {peer: [] for peer in sorted(self._peers)}
+        failing = self.failing_endpoints.announce(now)
+        keys: dict[NodeId, list[JobKey]] = {peer: [] for peer in sorted(self._choose_peers_to_inform())}
         leases: list[tuple[list[JobKey], _JobLease | _BundleLease]] = [
             ([key], lease) for key, lease in self._leases.items()
         ]
@@ -524,10 +541,20 @@ class Executor:
                 for steward in dict.fromkeys((lease.owner, self._steward_of(slot_keys[0].task) or lease.owner)):
                     keys.setdefault(steward, []).extend(slot_keys)
 
-        failing = self.failing_endpoints.announce(now)
         for owner, held_keys in keys.items():
             self._effects.append(Send(owner, messages.HeldJobs(held_keys, failing)))
             self._outbox.setdefault(owner, [])
+
+    def _choose_peers_to_inform(self) -> set[NodeId]:
+        """Return the peers that get this report even if they have no jobs here."""
+        peers = {*self._outdated_peers, *self._queried_by, *self._rotation.take_turn(self._peers)}
+        self._queried_by.clear()
+
+        if self.failing_endpoints != self._reported_failures:
+            self._reported_failures = dict(self.failing_endpoints)
+            return peers | self._peers
+        share = self.compute_credit_share()
+        return peers | {peer for peer in self._peers if self._reported_credit.get(peer) != share}
 
     def _queue_report(self, owner: NodeId, report: JobReport) -> None:
         self._outbox.setdefault(owner, []).append(report)
@@ -545,6 +572,7 @@ class Executor:
             share = self.compute_credit_share()
             for owner, reports in self._outbox.items():
                 self._effects.append(Send(owner, messages.Reports(list(map(pack_report, reports)), share)))
+                self._reported_credit[owner] = share
             self._credit_due.difference_update(self._outbox)
             self._outbox.clear()
         effects = self._effects

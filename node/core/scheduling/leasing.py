@@ -11,13 +11,21 @@ import msgspec
 from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import NO_NODE
 from gossip.identity import NodeId
+from gossip.member import PeerRotation
 from node.core.protocol import messages
 from node.core.protocol.jobs import NO_SINK_NODE, BatchMembership, Job, JobBundle, JobKey, Jobs, ShardResults
 from node.core.protocol.wire import pack_bundle, pack_job
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.avoidance import HostAvoidance
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
-from node.core.scheduling.executor import QUICK_PERIOD, SMALL_LEASE, Credit, Executor
+from node.core.scheduling.executor import (
+    HOLDING_INTERVAL,
+    QUICK_PERIOD,
+    REPORTS_PER_TURN,
+    SMALL_LEASE,
+    Credit,
+    Executor,
+)
 from node.core.scheduling.fault_hosts import find_remote_sink
 from node.core.scheduling.flows import Flows
 from node.core.scheduling.past import build_initial_past
@@ -57,6 +65,8 @@ STARVED_AFTER = 10.0
 """Seconds after which a tenant gets one job beyond this node's credit, if other tenants hold all of it."""
 LOST_AFTER = 5.0
 """Seconds after which a job is leased again if its executor does not have it."""
+QUERY_INTERVAL = 1.25 * HOLDING_INTERVAL
+"""Seconds between two searches for silent executors. An executor that has jobs of this steward reports more often."""
 CREDIT_TIMEOUT = 0.5
 """Seconds for which jobs are kept for a less busy node, until it answers its last lease with new credit."""
 MAX_REFILLED_FLOWS = 8
@@ -84,6 +94,11 @@ class Leasing:
 
         self._awaits_room = False
         """See `Executor.awaits_more_room`. It is decided once for each pass, so that a refill takes all free places."""
+
+        self._heard_from: set[NodeId] = set()
+        """The executors that have listed their jobs since the last search for silent ones."""
+        self._next_query_at = 0.0
+        self._query_rotation = PeerRotation(scheduler.me, REPORTS_PER_TURN)
 
         self._executor = executor
         self.avoidance = HostAvoidance(scheduler, executor.failing_endpoints)
@@ -729,6 +744,41 @@ class Leasing:
                 self.scheduler.unrecorded[task.id] = task
         if task.find_leasable_shard(self.scheduler.now) is not None:
             self.scheduler.backlog.push(task)
+
+    def query_silent_executors(self) -> None:
+        """Ask for a report where a lost message could hold up work. Call it at each tick.
+
+        In a large mesh, an executor without news reports to this steward only every few minutes. It cannot know that a
+        lease has not reached it, or that its last credit has not reached this steward.
+        """
+        scheduler = self.scheduler
+        if scheduler.now < self._next_query_at:
+            return
+        self._next_query_at = scheduler.now + QUERY_INTERVAL
+        silent = scheduler.ownership.get_live_nodes() - self._heard_from - {scheduler.me}
+        self._heard_from.clear()
+        if not silent:
+            return
+
+        nodes = (silent - self.credit.keys()) | (silent & self._collect_lease_holders())
+        if scheduler.backlog.has_waiting or scheduler.backlog.parked_count:
+            full = [node for node in silent - nodes if 0 in self.credit[node] and self._takes_jobs(node)]
+            nodes = nodes.union(self._query_rotation.take_turn(full))
+        scheduler.effects += [Send(node, messages.HeldJobsQuery()) for node in sorted(nodes)]
+
+    def _takes_jobs(self, node: NodeId) -> bool:
+        facts = self.node_facts.get(node)
+        return facts is not None and facts.collects and not facts.paused
+
+    def _collect_lease_holders(self) -> set[NodeId | None]:
+        runs = (task.run for task in self.scheduler.tasks.values() if task.run is not None)
+        groups = (group for groups in self.scheduler.bulk.values() for group in groups)
+        holders = {shard.node for run in runs for shard in run.list_leased_shards()}
+        return holders.union(lease.node for group in groups for lease in group.leased.values())
+
+    def handle_held_jobs(self, node: NodeId, keys: list[JobKey]) -> None:
+        self._heard_from.add(node)
+        self.reconcile_jobs(node, keys)
 
     def reconcile_jobs(self, node: NodeId, keys: list[JobKey]) -> None:
         """Compare the jobs that an executor still has with this steward's leases. Old leases that are missing were

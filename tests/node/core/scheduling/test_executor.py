@@ -22,7 +22,14 @@ from node.core.protocol.jobs import (
 )
 from node.core.protocol.wire import ReportState, WireReport, unpack_report
 from node.core.quorum.permit import RunPermits
-from node.core.scheduling.executor import HOLDING_INTERVAL, MAX_SHORT_JOBS, RESEND_INTERVAL, Credit, Executor
+from node.core.scheduling.executor import (
+    HOLDING_INTERVAL,
+    MAX_SHORT_JOBS,
+    REPORTS_PER_TURN,
+    RESEND_INTERVAL,
+    Credit,
+    Executor,
+)
 from sharding.ids import TaskId
 from state.facts import StreamPlan, Totals
 from state.replication.messages import Send
@@ -275,10 +282,19 @@ def test_each_of_many_peers_has_room_for_one_job_while_there_is_any() -> None:
     assert _collect_credits(bench, 2 * HOLDING_INTERVAL) == dict.fromkeys(peers | {OLD}, Credit(0, 1))
 
 
-def test_an_idle_node_with_many_peers_reports_half_as_often() -> None:
+def test_news_go_to_all_peers_and_repetitions_to_a_few_in_turn() -> None:
     bench = ExecutorHarness()
-    bench.executor.update_members(frozenset(NodeId(f"peer-{number}") for number in range(9)))
-    assert [len(_collect_credits(bench, turn * HOLDING_INTERVAL)) for turn in range(1, 5)] == [9, 0, 9, 0]
+    peers = frozenset(NodeId(f"peer-{number}") for number in range(3 * REPORTS_PER_TURN))
+    bench.executor.update_members(peers)
+    first, *later = (_collect_credits(bench, turn * HOLDING_INTERVAL).keys() for turn in range(1, 5))
+    assert first == peers
+    assert sorted(peer for turn in later for peer in turn) == sorted(peers)
+
+    bench.executor.set_paused(paused=True)
+    assert _collect_credits(bench, 5 * HOLDING_INTERVAL) == dict.fromkeys(peers, Credit(0, 0))
+    bench.executor.failing_endpoints._add_failure(1, 5 * HOLDING_INTERVAL)
+    assert _collect_credits(bench, 6 * HOLDING_INTERVAL).keys() == peers
+    assert len(_collect_credits(bench, 7 * HOLDING_INTERVAL)) == REPORTS_PER_TURN
 
 
 def _collect_credits(bench: ExecutorHarness, now: float) -> dict[NodeId, Credit]:

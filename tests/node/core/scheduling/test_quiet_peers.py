@@ -1,0 +1,103 @@
+"""In a large mesh, nodes repeat their reports seldom. A lost message must still hold up nothing for long."""
+
+import pytest
+from msgspec.structs import replace
+
+from gossip.identity import NodeId
+from gossip.member import Member, PeerRotation
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
+from node.core.protocol import messages
+from node.core.protocol.messages import NodeFacts
+from node.core.scheduling.eligibility import FACTS_REPEATED_PER_TURN, FactsRecipients, hash_node_facts
+from node.core.scheduling.executor import HOLDING_INTERVAL, Credit
+from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
+
+BYSTANDERS = 200
+"""So many that the turn of the steward does not come within a test."""
+
+
+def make_members(*, protocol: int = PROTOCOL) -> list[Member]:
+    """The steward `a`, the executor `b`, and many others. `protocol`: of the steward."""
+    bystanders = [make_member(f"c{number}", ready=False) for number in range(BYSTANDERS)]
+    members = [make_member("b", ready=False), *bystanders]
+    without_slots = [replace(member, meta=replace(member.meta, weight=0.0)) for member in members]
+    return [make_member("a", protocol=protocol), *without_slots]
+
+
+def start_pair(*, lose: type[messages.ReplicaMessage] | None = None) -> list[CoreHarness]:
+    """Start a steward that runs no jobs, and the only node that does."""
+    pair = [CoreHarness("a"), CoreHarness("b")]
+    for harness in pair:
+        harness.set_members(*make_members())
+        facts = harness.core.scheduler.node_facts
+        facts |= {node: make_node_facts(node, collects=node == "b") for node in facts}
+    advance_all(pair, 1.0, pace=0.5, lose=lose)
+    return pair
+
+
+def test_a_lost_lease_is_granted_again() -> None:
+    steward, executor = pair = start_pair()
+    steward.submit(make_spec())
+    advance_all(pair, 1.0, pace=0.5, lose=messages.LeaseJobs)
+    assert not executor.jobs
+    advance_all(pair, 12.0, pace=0.5)
+    assert executor.jobs
+
+
+def test_a_steward_asks_for_the_credit_that_it_has_never_got() -> None:
+    steward, _ = pair = start_pair(lose=messages.Reports)
+    assert "b" not in steward.core.steward.leasing.credit
+    advance_all(pair, 7.0, pace=0.5)
+    assert steward.core.steward.leasing.credit[NodeId("b")] == Credit(1, 1)
+
+
+def test_work_does_not_wait_long_for_a_node_whose_new_credit_was_lost() -> None:
+    steward, executor = pair = start_pair()
+    executor.core.executor.set_paused(paused=True)
+    advance_all(pair, 3.0, pace=0.5)
+    executor.core.executor.set_paused(paused=False)
+    advance_all(pair, 3.0, pace=0.5, lose=messages.Reports)
+    assert steward.core.steward.leasing.credit[NodeId("b")] == Credit(0, 0)
+    steward.submit(make_spec())
+    advance_all(pair, 7.0, pace=0.5)
+    assert executor.jobs
+
+
+@pytest.mark.parametrize(("protocol", "reports"), [(OLDEST_PROTOCOL, 3), (PROTOCOL, 1)])
+def test_a_steward_that_cannot_ask_gets_every_report(protocol: int, reports: int) -> None:
+    executor = CoreHarness("b")
+    executor.set_members(*make_members(protocol=protocol))
+    executor.advance(3 * HOLDING_INTERVAL, pace=HOLDING_INTERVAL)
+    assert sum(to == "a" and isinstance(message, messages.HeldJobs) for to, message in executor.outbox) == reports
+
+
+def test_facts_are_repeated_until_the_peer_confirms_them() -> None:
+    sender, receiver = CoreHarness("b"), CoreHarness("a")
+    members = make_members()
+    receiver.set_members(*members)
+    sender.set_members(*members)
+    sender.core._facts_recipients._rotation = PeerRotation(sender.name, 0)
+
+    def send_facts(facts: NodeFacts, lose: type[messages.ReplicaMessage] | None = None) -> bool:
+        is_sent = receiver.name in sender.core.update_own_facts(facts)
+        receiver.outbox = []
+        sender.outbox = [(receiver.name, facts)] if is_sent else []
+        deliver_messages(sender, receiver, lose=lose)
+        return is_sent
+
+    first, changed = make_node_facts("b"), make_node_facts("b", paused=True)
+    assert [send_facts(first), send_facts(first)] == [True, False]
+    assert [send_facts(changed, lose=NodeFacts), send_facts(changed), send_facts(changed)] == [True, True, False]
+    assert receiver.core.scheduler.node_facts[sender.name] == changed
+
+    sender.set_members(make_member("a", boot=2), *members[1:])
+    assert send_facts(changed), "the peer has restarted"
+
+
+def test_confirmed_facts_go_to_a_few_peers_in_turn() -> None:
+    members = {member.id: member for member in make_members()[: 1 + 3 * FACTS_REPEATED_PER_TURN]}
+    me, *peers = members
+    facts, recipients = make_node_facts(me), FactsRecipients(me)
+    for peer in peers:
+        recipients.record_receipt(peer, messages.FactsReceived(1, hash_node_facts(facts)))
+    assert sorted(peer for _ in range(3) for peer in recipients.choose_peers(facts, members)) == sorted(peers)
