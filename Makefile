@@ -156,7 +156,7 @@ sim-day: $(VENV)/ready
 	$(BIN)/python -m tests.sim.day $(or $(HOURS),24)
 
 sim-limits: $(VENV)/ready
-	$(BIN)/python -m tests.sim.limits
+	$(BIN)/python -m tests.sim.limits $(LIMITS)
 	$(BIN)/python -m tests.sim.idle
 
 sim-mutants: $(VENV)/ready

@@ -2,14 +2,21 @@
 
 Times are CPU time, without sockets, encryption and disks.
 
-All nodes of the gossip are real. Of the cores only one is: its peers are members that agree with it at once.
+A mesh of real cores would be too expensive, so only one core is real. It has tasks with earlier runs. Its peers store
+what it sends, agree with it at once, and send it the same routine messages that it sends them. Two parts are also run
+with all nodes real: gossip, and the change of voters.
 """
 
+import argparse
 import contextlib
+import itertools
 import random
+import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import psutil
@@ -19,27 +26,45 @@ from msgspec.structs import replace
 from gossip.config import SwimConfig
 from gossip.identity import Boot, NodeId
 from gossip.member import Member, MemberState, Meta
+from gossip.versions import PROTOCOL
 from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
-from node.core.protocol.effects import SavePromises
+from node.core.protocol.effects import RunJobs, SavePromises
+from node.core.protocol.jobs import DoneReport, Job
+from node.core.scheduling.eligibility import hash_node_facts
 from node.core.user_facts import SubmitOrigin, build_submit_facts, split_submit
-from sharding.slots import DEFAULT_REGION, SLOTS
+from node.services.cluster.overview import HISTORY_STEP
+from sharding.slots import DEFAULT_REGION, SLOTS, digest_to_slot, hash_task_name
+from state.envelope import decode_envelope
 from state.replication.messages import Append, Send
 from tests.sim import membership_figures
 from tests.sim.network import Link
 from tests.sim.node import TICK, WALL
 from tests.sim.run import get_forkserver, tune_process
+from tests.sim.voters import VoterMesh
 
 NODES = (10, 100, 300, 1000)
 TASKS = 30_000
 """Of one node among 1,000, with three copies of 10,000,000 tasks."""
 SLOTS_PER_NODE = 3 * SLOTS // 1000
 IDLE, BULK = 10, 500
+HOURLY_TASKS, EARLIER_RUNS = 50, 20
+"""Of the real core in a mesh."""
+MAX_REAL_VOTERS = 300
+"""The largest mesh in which all voters are run. The time for that grows with the square of the nodes."""
+GOSSIP_SECONDS = 2.0
+"""The time in which the news of a join reaches all of these voters."""
+PLUGINS = {"source:http": "1", "sink:discard": "1"} | {f"source:plugin-{number}": "3.2.0" for number in range(80)}
+"""About as many as a real node offers."""
+
+MAX_CHANGE_KB, MAX_IDLE_MESSAGES, MAX_CPU_SHARE = 200, 60, 0.1
+MAX_JUDGED_NODES = 300
+"""The bytes of a larger mesh are shown, but fail no run."""
 Column = dict[str, float]
 
 
 class Bench:
-    """One core that executes nothing. `log`: what it has written. `sent`, `bytes`: its messages."""
+    """One core. `log`: what it has written. `sent`, `bytes`: its messages. `jobs`: those that it has started."""
 
     def __init__(self, nodes: int, slots: int = SLOTS, log: Sequence[bytes] = ()) -> None:
         rng, boot = random.Random(len(log)), Boot(1 + bool(log))
@@ -49,6 +74,8 @@ class Bench:
             rng=rng, client_id=partial(rng.getrandbits, 52), sharded=lambda _: False,
         )  # fmt: skip
         self.now, self.sent, self.bytes, self.log = 0.0, 0, 0, list[bytes]()
+        self.jobs: list[Job] = []
+        self._next_facts_at = 0.0
         for data in log:
             self.core.load_envelope(data)
         self.core.executor.set_paused(paused=True)
@@ -63,6 +90,7 @@ class Bench:
         """Apply the changes, then find the stewards of all slots, as the next task list would."""
         self.members = self.members | {member.id: member for member in changed}
         self.core.update_members(self.members, *self.time)
+        self._broadcast_facts()
         self.flush()
         self.core.list_region_stewards(self.core.config.region)
 
@@ -81,16 +109,41 @@ class Bench:
             name = f"task-{number}"
             self.submit_tasks([_make_spec(number, name=name, schedule="0 0 1 1 *")], name, name)
 
+    def build_history(self) -> None:
+        """Submit hourly tasks to the slots of this steward, and let each of them run several times."""
+        stewards = self.core.list_region_stewards(DEFAULT_REGION)
+        names = (f"task-{number}" for number in itertools.count())
+        own = (name for name in names if stewards[digest_to_slot(hash_task_name("default", name))] == self.core.me)
+        for number, name in enumerate(itertools.islice(own, HOURLY_TASKS)):
+            self.submit_tasks([_make_spec(number, name=name, schedule="0 * * * *")], name, name)
+        self.core.executor.set_paused(paused=False)
+        self.run(1.0)
+
+        ended = 0
+        for _ in range(EARLIER_RUNS):
+            self.now += 3600 - self.time[1] / 1000 % 3600
+            for _ in range(HOURLY_TASKS):
+                self.run(TICK)
+                reports = [DoneReport(**job.report_header, seconds=0.001) for job in self.jobs]
+                self.jobs.clear()
+                self.core.handle_runner_reports(reports, *self.time)
+                ended += len(reports)
+        assert ended == HOURLY_TASKS * EARLIER_RUNS, ended
+
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / TICK)):
             self.now += TICK
             self.core.tick(*self.time)
+            if self.now >= self._next_facts_at:
+                self._next_facts_at = self.now + HISTORY_STEP
+                self._broadcast_facts()
             self.flush()
 
     def wait_for_voters(self) -> None:
         """Until all members have confirmed who votes on leases."""
         maps = self.core.leases.electorates
-        while maps.needs_confirmation or maps.members != self.members.keys():
+        voters = {member.id for member in self.members.values() if member.meta.weight}
+        while maps.needs_confirmation or maps.newest_members != voters:
             self.run(TICK)
 
     def flush(self) -> None:
@@ -101,23 +154,46 @@ class Bench:
                     self.core.on_log_appended(effect.serial, *self.time)
                 elif isinstance(effect, SavePromises):
                     self.core.on_promises_saved(effect.serial, *self.time)
+                elif isinstance(effect, RunJobs):
+                    self.jobs += effect.jobs
                 elif isinstance(effect, Send):
-                    self._echo_message(effect.to, messages.encode_message(effect.message))
+                    self._send_message(effect.to, effect.message)
 
-    def _echo_message(self, peer: NodeId, data: bytes) -> None:
-        """The peer sends the same digest, or the same question about voters together with its answer."""
+    def _broadcast_facts(self) -> None:
+        facts = messages.NodeFacts(self.core.me, {}, PLUGINS, [], {}, http="", version="1", region=DEFAULT_REGION)
+        for peer in self.core.update_own_facts(facts):
+            self._send_message(peer, facts)
+
+    def _send_message(self, peer: NodeId, message: messages.ReplicaMessage) -> None:
+        data = messages.encode_message(message)
         self.sent, self.bytes = self.sent + 1, self.bytes + len(data)
-        match message := messages.decode_message(data):
-            case messages.Digest():
-                self.core.handle_message(peer, message, *self.time)
-            case messages.ElectorateSync(asks=True):
-                self.core.handle_message(peer, message, *self.time)
-                self.core.handle_message(peer, replace(message, asks=False, settled=True), *self.time)
+        if self.members[peer].state is not MemberState.DEAD:
+            for reply in _make_replies(messages.decode_message(data), self.members[peer].boot):
+                self.core.handle_message(peer, reply, *self.time)
+
+
+def _make_replies(message: messages.ReplicaMessage, boot: Boot) -> list[messages.ReplicaMessage]:
+    """Return what a peer sends in return: its answer, and the same message if all nodes send it. It takes no jobs."""
+    match message:
+        case messages.Digest():
+            return [message]
+        case messages.ElectorateDigest(asks=True):
+            return [message, replace(message, asks=False, settled=True)]
+        case messages.NodeFacts():
+            return [message, messages.FactsReceived(boot, hash_node_facts(message))]
+        case messages.HeldJobs() | messages.HeldJobsQuery():
+            return [messages.HeldJobs([]), messages.Reports([], (0, 0))]
+        case messages.Envelopes(items):
+            stored = map(decode_envelope, items)
+            return [messages.StoredAck([(item.slot, str(item.author), item.seq) for item in stored])]
+        case messages.CopyQuery(number, slots):
+            return [messages.CopyReply(number, list(slots))]
+    return []
 
 
 def _make_member(number: int) -> Member:
     name = NodeId(f"{number:016x}")
-    return Member(name, Boot(1), 0, MemberState.ALIVE, f"{name}:1", Meta(name=name, ready=True), 0.0)
+    return Member(name, Boot(1), 0, MemberState.ALIVE, f"{name}:1", Meta(name=name, ready=True, protocol=PROTOCOL), 0.0)
 
 
 @contextlib.contextmanager
@@ -138,19 +214,52 @@ def measure_mesh_size(nodes: int) -> Column:
     stewards = bench.core.list_region_stewards(bench.core.config.region)
     column["slots of the busiest steward, times the mean"] = max(map(stewards.count, bench.members)) * nodes / SLOTS
     bench.wait_for_voters()
-    bench.sent = 0
-    with _record_cpu_time(column, "idle core, ms a second", IDLE):
-        bench.run(IDLE)
-    column["idle core, messages a second"] = bench.sent / IDLE
+    bench.build_history()
+    _measure_idle(bench, column, "idle core")
+
+    _measure_change(bench, column, "a node joins", _make_member(nodes))
+    drained = _make_member(1)
+    _measure_change(bench, column, "a node is drained", replace(drained, meta=replace(drained.meta, weight=0.0)))
+
     with _record_cpu_time(column, "a node is suspected, ms"):
-        bench.update_members(replace(_make_member(1), state=MemberState.SUSPECT))
-    with _record_cpu_time(column, "a node joins: placement, ms"):
-        bench.update_members(_make_member(nodes))
-    bench.bytes = 0
-    with _record_cpu_time(column, "a node joins: voters, ms"):
-        bench.wait_for_voters()
-    column["a node joins: sent, kB"] = bench.bytes / 1000
+        bench.update_members(replace(_make_member(2), state=MemberState.SUSPECT))
+    dead = replace(_make_member(2), state=MemberState.DEAD, since=bench.now)
+    bench.update_members(dead, _make_member(nodes + 1))
+    _measure_idle(bench, column, "idle with a dead host and its replacement")
+    forgotten = replace(dead, state=MemberState.LEFT, meta=replace(dead.meta, weight=0.0))
+    _measure_change(bench, column, "the dead host is forgotten", forgotten)
+
+    if nodes <= MAX_REAL_VOTERS:
+        column["a join, all voters real: sent by the busiest, kB"] = _measure_real_voters(nodes)
     return column | _measure_gossip(nodes)
+
+
+def _measure_idle(bench: Bench, column: Column, title: str) -> None:
+    bench.run(2 * IDLE)
+    bench.sent = 0
+    with _record_cpu_time(column, f"{title}, ms a second", IDLE):
+        bench.run(IDLE)
+    column[f"{title}, messages a second"] = bench.sent / IDLE
+
+
+def _measure_change(bench: Bench, column: Column, title: str, member: Member) -> None:
+    """Measure all that the node does until the voters have changed, including its routine work in those seconds."""
+    bench.bytes = 0
+    with _record_cpu_time(column, f"{title}: placement, ms"):
+        bench.update_members(member)
+    with _record_cpu_time(column, f"{title}: voters, ms"):
+        bench.wait_for_voters()
+    column[f"{title}: sent, kB"] = bench.bytes / 1000
+
+
+def _measure_real_voters(nodes: int) -> float:
+    """Unlike the peers of a `Bench`, these learn of the join at different times, so queries must be repeated."""
+    names = [_make_member(number).id for number in range(nodes + 1)]
+    mesh = VoterMesh(names[:-1])
+    mesh.add_node(names[-1])
+    mesh.spread_members(GOSSIP_SECONDS)
+    mesh.run_until_voters_are(names, seconds=30.0)
+    return max(mesh.bytes.values()) / 1000
 
 
 def _measure_gossip(nodes: int) -> Column:
@@ -200,19 +309,64 @@ def _make_spec(number: int, **more: Any) -> bytes:
     return json.encode({"source": source, "sink": [{"plugin": "discard"}], **more})
 
 
-def _print_table(cases: Mapping[str, Callable[[], Column]]) -> None:
+def _print_table(cases: Mapping[str, Callable[[], Column]]) -> list[Column]:
     with get_forkserver().Pool(1, initializer=tune_process, maxtasksperchild=1) as pool:
         columns = [pool.apply(case) for case in cases.values()]
     print(f"\n| one node | {' | '.join(cases)} |\n|---|{'---|' * len(cases)}")
     for row in columns[0]:
-        cells = (f"{column[row]:,.{int(column[row] < 10)}f}" for column in columns)
+        cells = (f"{column[row]:,.{int(column[row] < 10)}f}" if row in column else "not run" for column in columns)
         print(f"| {row} | {' | '.join(cells)} |", flush=True)
+    return columns
+
+
+def list_missed_limits(nodes: int, column: Column) -> list[str]:
+    limits = {row: MAX_IDLE_MESSAGES for row in column if row.endswith("messages a second")}
+    if nodes <= MAX_JUDGED_NODES:
+        limits |= {row: MAX_CHANGE_KB for row in column if row.endswith("kB")}
+    return [f"{nodes} nodes: {row} is over {limit}" for row, limit in limits.items() if column[row] > limit]
+
+
+def _compare_join(nodes: int, column: Column, tree: Path) -> float:
+    """Print the CPU time for a join here and in another checkout, by that one's benchmark. Returns their ratio."""
+    script = (
+        "import json; from tests.sim import limits; limits.tune_process(); "
+        f"print(json.dumps(limits.measure_mesh_size({nodes})))"
+    )
+    other = json.decode(subprocess.check_output([sys.executable, "-c", script], cwd=tree), type=Column)
+    here, there = (each["a node joins: placement, ms"] + each["a node joins: voters, ms"] for each in (column, other))
+    print(f"a join among {nodes} nodes: {here:,.0f} ms, against {there:,.0f} ms in {tree}")
+    return here / there
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.sim.limits", description=__doc__)
+    parser.add_argument("--nodes", type=int, nargs="*", default=NODES, help="sizes of the meshes, from 5 up")
+    parser.add_argument("--tasks", type=int, default=TASKS, help="of one node, a multiple of 5,000; 0 skips that table")
+    parser.add_argument("--against", type=Path, help=f"a checkout of 3.2.0, to compare at {MAX_JUDGED_NODES} nodes")
+    flags = parser.parse_args()
+    if flags.against and MAX_JUDGED_NODES not in flags.nodes:
+        parser.error(f"--against needs {MAX_JUDGED_NODES} among --nodes")
+
+    missed = []
+    if flags.nodes:
+        cases = {f"{nodes:,} nodes": partial(measure_mesh_size, nodes) for nodes in flags.nodes}
+        for nodes, column in zip(flags.nodes, _print_table(cases), strict=True):
+            missed += list_missed_limits(nodes, column)
+            is_compared = flags.against and nodes == MAX_JUDGED_NODES
+            if is_compared and _compare_join(nodes, column, flags.against) > MAX_CPU_SHARE:
+                missed.append(f"a join takes over {MAX_CPU_SHARE:.0%} of the CPU time in {flags.against}")
+
+    if flags.tasks:
+        sizes = {False: (flags.tasks, 10 * flags.tasks), True: (flags.tasks // 10, flags.tasks)}
+        _print_table({
+            f"{count:,} {'scheduled' if named else 'in bulk'}": partial(measure_task_count, count, named=named)
+            for named, counts in sizes.items() for count in counts
+        })  # fmt: skip
+
+    for line in missed:
+        print(line, file=sys.stderr)
+    return 1 if missed else 0
 
 
 if __name__ == "__main__":
-    _print_table({f"{nodes:,} nodes": partial(measure_mesh_size, nodes) for nodes in NODES})
-    sizes = {False: (TASKS, 10 * TASKS), True: (TASKS // 10, TASKS)}
-    _print_table({
-        f"{count:,} {'scheduled' if named else 'in bulk'}": partial(measure_task_count, count, named=named)
-        for named, counts in sizes.items() for count in counts
-    })  # fmt: skip
+    sys.exit(main())

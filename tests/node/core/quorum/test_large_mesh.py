@@ -1,85 +1,17 @@
 """A change of voters among many nodes, all of them real: it completes, and no node sends the lists to all others."""
 
-import random
-from collections import Counter, deque
-
 import pytest
 from msgspec.structs import replace
 
-from gossip.identity import Boot, NodeId
-from gossip.member import Member, MemberState, Meta
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
+from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.effects import SavePromises
-from node.core.protocol.leases import ElectorateState, Promise
-from node.core.quorum.quorum import LeaseConfig, QuorumLeases
+from node.core.protocol.leases import Promise
 from state.replication.messages import Send
+from tests.sim.voters import VoterMesh, make_member
 
 SIZE = 40
-STEP = 0.25
 NAMES = [NodeId(f"{number:016x}") for number in range(SIZE + 1)]
 *FOUNDERS, NEWCOMER = NAMES
-
-
-def make_member(name: NodeId, *, weight: float = 1.0, stopping: bool = False) -> Member:
-    return Member(name, Boot(1), 0, MemberState.ALIVE, name, Meta(name=name, weight=weight, stopping=stopping), 0.0)
-
-
-class VoterMesh:
-    """The voters of a settled mesh, from which a node has gone before. `lists`: messages with lists, by sender."""
-
-    def __init__(self, names: list[NodeId], *, outdated: frozenset[NodeId] = frozenset(), loss: float = 0.0) -> None:
-        self.rng, self.now, self.outdated, self.loss = random.Random(1), 0.0, outdated, loss
-        self.members = {name: make_member(name) for name in names}
-        self.lists = Counter[NodeId]()
-        self.news_at: dict[NodeId, float] = {}
-        self.nodes: dict[NodeId, QuorumLeases] = {}
-        for name in names:
-            self.add_node(name, ElectorateState([[(node, 1.0, "") for node in names]], True, forgotten=["gone"]))
-
-    def add_node(self, name: NodeId, state: ElectorateState | None = None) -> None:
-        self.members[name] = make_member(name)
-        self.nodes[name] = node = QuorumLeases(
-            name, Boot(1), LeaseConfig(stable_after=3.0), replicas=3, slots=4, rng=self.rng,
-            get_peer_protocol=lambda peer: OLDEST_PROTOCOL if self.outdated & {name, peer} else PROTOCOL,
-        )  # fmt: skip
-        if state is not None:
-            node.electorates.load_state(state)
-        node.update_members(self.members, self.now)
-
-    def spread_members(self, seconds: float) -> None:
-        """Let each node learn of the current members at its own time."""
-        self.news_at = {name: self.now + self.rng.uniform(0, seconds) for name in self.nodes}
-
-    def run_until_voters_are(self, voters: list[NodeId], seconds: float) -> None:
-        deadline = self.now + seconds
-        while not all(self._has_voters(node, voters) for node in self.nodes.values()):
-            assert self.now < deadline
-            self.now += STEP
-            for name, node in self.nodes.items():
-                if self.now >= self.news_at.get(name, deadline + 1):
-                    del self.news_at[name]
-                    node.update_members(self.members, self.now)
-                node.tick(self.now)
-            self._deliver_messages()
-
-    def _has_voters(self, node: QuorumLeases, voters: list[NodeId]) -> bool:
-        return not node.electorates.needs_confirmation and node.electorates.members == set(voters)
-
-    def _deliver_messages(self) -> None:
-        busy = deque(self.nodes.values())
-        while busy:
-            node = busy.popleft()
-            for effect in node.flush():
-                if isinstance(effect, SavePromises):
-                    node.on_promises_saved(effect.serial)
-                    busy.append(node)
-                elif isinstance(effect, Send) and effect.to in self.nodes and self.rng.random() >= self.loss:
-                    has_lists = isinstance(effect.message, messages.ElectorateSync)
-                    assert has_lists or not self.outdated & {node.me, effect.to}
-                    self.lists[node.me] += has_lists
-                    self.nodes[effect.to].handle_message(node.me, effect.message, self.now)
-                    busy.append(self.nodes[effect.to])
 
 
 @pytest.mark.parametrize("change", ["join", "drain", "stop"])
