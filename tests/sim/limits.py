@@ -210,7 +210,7 @@ def _read_rss() -> int:
 def measure_mesh_size(nodes: int) -> Column:
     column, before = Column(), _read_rss()
     bench = Bench(nodes)
-    column["memory of the placement, MB"] = (_read_rss() - before) / 1e6
+    column["memory of the placement and of the peers' facts, MB"] = (_read_rss() - before) / 1e6
     stewards = bench.core.list_region_stewards(bench.core.config.region)
     column["slots of the busiest steward, times the mean"] = max(map(stewards.count, bench.members)) * nodes / SLOTS
     bench.wait_for_voters()
