@@ -74,6 +74,16 @@ class PeerView(NamedTuple):
     statuses: VoterStatuses
 
 
+class _RecentHashes(dict[bytes, T]):
+    """What the latest `MAX_KNOWN_HASHES` hashes stand for."""
+
+    def remember(self, key: bytes, value: T) -> None:
+        self.pop(key, None)
+        self[key] = value
+        if len(self) > MAX_KNOWN_HASHES:
+            del self[next(iter(self))]
+
+
 class Electorates:
     """The electorates in force at this node. `active`: oldest first. `settled`: this node may vote."""
 
@@ -106,8 +116,8 @@ class Electorates:
         self._staying: list[Candidate] = []
         self._stable_since = 0.0
 
-        self._known_electorates: dict[bytes, Electorate] = {}
-        self._known_statuses: dict[bytes, tuple[list[str], VoterStatuses]] = {}
+        self._known_electorates = _RecentHashes[Electorate]()
+        self._known_statuses = _RecentHashes[tuple[list[str], VoterStatuses]]()
         """Status hash -> the forgotten nodes, and those of the statuses that this node may not have merged yet."""
         self._last_hashed: tuple[set[NodeId], VoterStatuses | None, bytes] = (set(), None, b"")
         """The forgotten nodes and the statuses of this node when they were last hashed, and their hash."""
@@ -170,7 +180,7 @@ class Electorates:
         """Return the electorate of these candidates. From now on it is known by its hash."""
         electorate = Electorate(candidates, replicas=self._replicas, slots=self._slots)
         electorate = self._known_electorates.get(electorate.version, electorate)
-        _remember_hash(self._known_electorates, electorate.version, electorate)
+        self._known_electorates.remember(electorate.version, electorate)
         return electorate
 
     def load_state(self, saved: ElectorateState) -> None:
@@ -200,12 +210,12 @@ class Electorates:
             status_hash = hash_statuses(self.forgotten, self.resignations.statuses)
             self._last_hashed = (set(self.forgotten), self.resignations.statuses, status_hash)
         if status_hash not in self._known_statuses:
-            _remember_hash(self._known_statuses, status_hash, (sorted(self.forgotten), {}))
+            self._known_statuses.remember(status_hash, (sorted(self.forgotten), {}))
         return status_hash
 
     def read_lists(self, maps: list[ElectorateList], forgotten: list[str], statuses: VoterStatuses) -> PeerView:
         """Return the view that a peer has sent in full, and remember its hashes. The caller must merge it."""
-        _remember_hash(self._known_statuses, hash_statuses(forgotten, statuses), (forgotten, {}))
+        self._known_statuses.remember(hash_statuses(forgotten, statuses), (forgotten, {}))
         return PeerView(list(map(self.build_electorate, maps)), forgotten, statuses)
 
     def find_view(self, versions: list[bytes], status_hash: bytes) -> PeerView | None:
@@ -224,7 +234,7 @@ class Electorates:
         leaving = self.resignations.resigning - self.newest_members
         if resigned := {str(node): (statuses[node][0], VoterStatus.RESIGNED) for node in leaving}:
             status_hash = hash_statuses(self.forgotten, statuses | resigned)
-            _remember_hash(self._known_statuses, status_hash, (sorted(self.forgotten), resigned))
+            self._known_statuses.remember(status_hash, (sorted(self.forgotten), resigned))
 
     # ---- a new electorate
 
@@ -386,14 +396,6 @@ class Electorates:
 def hash_statuses(forgotten: Iterable[str], statuses: VoterStatuses) -> bytes:
     """Return the *status hash*, which stands for the forgotten nodes and the statuses in a message."""
     return hashlib.blake2b(msgspec.msgpack.encode((sorted(forgotten), statuses)), digest_size=8).digest()
-
-
-def _remember_hash(known: dict[bytes, T], key: bytes, value: T) -> None:
-    """Store the value as the newest entry, and drop the oldest if there are too many."""
-    known.pop(key, None)
-    known[key] = value
-    if len(known) > MAX_KNOWN_HASHES:
-        del known[next(iter(known))]
 
 
 def _format_zone(candidate: Candidate) -> str:
