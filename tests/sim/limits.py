@@ -117,6 +117,7 @@ class Bench:
         for number, name in enumerate(itertools.islice(own, HOURLY_TASKS)):
             self.submit_tasks([_make_spec(number, name=name, schedule="0 * * * *")], name, name)
         self.core.executor.set_paused(paused=False)
+        self._broadcast_facts()
         self.run(1.0)
 
         ended = 0
@@ -160,7 +161,8 @@ class Bench:
                     self._send_message(effect.to, effect.message)
 
     def _broadcast_facts(self) -> None:
-        facts = messages.NodeFacts(self.core.me, {}, PLUGINS, [], {}, http="", version="1", region=DEFAULT_REGION)
+        paused = self.core.executor.paused
+        facts = messages.NodeFacts(self.core.me, {}, PLUGINS, [], {}, "", "1", paused=paused, region=DEFAULT_REGION)
         for peer in self.core.update_own_facts(facts):
             self._send_message(peer, facts)
 
