@@ -270,7 +270,6 @@ class Core:
         self.replicator.update_members(self.ownership.placement, live, now, far, outdated)
         self.scheduler.catch_up.update_members(live, now)
         self.copies.update_placement(self.ownership.placement, live)
-        outdated = frozenset(node for node in live if self.get_peer_protocol(node) < messages.HeldJobsQuery.since)
         self.executor.update_members(live, outdated)
         self.steward.on_members_changed(sorted(lost_nodes))
 

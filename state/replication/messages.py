@@ -8,7 +8,7 @@ from gossip.identity import NodeId
 from gossip.versions import OLDEST_PROTOCOL
 
 ASKING_PROTOCOL = 7
-"""The protocol that introduced `Digest.asks`."""
+"""From this protocol on, nodes ask for the digests and reports that they miss. Older ones expect them regularly."""
 
 
 class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -15,6 +15,7 @@ from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRe
 from node.core.protocol.wire import WireBundle, WireJob, WireReport
 from sharding.slots import REGION_PATTERN
 from state.replication.messages import (
+    ASKING_PROTOCOL,
     ArchivedRows,
     CopyQuery,
     CopyReply,
@@ -159,7 +160,7 @@ class HeldJobs(ReplicaMessage, frozen=True, array_like=True, tag="Holding"):
 class HeldJobsQuery(ReplicaMessage, frozen=True, array_like=True):
     """Steward -> executor from which it has not heard as expected. Answer: HeldJobs, and Reports with the credit."""
 
-    since: ClassVar[int] = 7
+    since: ClassVar[int] = ASKING_PROTOCOL
 
 
 class Acknowledged(ReplicaMessage, frozen=True, array_like=True, tag="Noted"):
