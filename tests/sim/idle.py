@@ -15,7 +15,7 @@ from node.core.protocol.messages import encode_message
 from node.core.user_facts import split_submit
 from sharding.slots import DEFAULT_REGION, SLOTS
 from state.replication.antientropy import STRAY_ACTIVE_TIME, STRAY_INTERVAL
-from state.replication.messages import CopyQuery, CopyReply, Effect, Send
+from state.replication.messages import Effect, Send
 from tests.sim.limits import Bench
 from tests.sim.patching import replace_method
 
@@ -44,21 +44,6 @@ def use_slots(bench: Bench) -> None:
             bench.flush()
         if not unused:
             return
-
-
-def confirm_copies(bench: Bench) -> None:
-    """Let the peers answer from now on that they have every slot about which the node asks."""
-    copies = bench.core.copies
-    flush = copies.flush
-
-    def flush_and_answer() -> list[Effect]:
-        effects = flush()
-        for effect in effects:
-            if isinstance(effect, Send) and isinstance(effect.message, CopyQuery):
-                copies.handle_reply(effect.to, CopyReply(effect.message.number, list(effect.message.slots)))
-        return effects
-
-    replace_method(copies, "flush", flush_and_answer)
 
 
 def record_message_sizes(bench: Bench) -> list[int]:
@@ -95,7 +80,6 @@ def measure_case(nodes: int, *, is_founder: bool) -> bool:
 
     if is_founder:
         bench = Bench(1)
-    confirm_copies(bench)
     use_slots(bench)
     bench.update_members(*members)
     used_cpu = measure_idle_cpu(bench)
