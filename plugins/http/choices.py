@@ -210,7 +210,7 @@ class Choices:
             remedy = "ask for its pageInfo"
         else:
             place = "body" if isinstance(self._stated.body, dict) else "params"
-            remedy = f"set {place}.NAME to {_PAGING_VALUES}"
+            remedy = f'set {place}.NAME to {_PAGING_VALUES}, or to "{{cursor}}" with the path of a token in next'
         self._caveat = (
             f"pages: found only one, but its {content.count:,} rows may be a limit of the API "
             f'(if it has more, {remedy}, otherwise set next = "")'

@@ -169,8 +169,9 @@ def _list_for_token(token: Hint, response: HttpResponse, *, max_names: int | Non
         yield from _list_for_object(token.value, path, request)
     else:
         suggested = _suggest_parameters(path, request)
+        places = dict.fromkeys([*_list_places(request), *_list_mirrored_places(path, request)])
         for name in list(dict.fromkeys([*suggested, *_TOKEN_PARAMETERS]))[:max_names]:
-            for place in _list_places(request):
+            for place in places:
                 sent = str(_get_sent_fields(request, place).get(name))
                 first_token = sent if sent in _FIRST_TOKENS else ""
                 yield Convention("token", name, path, is_named=name in suggested, place=place, first_token=first_token)
@@ -223,6 +224,14 @@ def _list_places(request: HttpRequest) -> list[tuple[str, ...]]:
         if isinstance(value, dict) and PAGING_OBJECT.fullmatch(normalize_name(key))
     ]
     return [*nested[:1], BODY, QUERY]
+
+
+def _list_mirrored_places(path: str, request: HttpRequest) -> list[tuple[str, ...]]:
+    """List the object of a body that is named like the one around the token, as `page` for `meta.page.after`."""
+    holder = path.rpartition(".")[0].rpartition(".")[2]
+    if holder not in ("page", "paging", "pagination") or BODY not in _list_places(request):
+        return []
+    return [] if holder in _get_sent_fields(request, BODY) else [(*BODY, holder)]
 
 
 def _suggest_parameters(path: str, request: HttpRequest) -> list[str]:

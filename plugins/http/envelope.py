@@ -78,6 +78,8 @@ BUSINESS_FIELD = re.compile(r"number|currency(code)?|subtotal|tax|customer|(orde
 """Fields which show that their object is a thing such as an order, whose `total` is a price."""
 _POSSIBLE_TOKEN = re.compile(r".*offset|token|end")
 """Names that mostly mean something else, but may be the token if more rows are promised and nothing else leads on."""
+_OPAQUE_OFFSET = re.compile(r"(?!([A-Z]{3,5}([-+][\d:]+)?|[-+\d.:]+([a-z]{0,3}|T[-+\d.:]+Z?))$)\S{4,}")
+"""Any word but a time zone such as `UTC+2`, a quantity such as `30min`, or a time."""
 _ID_FIELD = re.compile(r"id|uuid|guid")
 _AMOUNT_FIELD = re.compile(r".*(amount|price|total|cost|sum|quantity|qty)")
 RESULT_LISTS = frozenset({"results", "data", "records", "rows", "hits", "nodes", "edges", "entry", "entries", "value"})
@@ -378,7 +380,7 @@ def _means_something_else(hint: Hint, name: str, place: _Place, count: int) -> b
     if name == "count" and place.distance and not place.is_paging:  # such as `likes.count`
         return True
     if name == "offset":  # only an opaque offset names the next page; a number or a time zone describes this one
-        return not re.fullmatch(r"[A-Za-z]\S{7,}", str(hint.value))
+        return not (isinstance(hint.value, str) and _OPAQUE_OFFSET.fullmatch(hint.value))
     if name == "after":  # together with `before`, it marks the bounds of this page
         return bool(place.fields.get("before"))
     if hint.kind is Kind.PAGES:  # `pageCount` may also be the number of records in the page

@@ -151,7 +151,7 @@ class NestedEndpoints:
         response = None
         repeats = RepeatGuard()
         while state is not None:
-            address = omit_keys(state, "read", "number")  # the counts go on growing in a circle
+            address = omit_keys(state, "read", "number", "status")  # the counts go on growing in a circle
             if address == earlier:
                 raise Permanent(
                     "the pages form a circle: one of them leads to an earlier one; check the option next", code="paging"

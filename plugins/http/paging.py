@@ -9,6 +9,7 @@ checksum), because some servers repeat it past the last page. Cursors and URLs e
 when the next one is the same again. A partial result must not look complete, so it is an error if the pages end
 although the response says that there is more: with a flag, or with a total that the records so far cannot have reached.
 `plugins.http.envelope` finds these hints. One that is not certain gives a warning instead.
+An empty page may also be an error. `"status"` keeps what `plugins.http.page_status` needs to notice that.
 
 An ignored status ends the pages too, but its response says nothing about them. So the state keeps what the page before
 said: `"promised"` if it announced another page, and `"bare"` if its link looked more like a cursor than like a URL.
@@ -44,9 +45,10 @@ from yarl import URL
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.exact_json import to_text
-from plugins.http.envelope import Envelope, Hint, Kind, find_partial_list, is_url
+from plugins.http.envelope import Envelope, Hint, Kind, find_partial_list, is_link, is_url
 from plugins.http.fetch import HttpResponse
 from plugins.http.options import Endpoint
+from plugins.http.page_status import find_status_change, read_status
 from plugins.http.records import PageContent
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.template import PAGING_PLACEHOLDERS
@@ -185,8 +187,12 @@ class Paginator:
 
         if following is None:
             _check_truncation(page)
-        elif self._is_page_promised(page):
-            following["promised"] = True
+            self._check_status(page)
+        else:
+            if self._is_page_promised(page):
+                following["promised"] = True
+            if status := read_status(response.document):
+                following["status"] = status
         number = self.find_page_number(state)
         if following is not None and number is not None and self.kind != "page":
             following["number"] = number + 1
@@ -195,6 +201,24 @@ class Paginator:
             following["final"] = True
         _check_nested_lists(page, is_only_page=not state and following is None)
         return Advance(taken, following, page.warnings)
+
+    def _check_status(self, page: _Page) -> None:
+        """Check that the empty page at which the pages end is not an error in place of a page."""
+        state = page.state
+        if not state or page.content.entries or self.is_past_end(state, refused=True):
+            return
+        change = find_status_change(page.response.document, state.get("status", {}))
+        if change is None:
+            return
+
+        # An API may refuse a number past its last page, but not a page that it has named or announced.
+        is_expected = self.kind not in ("page", "offset") or bool(self.explain_expected_page(state, refused=True))
+        page.report_loss(
+            f"the pages ended at an empty page with {change.name} = {change.value}: {page.response.excerpt}; describe "
+            'that response with when in a rule of response_actions, with the action "retry" if the error is '
+            'temporary, or "ignore" if the API always ends its pages so',
+            certain=change.is_error and is_expected,
+        )
 
     def _is_final_page(self, page: _Page, following: PageState) -> bool:
         """Check whether the API says that a numbered page is the last one."""
@@ -522,7 +546,7 @@ class Paginator:
 
         path = self._next.path if self._next is not None else ""
         lacking = repr(path) if first else f"new {path!r}"
-        problem = f"it has no {lacking}; correct next" if path else "not where; set next, or place {page} or {offset}"
+        problem = f"it has no {lacking}; correct next" if path else _explain_unstated_paging(hint, page.response)
         if page.advice and not path:
             problem = f"the task reads one page; set {page.advice}"
         alternative = '. If the first page is enough, set next = ""' if first else ""
@@ -536,6 +560,15 @@ class Paginator:
             return False
         is_missing = self._next.find_dead_end(page.response.document) is not None
         return is_missing and token.value != page.state.get("cursor")
+
+
+def _explain_unstated_paging(hint: Hint, response: HttpResponse) -> str:
+    """Say what a task without paging must set. The text follows "there is more, but"."""
+    is_cursor = hint.kind is Kind.TOKEN and isinstance(hint.value, int | str) and not is_link(hint)
+    if is_cursor and (path := hint.find_selector(response)):
+        remedy = f'set next = "{path}", and that parameter to "{{cursor}}" in params or body'
+        return f"not which parameter takes that token; {remedy}"
+    return "not where; set next, or place {page} or {offset}"
 
 
 def _read_certain_total(page: _Page) -> int | None:

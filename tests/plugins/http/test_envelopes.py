@@ -148,6 +148,7 @@ async def test_a_total_in_xml_is_reported(api: FakeApi) -> None:
     [
         {"order_number": "A7", "total": 250, "total_items": 31, "payment": {"total": 250}, "next_invoice_id": 8},
         {"total": 250.5},
+        *({"offset": offset} for offset in ("+02:00", "UTC+02:00", "1000", "30min", "2024-01-01T10:00:00Z", None)),
         {"total": {"value": 250, "currency": "EUR"}},
         {"total": 10, "total_pages": 1, "count": 10, "page": 1},
         {"next": None, "next_page_token": "", "continue": {}, "next_page": 0, "next_cursor": -1},

@@ -11,6 +11,7 @@ from aiohttp import web
 
 from collect_node.plugin import Permanent
 from tests.plugins.http.test_choices import Rows, list_rows, parse_advice
+from tests.plugins.http.test_envelopes import collect_complaints
 from tests.plugins.http_server import FakeApi, respond_with, serve_api
 
 SIZE = 4
@@ -110,6 +111,12 @@ SHAPES = {
         encode=lambda index: [index - 1, "a"],
     ),
     "Airtable": Shape("body.offset", wrap_plainly("records", "offset"), FILTER),
+    "short offset": Shape("query.offset", wrap_plainly("records", "offset"), encode=lambda index: f"+/8{index}="),
+    "Datadog": Shape(
+        "body.page.cursor",
+        lambda rows, token, _: {"data": rows, "meta": {"page": {"after": token}} if token else {}},
+        {},
+    ),
     "Kubernetes": Shape(
         "query.continue",
         lambda rows, token, _: {"kind": "PodList", "metadata": {"continue": token or ""}, "items": rows},
@@ -268,3 +275,36 @@ async def test_an_error_with_status_200_is_not_the_last_page(api: FakeApi, name:
     api.handler = answer
     with pytest.raises(Permanent, match="try later"):
         await api.collect_batches(**shape.options)
+
+
+@pytest.mark.parametrize(
+    ("usual", "last", "outcome"),
+    [
+        ({"status": "OK"}, {"status": "INVALID_REQUEST"}, "error"),
+        ({"code": 1}, {"code": 40001, "msg": "token expired"}, "error"),
+        ({}, {"statusCode": 503}, "error"),
+        ({"code": 0}, {"code": 40001}, "warning"),
+        ({"status": "OK"}, {"status": "ZERO_RESULTS"}, ""),
+        ({"code": 0}, {"code": 7, "msg": "No more data"}, ""),
+        ({"code": 10000}, {"code": 10000}, ""),
+    ],
+)
+async def test_an_empty_page_with_another_status(api: FakeApi, usual: Any, last: Any, outcome: str) -> None:
+    async def answer(request: web.Request) -> web.Response:
+        if "at" in request.query:
+            return web.json_response({"results": [], **last})
+        return web.json_response({"results": [{"id": 1}], "next_token": "t", **usual})
+
+    api.handler = answer
+    options: dict[str, Any] = {"records": "results", "next": "next_token", "params": {"at": "{cursor}"}}
+    assert (await collect_complaints(api, **options)).partition(":")[0] == outcome
+
+    api.warnings.clear()
+    rule = {"when": "length(results) == `0`", "action": "ignore"}
+    assert await collect_complaints(api, **options, response_actions=[rule]) == ""
+
+
+async def test_the_warning_for_an_ambiguous_token_says_how_to_send_it(api: FakeApi) -> None:
+    api.handler = Server(Shape("query.weiter", wrap_plainly("data", "after")), 9).answer
+    warning = await collect_complaints(api)
+    assert 'set next = "after", and that parameter to "{cursor}"' in warning
