@@ -51,6 +51,9 @@ ARGUMENT_WORDING = COMMAND_WORDING | {
     "add-key": "add --key",
     "drop-key": "leave out --key, or copy into a database",
     "keep-slot": "add --keep-slot",
+    "other-owner": "another copy",
+    "other-table": "choose another --sink-table. To merge several sources there, list them in one file for --targets, "
+    "with a row for each table",
     "choose-sheet": "choose one with --table",
     "read-as-csv": "add --source-format csv",
     "choose-sink": "write {plugin}: before the path",

@@ -1,11 +1,15 @@
 """Copies a list of targets. Each finds its cursor in the sink, so a call only starts a run and sums it up."""
 
+from collections import Counter
+
 from msgspec.structs import replace
 
 from collect_node.plugin.context import TARGET
 from collect_node.plugin.data import SinkContent
+from collect_node.plugin.remedies import format_target_option
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.plurals import abbreviate_names, format_count
+from collect_node.schema.losses import Loss
 from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, Task
 from node.copy.copier import Copier
@@ -14,7 +18,7 @@ from node.core.protocol.jobs import DoneReport
 from node.execution.host.job_calls import JobCall
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
 from node.logins.passwords import describe_password_sources
-from node.targets.calls import ListTargetsJob
+from node.targets.calls import EraseTargetJob, ListTargetsJob
 from node.targets.inspection import InspectTargetsJob
 from node.terminal.failures import UsageError
 from state import merge
@@ -35,6 +39,7 @@ class TargetCopier(Copier):
         for sink in self._call.list_sinks():
             is_own = bool(sink.identity and sink.identity.request == self._call.node.request)
             sink.has_cursor = self._call.is_incremental and is_own
+        obsolete = await self._settle_leftovers() if self._call.options.merged_tables else []
         await self._confirmation.confirm_writes(replaces=self._call.options.full_refresh)
 
         self._call.streams = self._describe_whole_copy()
@@ -46,7 +51,7 @@ class TargetCopier(Copier):
         self._outcome.code = ""
         await self._report_targets(task, code)
         if self._call.options.merged_tables:
-            await self._report_merge()
+            await self._finish_merge(obsolete)
 
     def _check_options(self) -> None:
         if self._call.options.streams:
@@ -138,18 +143,42 @@ class TargetCopier(Copier):
             self.result.warnings = [text for text in self.result.warnings if not text.endswith(totals.list_error)]
             raise CopyFailed(f"the previous list of targets was used: {totals.list_error}", "targets")
 
-    async def _report_merge(self) -> None:
+    async def _settle_leftovers(self) -> list[str]:
+        """Report the merged tables that are gone but have rows in the sink, or get the consent to erase these rows.
+
+        Returns the tables to erase after the run.
+        """
+        options = self._call.options
+        inspection = InspectTargetsJob.read_result(await self._ask_sink(InspectTargetsJob(lists_leftovers=True)))
+        if not inspection.leftovers:
+            return []
+        rows = f"the rows of {abbreviate_names(inspection.leftovers)}, which --table no longer matches"
+
+        if options.full_refresh and not options.targets:
+            if options.confirm:
+                options.confirm([await self._describe_erasure(inspection.leftovers, rows)], False)
+            return inspection.leftovers
+
+        text = f"still has {rows}; to remove them, add --full-refresh, or delete them from the sink by their {TARGET}"
+        # A copy that adds rows may be meant to outlive its tables, so it warns only once.
+        if self._call.job.adds_records and not inspection.has_new_leftovers:
+            self.result.notes.append(f"The copy {text}.")
+        else:
+            self.result.warnings.append(f"the copy {text}")
+        return []
+
+    async def _describe_erasure(self, tables: list[str], rows: str) -> Loss:
+        counts = Counter[str]()
+        for table in tables:
+            counts.update(EraseTargetJob.read_result(await self._ask_sink(EraseTargetJob(table, plan=True))).rows)
+        return Loss(effect=f"the copy would delete {rows}", tables=tuple(+counts), rows=counts.total())
+
+    async def _finish_merge(self, obsolete: list[str]) -> None:
+        """Erase the `obsolete` tables and note the merge. Erasing comes last, so a failed run loses no rows."""
+        for table in obsolete:
+            await self._ask_sink(EraseTargetJob(table, plan=False))
         names = abbreviate_names(self._call.options.merged_tables)
         self.result.notes.append(f"Merged {names}. The column {TARGET} names the table of each row.")
-        if self._call.job.adds_records:  # such a copy keeps deleted rows anyway
-            return
-
-        report = await self._ask_sink(InspectTargetsJob(lists_leftovers=True))
-        if leftovers := InspectTargetsJob.read_result(report).leftovers:
-            self.result.warnings.append(
-                f"the copy still has the rows of {abbreviate_names(leftovers)}, which --table no longer matches; "
-                f"to remove them, delete them from the sink by their {TARGET}"
-            )
 
     async def _list_failed_targets(self) -> list[TargetItem]:
         call = ListTargetsJob(state="failed", limit=MAX_FAILURES)
@@ -158,7 +187,12 @@ class TargetCopier(Copier):
         return [target for target in failed if not chosen or target.id in chosen]
 
     def _report_failures(self, totals: TargetTotals, failed: list[TargetItem]) -> None:
-        self.result.failed_targets = {target.id: format_message(target.error or "") for target in failed}
+        errors = {target.id: target.error or "" for target in failed}
+        # If all targets need the same remedy, one call without `--target` applies it.
+        general = {name: error.replace(format_target_option(name), "") for name, error in errors.items()}
+        if totals.failed == totals.listed > 1 and len(set(general.values())) == 1:
+            errors = general
+        self.result.failed_targets = {name: format_message(error) for name, error in errors.items()}
         text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed"
 
         is_refused = any(target.fault and target.fault.code == "credentials" for target in failed)

@@ -30,12 +30,17 @@ MAX_SAMPLES = 10
 class TargetInspection(msgspec.Struct):
     """The tables of the targets.
 
-    `has_new_list`: the list differs from the stored one. `leftovers`: the targets that have left it, but have rows.
+    Attributes:
+        has_new_list: The list differs from the stored one.
+        leftovers: The targets that have left the list, but have rows.
+        has_new_leftovers: The last run still had one of them in its list.
+
     """
 
     streams: list[InspectedStream]
     has_new_list: bool
     leftovers: list[str] = []
+    has_new_leftovers: bool = False
 
 
 class InspectTargetsJob(JobCall[TargetInspection]):
@@ -54,7 +59,9 @@ async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
     call = InspectTargetsJob.from_job(plugins.facts.job)
     stored = await TargetStore(plugins).read_targets()
     previous = [listed.target for listed, _ in stored if not listed.is_missing]
-    missing = [listed.target.id for listed, _ in stored if listed.is_missing]
+    leftovers = (
+        await _list_leftovers(plugins, {listed.target.id for listed, _ in stored}) if call.lists_leftovers else []
+    )
     if call.targets or call.count:
         chosen = await _choose_targets(plugins, call.targets, previous)
         stored = [(listed, status) for listed, status in stored if listed.target.id in chosen]
@@ -69,13 +76,15 @@ async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
             if not merge_stream_rules(spec, name).skip
         ],
         has_new_list=call.compares_list and hash_list(await read_targets(plugins)) != hash_list(previous),
-        leftovers=await _list_targets_with_rows(plugins, missing) if call.lists_leftovers else [],
+        leftovers=leftovers,
+        has_new_leftovers=any(target.id in leftovers for target in previous),
     )
 
 
-async def _list_targets_with_rows(plugins: JobPlugins, targets: list[str]) -> list[str]:
-    """Look into the sink of a task that has a single table."""
-    return [name for name in sorted(targets) if (await enter_scope(plugins, name).read_sink_content(0)).has_records]
+async def _list_leftovers(plugins: JobPlugins, stored: set[str]) -> list[str]:
+    """Return the `stored` targets that are no longer listed, but have rows. The task must have a single table."""
+    missing = stored - {target.id for target in await read_targets(plugins)}
+    return [name for name in sorted(missing) if (await enter_scope(plugins, name).read_sink_content(0)).has_records]
 
 
 async def _choose_targets(plugins: JobPlugins, names: Sequence[str], previous: list[Target]) -> set[str]:

@@ -68,12 +68,20 @@ async def erase_scope_rows(ownership: TableOwnership, *, plan: bool) -> dict[str
     state = ownership.state
     schemas = ownership.schemas
     own_rows = schemas.own_rows
-    of_task = f"WHERE task = {PLACEHOLDER}"
+
+    own_state = own_claims = f"WHERE task = {PLACEHOLDER}"
+    values = [ownership.task]
+    # Commands that copy one source into different tables have the same task. The other tables keep their state.
+    if STREAM_PLACEHOLDER not in state.sink_table:
+        own_state += f" AND target = {PLACEHOLDER}"
+        own_claims += f" AND name = {PLACEHOLDER}"
+        values.append(state.sink_table)
+
     statement = (
-        f"SELECT name, staging FROM {state.quoted_names[TABLES]} {of_task} "
-        f"UNION SELECT target, '' FROM {state.quoted_names[IDENTITIES]} {of_task}"
+        f"SELECT name, staging FROM {state.quoted_names[TABLES]} {own_state} "
+        f"UNION SELECT target, '' FROM {state.quoted_names[IDENTITIES]} {own_state}"
     )
-    written = await db.fetch_rows(statement, ownership.task, ownership.task)
+    written = await db.fetch_rows(statement, *values, *values)
 
     pattern = ".+".join(
         map(re.escape, state.sink_table.split(STREAM_PLACEHOLDER))
@@ -92,8 +100,9 @@ async def erase_scope_rows(ownership: TableOwnership, *, plan: bool) -> dict[str
     async with db.transaction():
         if deletions:
             await delete_together(db, deletions)
-        for table in (*state.quoted_names.values(), state.quoted_claims):
-            await db.execute(f"DELETE FROM {table} {of_task}", ownership.task)
+        for table in state.quoted_names.values():
+            await db.execute(f"DELETE FROM {table} {own_state}", *values)
+        await db.execute(f"DELETE FROM {state.quoted_claims} {own_claims}", *values)
     return counts
 
 

@@ -14,6 +14,7 @@ from collect_node.plugin import Batch, Columns, Permanent, RecordError
 from collect_node.plugin.changes import PREVIOUS_KEY
 from collect_node.plugin.context import Scope
 from collect_node.plugin.data import MAX_VERIFIED_ROWS
+from collect_node.plugin.remedies import Phrase
 from plugins.shared.tables.scopes import build_collation_error, name_main_task
 from plugins.sql.database import PLACEHOLDER, Database
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
@@ -42,8 +43,9 @@ async def admit_scope(ownership: TableOwnership, name: str) -> None:
     main_task = name_main_task(ownership.task)
     writers = {task for (task,) in await db.fetch_rows(claims, name)} - {main_task}  # it may have run without scopes
     if writers and main_task not in map(name_main_task, writers):
-        problem = f"table {name!r} belongs to another task, so {scope.noun}s cannot write there"
-        raise Permanent(f"{problem}; choose another table", code="table-taken")
+        owner = Phrase("other-owner", "another task")
+        problem = f"table {name!r} belongs to {owner}, so {scope.noun}s cannot write there"
+        raise Permanent(f"{problem}; {Phrase('other-table', 'choose another table')}", code="table-taken")
 
 
 async def count_scopes(db: Database, table: str, scopes: Sequence[Scope]) -> list[int]:

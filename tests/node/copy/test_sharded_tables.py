@@ -1,5 +1,6 @@
 """Several tables and one `--sink-table` are merged. SQLite's own client reads both ends."""
 
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -85,3 +86,48 @@ def test_a_missing_or_different_table_is_refused() -> None:
     assert "order_0 and order_items" in read_error("shop.db", "dwh.db", *MERGE, code=2)[1]
     assert "order_7" in read_error("shop.db", "dwh.db", "-t", "order_0", "-t", "order_7", *MERGE[2:], code=2)[1]
     assert not Path("dwh.db").exists()
+
+
+def test_a_renamed_table_is_reported_once_and_a_confirmed_refresh_removes_its_old_rows() -> None:
+    create_shard("order_0", 1)
+    create_shard("order_1", 1, 2)
+    copy = ("shop.db", "dwh.db", *MERGE, "--incremental", "id")
+    read_result(*copy)
+    run_sql("shop.db", "ALTER TABLE order_1 RENAME TO order_9")
+    (warning,) = read_result(*copy).warnings
+    assert "still has the rows of order_1," in warning
+    later = read_result(*copy)
+    assert later.warnings == []
+    assert any("still has the rows of order_1," in note for note in later.notes)
+
+    question = read_error(*copy, "--full-refresh", code=2)[1]
+    assert all(part in question for part in ("delete the rows of order_1,", "2 rows")), question
+    assert len(read_merged()) == 5
+    assert read_result(*copy, "--full-refresh", "--yes").warnings == []
+    assert read_merged() == read_shards("order_0", "order_9")
+
+
+def test_a_refresh_with_fewer_tables_leaves_another_merge_of_the_source_alone() -> None:
+    create_shard("order_0", 1)
+    create_shard("order_1", 1)
+    copy = ("shop.db", "dwh.db", "--incremental", "id", "--write-mode", "append")
+    for table in ("orders", "archive"):
+        read_result(*copy, "--table", "order_*", "--sink-table", table)
+
+    read_result(*copy, "--table", "order_0*", "--sink-table", "orders", "--full-refresh", "--yes")
+    assert read_merged() == read_shards("order_0")
+    assert read_result(*copy, "--table", "order_*", "--sink-table", "archive").warnings == []
+    assert read_merged(table="archive") == read_shards("order_0", "order_1")
+
+
+def test_a_refused_merge_names_a_remedy_for_the_whole_command() -> None:
+    create_shard("order_0", 1)
+    create_shard("order_1", 1)
+    read_result("shop.db", "dwh.db", *MERGE)
+    error = run_copy("shop.db", "dwh.db", *MERGE, "--incremental", "id").stderr
+    assert error.count("repeat the command with --full-refresh") == 1, error
+
+    shutil.copy("shop.db", "other.db")
+    error = run_copy("other.db", "dwh.db", *MERGE, "--write-mode", "replace").stderr
+    assert "--targets" in error
+    assert "task" not in error
