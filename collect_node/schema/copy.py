@@ -11,6 +11,8 @@ ARGUMENTS_FROM_STDIN = "--arguments-from-stdin"
 STOP_TIMEOUT = 30.0
 """Seconds that such a child gets to commit what it has read, before it is killed."""
 
+_MAX_NAMED_FIELDS = 4
+
 
 class CopiedTable(msgspec.Struct, kw_only=True):
     """One table, collection or set of files of a copy. `name` is "" if the source has no tables.
@@ -79,9 +81,19 @@ class CopyResult(msgspec.Struct, kw_only=True):
     failed_targets: dict[str, str] = {}
 
     def describe_changed_values(self) -> list[str]:
-        """Return one sentence for each entry of `changed_values`."""
+        """Return one sentence for each entry of `changed_values`, or one for all if many have the same reason."""
+        by_reason: dict[str, dict[str, int]] = {}
+        for entry, count in self.changed_values.items():
+            by_reason.setdefault(entry.rpartition(": ")[2], {})[entry] = count
+
         sentences = []
-        for reason, count in self.changed_values.items():
-            noun = "value" if count == 1 else "values"
-            sentences.append(f"{count:,} {noun} changed in {reason}")
+        for reason, counts in by_reason.items():
+            if len(counts) > _MAX_NAMED_FIELDS:
+                places = ", ".join(entry.removesuffix(f": {reason}") for entry in list(counts)[:_MAX_NAMED_FIELDS])
+                others = len(counts) - _MAX_NAMED_FIELDS
+                sentences.append(f"{sum(counts.values()):,} values changed in {places} and {others:,} more: {reason}")
+            else:
+                for entry, count in counts.items():
+                    noun = "value" if count == 1 else "values"
+                    sentences.append(f"{count:,} {noun} changed in {entry}")
         return sentences

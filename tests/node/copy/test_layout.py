@@ -29,6 +29,13 @@ def test_rejected_rows_are_counted_by_cause() -> None:
     assert malformed == "1 rejected: x.csv, line 133: text follows a closing quote"
 
 
+def test_many_columns_with_one_change_get_one_warning() -> None:
+    Path("x.jsonl").write_text("".join(json.dumps(dict.fromkeys("abcdef", value)) + "\n" for value in (1, "x")))
+    assert read_result("x.jsonl", "out.db").describe_changed_values() == [
+        "6 values changed in a, b, c, d and 2 more: a value that is not text was stored as text"
+    ]
+
+
 def test_each_feature_of_geojson_is_a_row() -> None:
     features = [{"type": "Feature", "properties": {"n": n}, "geometry": None} for n in range(3)]
     Path("map.geojson").write_text(json.dumps({"type": "FeatureCollection", "features": features}))
