@@ -3,6 +3,7 @@
 import contextlib
 import csv
 import io
+import itertools
 from collections.abc import Sequence
 from typing import Any
 
@@ -17,7 +18,15 @@ from plugins.files.formats.csv_dialect import (
     looks_like_data,
     parse_csv,
 )
-from plugins.files.reading.layout import SAMPLE_ROWS, count_cells, find_footer, find_header
+from plugins.files.reading.layout import (
+    SAMPLE_ROWS,
+    count_cells,
+    describe_later_tables,
+    find_footer,
+    find_header,
+    find_later_table,
+    has_units,
+)
 
 _MALFORMED = ["(malformed)"]
 """Stands for a line that cannot be parsed."""
@@ -60,7 +69,9 @@ class CsvLayout:
             first_row = cells[header.first]
 
         self._header = first_row
-        self._table = lines[self.title_lines or dialect.skip :][:SAMPLE_ROWS]
+        self._lines = lines
+        self._table_start = self.title_lines or dialect.skip
+        self._table = lines[self._table_start :][:SAMPLE_ROWS]
 
     def suggest_header(self) -> dict[str, Any]:
         """Return the options that say where the header is, unless the reader finds it without them."""
@@ -70,6 +81,30 @@ class CsvLayout:
         if self._options.header is None and not self.skips_title and looks_like_data(self._header):
             settings["header"] = False
         return settings
+
+    def has_units(self) -> bool:
+        """Check whether a line of units is below the header, unless the task skips lines there."""
+        if self._options.header is False or self._options.skip_below_header:
+            return False
+        rows = [row for row in _parse_rows(self._table, self._options).values() if row is not _MALFORMED]
+        table = list(itertools.dropwhile(lambda row: not count_cells(row), rows))
+        return bool(table) and has_units(table)
+
+    def describe_later_tables(self) -> str:
+        """Word the warning of tables below the first one; "" if there are none. The lines must be the whole file."""
+        end = len(self._lines) - self._options.skip_footer
+        rows = _parse_rows(self._lines[self._table_start : end], self._options)
+        numbers, cells = [self._table_start + index for index in rows], list(rows.values())
+
+        settings: list[dict[str, int]] = [{"skip_lines": self.title_lines} if self.title_lines else {}]
+        first = 0  # the header of the table that has not ended yet
+        for last in range(len(cells)):
+            first = max(first, last - SAMPLE_ROWS)
+            if table := find_later_table(cells[first : last + 1]):
+                settings[-1]["skip_footer"] = len(self._lines) - numbers[first + table.start]
+                first += table.header
+                settings.append({"skip_lines": numbers[first]})
+        return describe_later_tables(f"line {settings[1]['skip_lines'] + 1}", settings) if len(settings) > 1 else ""
 
     def suggest_dialect(self) -> dict[str, Any]:
         """Return the option with which nearly all rows that are rejected would fit the header, if there is one."""
@@ -104,10 +139,15 @@ class CsvLayout:
             return 0
         lines = io.StringIO(tail, newline="\n").readlines()[-SAMPLE_ROWS:]
         rows = _parse_rows(lines, replace(self._options, **self.suggest_dialect()))
-        footer = list(rows)[find_footer(list(rows.values()), count_cells(self._header)) :]
-        if not footer or any(rows[index] is _MALFORMED for index in footer):  # such a line may be data
-            return 0
-        return len(lines) - footer[0]
+        columns = count_cells(self._header)
+        footer = list(rows)[find_footer(list(rows.values()), columns) :]
+
+        # A malformed row may be data if it follows the data at once, or has enough delimiters.
+        for start, end in itertools.pairwise([*footer, len(lines)]):
+            fields = "".join(lines[start:end]).count(self._options.delimiter) + 1
+            if rows[start] is _MALFORMED and (start == footer[0] or fields >= columns):
+                return 0
+        return len(lines) - footer[0] if footer else 0
 
 
 def _parse_rows(lines: Sequence[str], options: CsvOptions) -> dict[int, list[str]]:

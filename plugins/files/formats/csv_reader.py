@@ -90,6 +90,8 @@ class CsvReader(BlockReader):
             sample = self._skip_title()
         self._check_width(sample)
         self._warn_of_title(sample)
+        self._warn_of_later_tables()
+        self._may_have_units = _lacks_values_in_first_row(sample)
 
         options = self.options
         # A name in `types` may be that of a partition folder, such as `year=2024`. The source converts those values.
@@ -109,8 +111,9 @@ class CsvReader(BlockReader):
     def prepare_output(self, context: CollectContext) -> None:
         super().prepare_output(context)
         self._set_types(context.request.schema)
-        if self.options.skip_lines:  # a file with a title often has a footer too
-            self._note_footer()
+        # A file with a title often has units or a footer too.
+        if self.options.skip_lines or (self._may_have_units and self._detect_layout().has_units()):
+            self._note_extra_lines()
 
     def _set_types(self, planned: Schema) -> None:
         """Set the casts and the schema. A column that the plan has not sampled is text."""
@@ -390,6 +393,18 @@ class CsvReader(BlockReader):
             )
             self.warnings = [warning]
 
+    def _warn_of_later_tables(self) -> None:
+        """Look for several tables if the file is short enough to be in memory, and has a blank line inside."""
+        self._has_later_tables = False
+        if self._whole_file is None:
+            return
+        padding = f'{self._dialect.file_delimiter}" \r\n'
+        are_filled = [bool(line.strip(padding)) for line in self._first_lines[self._dialect.skip :]]
+        blocks = sum(is_filled for is_filled, _ in itertools.groupby(are_filled))
+        if blocks > 1 and (problem := self._detect_layout().describe_later_tables()):
+            self._has_later_tables = True
+            self.warnings = [*self.warnings, f"{self._input_file.label}: {problem}"]
+
     def _suggest_table_start(self, lines_above: int, row: Sequence[str]) -> str:
         """Word the remedy for a header that is too short. `row`: the first one of the usual width."""
         layout = self._detect_layout()
@@ -413,14 +428,22 @@ class CsvReader(BlockReader):
 
         layout = self._detect_layout()
         settings = (header or layout.suggest_header()) | layout.suggest_dialect()
+        if layout.has_units():
+            settings["skip_below_header"] = 1
         if footer_lines := layout.count_footer_lines(self._read_tail()):
             settings["skip_footer"] = footer_lines
         return format_settings(settings)
 
-    def _note_footer(self) -> None:
-        from plugins.files.reading.layout import describe_footer
+    def _note_extra_lines(self) -> None:
+        """Name the options that leave out a line of units and a footer."""
+        from plugins.files.reading.layout import describe_footer, describe_units
 
-        if footer_lines := self._detect_layout().count_footer_lines(self._read_tail()):
+        layout = self._detect_layout()
+        # The warning of several tables has its own values for `skip_footer`.
+        footer_lines = 0 if self._has_later_tables else layout.count_footer_lines(self._read_tail())
+        if layout.has_units():
+            self.notes.append(describe_units(footer_lines))
+        elif footer_lines:
             self.notes.append(describe_footer(footer_lines, "line"))
 
     def _explain_misfit(self, problem: str) -> str:
@@ -431,7 +454,7 @@ class CsvReader(BlockReader):
             settings = self._detect_layout().suggest_dialect()
             self._misfit_remedy = f"; such rows fit if you {format_settings(settings)}" if settings else ""
             if not (settings or self.options.skip_lines):
-                self._note_footer()
+                self._note_extra_lines()
         return problem + self._misfit_remedy
 
     def _read_tail(self) -> str:
@@ -625,6 +648,12 @@ class CsvReader(BlockReader):
         else:
             heights = [1] * len(raw_rows)
         return dict(zip(map(id, [*rows, None]), itertools.accumulate(heights, initial=1), strict=True))
+
+
+def _lacks_values_in_first_row(rows: Sequence[Sequence[str]]) -> bool:
+    """Check cheaply whether the second row has a number or a date, and the first has none."""
+    has_values = [any(csv_dialect.looks_like_data([cell]) for cell in row) for row in rows[:2]]
+    return has_values == [False, True]
 
 
 def number_repeated_names(names: Sequence[str]) -> list[str]:

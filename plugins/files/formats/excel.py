@@ -180,14 +180,30 @@ class _Scan:
         classes: The index and the class of each cell.
         first_wide_row: The number of the first row with more than two values, counted from the header; 0 for none.
         tail: The last rows.
+        filled_rows: The number of rows with values.
+        later_tables: The number of the header row of each table below the first -> the rows with values from the
+            first table's header to the end of the data above that table.
 
     """
 
     classes: set[tuple[int, type]] = dataclasses.field(default_factory=set)
     first_wide_row: int = 0
+    filled_rows: int = 0
+    later_tables: dict[int, int] = dataclasses.field(default_factory=dict)
     tail: collections.deque[list[Any]] = dataclasses.field(
         default_factory=lambda: collections.deque(maxlen=layout.SAMPLE_ROWS)
     )
+
+    def look_for_table(self, row_number: int) -> None:
+        """Record the table that begins with the last two rows, if one does. `row_number`: that of the last row."""
+        previous_header = next(reversed(self.later_tables), 0)
+        rows = list(self.tail)[previous_header - row_number :]
+        if table := layout.find_later_table(rows):
+            self.later_tables[row_number - 1] = self.filled_rows - _count_filled_rows(rows[table.start :])
+
+    def count_rows_below_tables(self) -> list[int]:
+        """Return the `skip_footer` that ends each table but the last."""
+        return [self.filled_rows - above for above in self.later_tables.values()]
 
 
 class ExcelReader(SequenceReader):
@@ -277,6 +293,8 @@ class ExcelReader(SequenceReader):
         titles = _join_header_rows(head, first, last, self._merges.get(sheet, []))
         scan = self._scan_rows(sheet, itertools.chain(head[last:], rows))
         self._add_columns(sheet, titles, scan.classes)
+        if guess:  # what is above the likely header is a title, and no table
+            scan.later_tables = {row: above for row, above in scan.later_tables.items() if row > guess.last + 1}
 
         if may_be_title and scan.first_wide_row:
             wide = last + scan.first_wide_row - 1
@@ -292,7 +310,9 @@ class ExcelReader(SequenceReader):
                 f"{self._suggest_options(sheet, guess, scan)}. If it is row {start} alone, set "
                 f"{self._name_option('header_row', sheet)} = {start}"
             )
-        elif last > start and (count := self._count_footer_rows(sheet, scan)):
+        if scan.later_tables:
+            self._warn_of_later_tables(sheet, scan)
+        elif not guess and last > start and (count := self._count_footer_rows(sheet, scan)):
             self.notes.append(layout.describe_footer(count, "row", self._name_option("skip_footer", sheet)))
 
     def _scan_rows(self, sheet: str, rows: Iterator[list[Any]]) -> _Scan:
@@ -300,7 +320,7 @@ class ExcelReader(SequenceReader):
         scan = _Scan()
         footer = collections.deque[list[Any]]()  # the last rows with values, held back for `skip_footer`
         footer_rows = _get_sheet_value(self.options.skip_footer, sheet) or 0
-        count = formulas = 0
+        count = formulas = last_blank = 0
         for row_number, row in enumerate(rows, 1):
             formulas += row.count(excel_process.NO_RESULT)
             filled = _count_values(row)
@@ -308,12 +328,19 @@ class ExcelReader(SequenceReader):
                 scan.first_wide_row = row_number
             scan.tail.append(row)
             if filled:
+                scan.filled_rows += 1
                 footer.append([row_number, *self._clean_cells(row)])
+            else:
+                last_blank = row_number
+            if last_blank and 2 <= row_number - last_blank <= layout.MAX_LATER_TITLE_ROWS + 2:
+                scan.look_for_table(self._header_ends[sheet] + row_number)
             if len(footer) > footer_rows:
                 count, *cells = footer.popleft()
                 scan.classes.update(enumerate(map(type, cells)))
 
         self._row_counts[sheet] = count
+        last_row = self._header_ends[sheet] + count
+        scan.later_tables = {row: above for row, above in scan.later_tables.items() if row <= last_row}
         if formulas:
             self.warnings.append(
                 f"{self._name}, sheet {sheet}: "
@@ -326,9 +353,18 @@ class ExcelReader(SequenceReader):
         """Count the rows of totals and remarks at the end of a sheet, unless the task skips some."""
         if _get_sheet_value(self.options.skip_footer, sheet):
             return 0
+        if scan.later_tables:
+            return scan.count_rows_below_tables()[0]
         tail = list(scan.tail)
-        footer = tail[layout.find_footer(tail, max(map(layout.count_cells, tail), default=0)) :]
-        return sum(_count_values(row) > 0 for row in footer)
+        return _count_filled_rows(tail[layout.find_footer(tail, max(map(layout.count_cells, tail), default=0)) :])
+
+    def _warn_of_later_tables(self, sheet: str, scan: _Scan) -> None:
+        headers = list(scan.later_tables)
+        settings: list[dict[str, int]] = [{}, *({self._name_option("header_row", sheet): row} for row in headers)]
+        for options, count in zip(settings, scan.count_rows_below_tables(), strict=False):
+            options[self._name_option("skip_footer", sheet)] = count
+        problem = layout.describe_later_tables(f"row {headers[0]}", settings)
+        self.warnings.append(f"{self._input_file.label}: {problem}")
 
     def _suggest_options(self, sheet: str, header: layout.Header, scan: _Scan) -> str:
         """Word the options that select this header, and leave out the footer."""
@@ -388,6 +424,10 @@ class ExcelReader(SequenceReader):
 
 def _count_values(row: list[Any]) -> int:
     return len(row) - row.count("")
+
+
+def _count_filled_rows(rows: Sequence[list[Any]]) -> int:
+    return sum(_count_values(row) > 0 for row in rows)
 
 
 def _take_head(rows: Iterator[list[Any]], minimum: int) -> list[list[Any]]:

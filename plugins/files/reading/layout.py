@@ -1,4 +1,4 @@
-"""Finds the table in a file that was made for people: the header below a title, and the totals or remarks at its end.
+"""Finds the table in a file that was made for people: its header, its units, its footer and the tables below it.
 
 The rows are those of a CSV file or a sheet: lists of cells, which are texts, or typed values in a workbook.
 
@@ -20,11 +20,16 @@ SAMPLE_ROWS = 200
 """The rows at the start of a file in which the header is sought, and those at its end that may be a footer."""
 MAX_HEADER_ROWS = 4
 MAX_ROWS_BELOW_EMPTY_TABLE = 20
+MAX_LATER_TITLE_ROWS = 3
+"""The most rows of a title between a blank row and the header of a later table."""
+MAX_NAMED_TABLES = 5
 MANY_COLUMNS = 5
 """A line of prose with a few commas is not mistaken for a header of this many columns."""
 
 _VALUE = re.compile(r"\W*\d[\d\WTZeE]*")
 """A number, an amount, a date or a time."""
+_INDEX_BASE = re.compile(r".*= ?100\W*")
+"""The unit of an index, such as "2002=100"."""
 _YEAR = re.compile(r"(?:1[89]|2[01])\d\d(?:\.0)?")
 _TOTAL = re.compile(r"\b(?:(?:sub)?totals?|sum|summe|gesamt)\b|[合总總小][计計]", re.IGNORECASE)
 _LABEL = re.compile("[:\uff1a]")
@@ -48,6 +53,13 @@ class Header(NamedTuple):
     first: int
     last: int
     is_certain: bool
+
+
+class LaterTable(NamedTuple):
+    """The indexes of two rows: the one after the data of the table above, and the header of this table."""
+
+    start: int
+    header: int
 
 
 def find_header(rows: Sequence[Row], merges: Sequence[MergedRange] = ()) -> Header | None:
@@ -144,7 +156,8 @@ def find_footer(rows: Sequence[Row], columns: int) -> int:
 
     # A row of data may have few cells too, so the footer must also begin unlike the rows above it.
     has_value_first = _is_value(_list_cells(rows[end - 1])[0])
-    patterns = [_list_filled_columns(row) for row in rows[1:end]]
+    table = list(itertools.dropwhile(lambda row: 2 * count_cells(row) <= columns, rows[:end]))  # without a title
+    patterns = [_list_filled_columns(row) for row in table[1:]]
     for index in range(end, len(rows)):
         cells = _list_cells(rows[index])
         is_remark = bool(cells) and not _is_value(cells[0]) and (len(cells) == 1 or has_value_first)
@@ -152,6 +165,54 @@ def find_footer(rows: Sequence[Row], columns: int) -> int:
         if not cells or (is_remark and not is_usual) or _is_total(rows[index]):
             return index if any(map(count_cells, rows[index:])) else len(rows)
     return len(rows)
+
+
+def has_units(table: Sequence[Row]) -> bool:
+    """Check whether the row below the header, which is the first row, has only texts, and only above values."""
+    rows = _cut_footer(table)[1:]
+    if len(rows) < 3:
+        return False
+
+    units, *body = rows
+    columns = _list_filled_columns(units)
+    if columns == [0]:  # the heading of a section, or a row that lacks its other values
+        return False
+    for column in columns:
+        is_unit = not _is_value(units[column]) or _INDEX_BASE.fullmatch(units[column])
+        below = _list_cells([row[column] for row in body if column < len(row)])
+        if not (is_unit and below and all(map(_is_value, below))):
+            return False
+    return True
+
+
+def find_later_table(rows: Sequence[Row]) -> LaterTable | None:
+    """Find the table whose header and first row of data are the last two rows, if another table is above it.
+
+    A blank row must separate the tables.
+    """
+    header = len(rows) - 2
+    if header < 0 or count_cells(rows[header]) < 2 or not _has_only_names(rows[header]):
+        return None
+
+    # A row of data that merely lacks its values has no name above any value of the next row.
+    named = [rows[-1][column] for column in _list_filled_columns(rows[header]) if column < len(rows[-1])]
+    if _has_only_names(named):
+        return None
+
+    above = rows[:header]
+    title = itertools.takewhile(lambda row: count_cells(row) < 2, reversed(above[-MAX_LATER_TITLE_ROWS - 1 :]))
+    if all(map(count_cells, title)):
+        return None
+
+    columns = max(map(count_cells, above))
+    start = find_footer(above, columns)
+    while start and not count_cells(above[start - 1]):
+        start -= 1
+
+    # A row without values is no header in a table that mixes such rows with others. The first row may be a header.
+    data = [row for row in above[:start] if count_cells(row) > 1]
+    are_alike = len(set(map(_has_only_names, data[1:] or data))) == 1
+    return LaterTable(start, header) if are_alike else None
 
 
 def _cut_footer(table: Sequence[Row]) -> list[Row]:
@@ -192,9 +253,30 @@ def format_settings(settings: Mapping[str, object]) -> str:
     return " and ".join(str(SetOption(f"source.{name}", value)) for name, value in settings.items())
 
 
+def describe_later_tables(place: str, settings: Sequence[Mapping[str, object]]) -> str:
+    """Word the warning of several tables. `place`: the second header. `settings`: the options that read each table."""
+    remedies = "; ".join(
+        f"to copy only table {number}, {format_settings(options)}"
+        for number, options in enumerate(settings[:MAX_NAMED_TABLES], 1)
+    )
+    return (
+        f"there seem to be {len(settings)} tables, which are read as one (the second header is in {place}); {remedies}"
+    )
+
+
 def describe_footer(count: int, noun: str, option: str = "skip_footer") -> str:
     """Word the note on a footer of `count` lines or rows."""
     return (
         f"the table seems to end with {format_count(count, noun)} of totals or remarks; to leave out that many at the "
         f"end of every file, {format_settings({option: count})}"
     )
+
+
+def describe_units(footer_lines: int) -> str:
+    """Word the note on a line of units in a CSV file, and on its footer if it has one."""
+    problem = "the line below the header seems to hold units"
+    settings = {"skip_below_header": 1}
+    if footer_lines:
+        problem += f", and the last {format_count(footer_lines, 'line')} totals or remarks"
+        settings["skip_footer"] = footer_lines
+    return f"{problem}; to leave these out of every file, {format_settings(settings)}"

@@ -26,6 +26,8 @@ from tests.plugins.sample_data import make_request
 HEADER = "day,payee,kind,amount,balance\n"
 TITLE = "Statement\nAccount: 12, checking\n\n"
 FOOTER = "\nTotal,,,9.50\nPrinted by the bank\n"
+UNITS = ",,,EUR,2002=100\n"
+FOOTNOTES = '\n\nFootnotes:\n1,"A "basket", of goods"\n2,"Revised"\n'
 
 
 def make_table(rows: int, line: str = "2024-01-02,商店 {},card,1.50,7\n") -> str:
@@ -103,9 +105,16 @@ async def test_a_stated_header_is_not_sought(tmp_path: Path) -> None:
         ("Account,main\nOpening,1.00\nClosing,2.00\n\n" + make_table(9), "utf-8", 9),
         (TITLE + make_table(5, '2024-01-02,"商店 {}"\t,card,"1.50" ,7\n'), "utf-8", 5),
         (make_table(5, '2024-01-02,"商店 {}"\t,card,"1.50"\t,7\n'), "utf-8", 5),
+        ("数据库\n年度数据\n" + make_table(5) + "注\n数据来源\n", "gb18030", 5),
+        (make_table(5).replace(HEADER, HEADER + UNITS), "utf-8", 5),
+        (TITLE + make_table(5).replace(HEADER, HEADER + UNITS) + FOOTNOTES, "utf-8", 5),
+        ("交易记录明细\n" + make_table(5).replace(HEADER, HEADER + UNITS) + FOOTNOTES, "gb18030", 5),
     ],
-    ids=["footer", "large", "only-footer", "gbk", "padded", "summary", "title-and-tabs", "tabs"],
-)
+    ids=[
+        "footer", "large", "only-footer", "gbk", "padded", "summary", "title-and-tabs", "tabs", "footer-like-title",
+        "units", "units-and-footnotes", "gbk-units",
+    ],
+)  # fmt: skip
 async def test_one_round_of_hints_gives_the_table(tmp_path: Path, text: str, encoding: str, rows: int) -> None:
     path = tmp_path / "x.csv"
     path.write_text(text, encoding)
@@ -204,6 +213,51 @@ async def test_merged_cells_among_the_data_are_no_header(tmp_path: Path) -> None
     rows: list[Any] = [["team", "name", "goals"], ["red", "Ada", None], [None, "Bob", 2], ["Total", None, 2]]
     outcome = await read_file(write_sheet(tmp_path / "x.xlsx", rows, "A2:A3"), sheet="")
     assert outcome == Outcome([dict(zip(rows[0], row, strict=True)) for row in rows[1:]])
+
+
+def write_rows(path: Path, rows: list[Any]) -> Path:
+    if path.suffix == ".xlsx":
+        return write_sheet(path, rows)
+    path.write_text("".join(",".join(map(str, row)) + "\n" for row in rows))
+    return path
+
+
+@pytest.mark.parametrize("name", ["x.csv", pytest.param("x.xlsx", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [2, 250])
+async def test_each_of_several_tables_gets_its_options(tmp_path: Path, name: str, count: int) -> None:
+    orders: list[Any] = [["order", "item", "price"], *([f"o{n}", "tea", n] for n in range(count))]
+    returns: list[Any] = [["return", "amount", "reason"], ["r1", 2, "cold"], ["r2", 3, "late"]]
+    stock: list[Any] = [["item", "shelf", "left"], ["tea", "top", 4]]
+    rows = [*orders, ["Total", "", 9], [], [], ["Returns"], *returns, [], *stock]
+    path = write_rows(tmp_path / name, rows)
+    options: dict[str, Any] = {"sheet": ""} if name == "x.xlsx" else {}
+
+    first = await read_file(path, **options)
+    assert len(first.records) + len(first.reasons) == sum(map(bool, rows)) - 1
+    (warning,) = set(first.warnings)  # each shard gives it
+    for remedy, table in zip(warning.split("to copy only")[1:], (orders, returns, stock), strict=True):
+        outcome = await read_file(path, **options, **Outcome(warnings=[remedy]).hints)
+        assert [list(outcome.records[0]), *([*map(str, row.values())] for row in outcome.records)] == [
+            [*map(str, row)] for row in table
+        ]
+        assert (outcome.reasons, outcome.warnings, outcome.notes) == ([], [], [])
+
+
+@pytest.mark.parametrize("name", ["x.csv", pytest.param("x.xlsx", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "rows",
+    [
+        [["Ada", "red", "unknown"], ["Bob", "red", 2], ["Eve", "red", 3]],
+        [["Ada", "red", 1], [], ["Bob", "red", ""], ["Eve", "red", 3]],
+        [["Ada", "red", "x"], [], ["Bob", "red", "y"], ["Eve", "red", "z"]],
+        [["Ada", "red", 1], ["Al", "red", 1], ["Jo", "red", "ill"], [], ["Bob", "red", "ill"], ["Eve", "red", 3]],
+    ],
+)
+async def test_gaps_and_texts_among_the_data_get_no_hint(tmp_path: Path, name: str, rows: list[Any]) -> None:
+    path = write_rows(tmp_path / name, [["name", "team", "goals"], *rows])
+    outcome = await read_file(path, "Sheet" if name == "x.xlsx" else "")
+    assert outcome.records
+    assert (outcome.warnings, outcome.notes) == ([], [])
 
 
 async def test_text_with_the_suffix_of_a_workbook_is_named(tmp_path: Path) -> None:
