@@ -60,6 +60,8 @@ EXTRA_FIELD = "_extra"
 ROW_NAME = "row_name"
 MAX_SAMPLE_CHARS = 1 << 20
 _UNDECODED = re.compile("[\udc80-\udcff]")
+_AMOUNT = re.compile(r"[+-]?(?:\d+|\d{1,3}(?:,\d{3})+(?=\.)|\d{1,3}(?:\.\d{3})+(?=,))[.,]\d\d")
+"""A number with two decimals, such as -1,200.00 or 1.234,56."""
 _PARSE_ERRORS = {
     "unexpected end of data": "a quote is opened and never closed",
     "expected after": "text follows a closing quote",
@@ -92,6 +94,7 @@ class CsvReader(BlockReader):
         self._warn_of_title(sample)
         self._warn_of_later_tables()
         self._may_have_units = _lacks_values_in_first_row(sample)
+        self._note_amounts(sample)
 
         options = self.options
         # A name in `types` may be that of a partition folder, such as `year=2024`. The source converts those values.
@@ -446,6 +449,17 @@ class CsvReader(BlockReader):
         elif footer_lines:
             self.notes.append(describe_footer(footer_lines, "line"))
 
+    def _note_amounts(self, sample: Sequence[Sequence[str]]) -> None:
+        """Name the types for columns of amounts that the inference leaves as text, because they have commas."""
+        if not self.options.infer:
+            return
+        rows = [row for row in sample if len(row) == len(self.columns)]
+        columns = zip(self.columns, zip(*rows, strict=True), strict=False)
+        if names := [name for name, values in columns if name not in self.options.types and _are_amounts(values)]:
+            from plugins.files.reading.layout import describe_amounts
+
+            self.notes.append(describe_amounts(names))
+
     def _explain_misfit(self, problem: str) -> str:
         """Return the reason for a ragged or malformed row, with the option that would make such rows fit."""
         if self._misfit_remedy is None:
@@ -648,6 +662,14 @@ class CsvReader(BlockReader):
         else:
             heights = [1] * len(raw_rows)
         return dict(zip(map(id, [*rows, None]), itertools.accumulate(heights, initial=1), strict=True))
+
+
+def _are_amounts(values: Sequence[str]) -> bool:
+    """Check whether the values that are not empty are amounts with the same decimal mark, and some have a comma."""
+    amounts = list(filter(None, values))
+    if not all(map(_AMOUNT.fullmatch, amounts)):
+        return False
+    return len({amount[-3] for amount in amounts}) == 1 and "," in "".join(amounts)
 
 
 def _lacks_values_in_first_row(rows: Sequence[Sequence[str]]) -> bool:

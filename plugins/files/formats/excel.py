@@ -376,10 +376,7 @@ class ExcelReader(SequenceReader):
 
     def _name_option(self, option: str, sheet: str) -> str:
         """Return the key that sets an option for this sheet, and leaves the other sheets of the task alone."""
-        if not isinstance(self.options, _StreamOptions):
-            return option
-        is_bare = sheet.isascii() and sheet.isalnum()
-        return f"{option}.{sheet if is_bare else json.dumps(sheet, ensure_ascii=False)}"
+        return layout.format_key(option, sheet) if isinstance(self.options, _StreamOptions) else option
 
     def _add_columns(self, sheet: str, titles: dict[int, str], classes: set[tuple[int, type]]) -> None:
         """Name and type the columns that have a title or a value. `classes`: the index and the class of each cell."""

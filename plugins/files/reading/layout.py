@@ -8,6 +8,7 @@ row below the header is ever left out by a guess.
 """
 
 import itertools
+import json
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
@@ -23,6 +24,7 @@ MAX_ROWS_BELOW_EMPTY_TABLE = 20
 MAX_LATER_TITLE_ROWS = 3
 """The most rows of a title between a blank row and the header of a later table."""
 MAX_NAMED_TABLES = 5
+MAX_NAMED_COLUMNS = 5
 MANY_COLUMNS = 5
 """A line of prose with a few commas is not mistaken for a header of this many columns."""
 
@@ -251,6 +253,20 @@ def _is_total(row: Row) -> bool:
 def format_settings(settings: Mapping[str, object]) -> str:
     """Word the remedy of setting these options of the source."""
     return " and ".join(str(SetOption(f"source.{name}", value)) for name, value in settings.items())
+
+
+def format_key(option: str, name: str) -> str:
+    """Return the dotted key of TOML for one entry of an option that is a table."""
+    is_bare = name.isascii() and name.isalnum()
+    return f"{option}.{name if is_bare else json.dumps(name, ensure_ascii=False)}"
+
+
+def describe_amounts(columns: Sequence[str]) -> str:
+    """Word the note on columns of amounts such as 1.234,56."""
+    settings = {format_key("types", name): "decimal(18,2)" for name in columns[:MAX_NAMED_COLUMNS]}
+    others = len(columns) - len(settings)
+    rest = f", and likewise for {format_count(others, 'other column')}" if others else ""
+    return f"amounts with a comma are read as text; to read them as numbers, {format_settings(settings)}{rest}"
 
 
 def describe_later_tables(place: str, settings: Sequence[Mapping[str, object]]) -> str:

@@ -142,6 +142,17 @@ async def test_rejected_rows_suggest_an_option(tmp_path: Path, text: str, hints:
     assert outcome.hints == hints
 
 
+async def test_amounts_with_a_comma_suggest_their_type(tmp_path: Path) -> None:
+    path = tmp_path / "x.csv"
+    path.write_text("de;us;plain;list;mixed\n1.234,56;-1,200.00;1.50;1,2;1,50\n-11,00;3.10;2.50;3,14;1.50\n")
+    first = await read_file(path)
+    assert first.hints == {"types": {"de": "decimal(18,2)", "us": "decimal(18,2)"}}
+
+    second = await read_file(path, **first.hints)
+    assert [(str(row["de"]), str(row["us"])) for row in second.records] == [("1234.56", "-1200.00"), ("-11.00", "3.10")]
+    assert second.notes == (await read_file(path, infer=False)).notes == []
+
+
 async def test_trim_leaves_the_inside_of_quotes_alone(tmp_path: Path) -> None:
     (tmp_path / "x.csv").write_text('a,b\n"x,"\t,""" ,y\n,"" ,z" \n')
     assert (await read_file(tmp_path / "x.csv", trim=True)).records == [{"a": "x,", "b": '" ,y\n," ,z'}]
