@@ -111,8 +111,7 @@ def read_desired(node: SimNode, task: SubmittedTask) -> DesiredState | None:
     entry = node.find_entry(task.slot, task.submission)
     if entry is None or task.index not in entry.present:
         return None
-    facts = entry.tasks.get(task.index)
-    return merge.merge_commands(facts.commands) if facts is not None else merge.DEFAULT_DESIRED
+    return merge.merge_commands(entry.list_commands(task.index))
 
 
 def _list_applied_commands(node: SimNode, task: SubmittedTask, given: list[str]) -> list[str]:
