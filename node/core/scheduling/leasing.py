@@ -58,7 +58,7 @@ MAX_JOBS_PER_PASS = 500
 FIRST_ATTEMPT_COST = 25
 """The first attempt to lease a bulk group costs as much as this many leases, even if no node can take it."""
 MAX_UNPLACEABLE_RETRIES = 50
-"""Tasks that no node is eligible for, tried in one call of `retry_parked_items`. They may wait for days, and each
+"""Items that no node is eligible for, tried in one call of `retry_parked_items`. They may wait for days, and each
 attempt decodes the options of their plugins.
 """
 STARVED_AFTER = 10.0
@@ -371,12 +371,16 @@ class Leasing:
         quick_at = self.scheduler.quick_at.get(needs.plugins, -math.inf)
         return self.scheduler.now < quick_at + QUICK_PERIOD and not (needs.spec and needs.spec.limits.rate)
 
+    def _record_eligible_nodes(self, item: LiveTask | BulkGroup, eligible: list[NodeId]) -> None:
+        """Note whether any node can run the item. Only a few of those without one are tried again in each pass."""
+        if item.is_unplaceable and eligible:
+            self._found_place = True
+        item.is_unplaceable = not eligible
+
     def _pick_node(self, task: LiveTask, shard: LiveShard) -> NodeId | None:
         """Pick the node for a job of the task. None if no node can take it now."""
         eligible = self.list_eligible_nodes(task.needs)
-        if task.is_unplaceable and eligible:
-            self._found_place = True
-        task.is_unplaceable = not eligible
+        self._record_eligible_nodes(task, eligible)
 
         planner = NodeId(shard.plan.affinity or "") if shard.plan.pinned else None
         # A pinned shard waits for the node that planned it, unless it has failed there.
@@ -541,7 +545,7 @@ class Leasing:
             if isinstance(item, LiveTask) and (retry_at := item.next_retry_time(self.scheduler.now)) is not None:
                 self.scheduler.schedule_wakeup(item, retry_at)
         elif not assigned and not (self._awaits_credit and item.is_short):
-            self.scheduler.backlog.park_item(item, is_unplaceable=isinstance(item, LiveTask) and item.is_unplaceable)
+            self.scheduler.backlog.park_item(item, is_unplaceable=item.is_unplaceable)
         return assigned
 
     def _assign_bulk_group(self, group: BulkGroup) -> int:
@@ -563,6 +567,7 @@ class Leasing:
         if is_split:  # no node can run a whole job, and each task may need other nodes for its sides
             group.needs = self._derive_next_needs(group)
             eligible = self.list_eligible_nodes(group.needs)
+        self._record_eligible_nodes(group, eligible)
         if self.avoidance.has_failing_endpoints:
             eligible = self.avoidance.select_bulk_nodes(group.tenant, group.spec, eligible)
 

@@ -43,6 +43,7 @@ class BacklogItem(KeyedItem, Protocol):
     Attributes:
         is_short: Whether it needs a node's credit for short jobs or for long ones.
         is_urgent: Whether it goes before the others of its tenant, even beyond the tenant's limit.
+        is_unplaceable: Whether no node could run it at the last attempt.
         leased_count: How many of its jobs are leased now.
         start_by: The Unix time at which it must start to meet its deadline; infinite without a deadline.
         held_until_ms: The Unix time in milliseconds before which it is not queued, or 0.
@@ -50,6 +51,7 @@ class BacklogItem(KeyedItem, Protocol):
     """
 
     queued: bool
+    is_unplaceable: bool
 
     @property
     def is_short(self) -> bool: ...
@@ -334,8 +336,8 @@ class BulkGroup:
     start_by = math.inf
 
     __slots__ = (
-        "_findings", "is_paused", "leased", "needs", "outcomes", "pending", "priority", "queued", "slot", "spec",
-        "submission", "tenant",
+        "_findings", "is_paused", "is_unplaceable", "leased", "needs", "outcomes", "pending", "priority", "queued",
+        "slot", "spec", "submission", "tenant",
     )  # fmt: skip
 
     def __init__(self, slot: int, submission: str, tenant: str, spec: TaskSpec, indices: Iterable[int]) -> None:
@@ -345,6 +347,7 @@ class BulkGroup:
         self.spec = spec
         self.priority = spec.priority
         self.is_paused = False
+        self.is_unplaceable = False
         self.pending = array("I", indices)
         self.leased: dict[int, BulkLease] = {}
         self.needs: TaskRequirements | None = None

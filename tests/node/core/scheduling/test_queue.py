@@ -20,7 +20,7 @@ class FakeWorkItem:
 
     def __init__(self, tenant: str, priority: int = 5, units: int = 1, *, short: bool = False) -> None:
         self.tenant, self.priority, self.units, self.is_short = tenant, priority, units, short
-        self.queued = self.is_urgent = False
+        self.queued = self.is_urgent = self.is_unplaceable = False
         self.leased_count = 0
 
 
