@@ -197,6 +197,7 @@ class RunHistory(Mapping[str, RunFacts]):
         if name == self.newest:
             self.newest = max(self._runs, default="")
         self._unsettled.pop(name, None)
+        _get_read_cache.cache_clear()
 
     def forget_pruned_runs(self, due_ms: int) -> None:
         """Drop what was derived from the runs before a new summary. `due_ms`: that of the summary."""

@@ -75,6 +75,7 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
         if not run.writers:
             task.runs.remove(name)
     task.runs.forget_pruned_runs(summary.due_ms)
+    task.forecast = None  # it has copies of the facts of recent runs, which may have been erased
 
     # Keep the dead letters that the summary does not replace. The others need no erasure any more.
     task.old_letters = {

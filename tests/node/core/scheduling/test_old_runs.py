@@ -6,6 +6,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from node.core.forecast.past_runs import MIN_SHARED_RUNS
+from node.core.scheduling.pruning import build_summary_facts
 from node.core.scheduling.task import LiveTask
 from node.core.stream_view import describe_with_streams
 from node.runtime.compaction import MIN_PACKABLE_RUNS, CompactionPolicy, Compactor
@@ -117,3 +119,19 @@ async def test_the_runs_of_a_task_that_is_never_quiet_are_packed(tmp_path: Path)
         list(compactor.run_round())
     await node.driver.close()
     assert len(harness.get_reader(task).facts.runs.list_packed_data()) >= 30 - MIN_PACKABLE_RUNS - 4
+
+
+def test_nothing_that_was_learned_from_erased_runs_remains() -> None:
+    harness, task = submit_scheduled(200)
+    for number in range(MIN_SHARED_RUNS):
+        harness.complete_next_run(number, notes={})
+    reader = harness.get_reader(task)
+
+    def list_recent_runs() -> list[str]:
+        return list(LiveTask(reader.id, reader.submission, reader.effective, reader.desired).past_runs.recent)
+
+    names = list_recent_runs()
+    assert names == list(reader.facts.runs)
+    summary = build_summary_facts(reader.live_task, names, harness.core.writer)
+    harness.core.replicator.ensure_ledger(reader.id.slot).write(harness.core.writer, summary)
+    assert list_recent_runs() == []
