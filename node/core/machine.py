@@ -4,6 +4,7 @@ Each method takes one event and the time. `flush` returns the effects of all eve
 that the node sends to itself is handled at once and never becomes an effect.
 """
 
+import math
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
@@ -162,6 +163,8 @@ class Core:
         self._stewards: dict[str, list[NodeId | None]] = {}
         """Region -> its `list_region_stewards`, until the members or a claim change."""
         self._boots: dict[NodeId, Boot] = {}
+        self._next_replacement_at = math.inf
+        """When the slots must be placed again without a dead member. Gossip reports no change at that time."""
         self.protocol = config.protocol
         """The newest protocol version that the whole mesh speaks. Dead members count: they may come back with the
         same version.
@@ -272,6 +275,15 @@ class Core:
         self.copies.update_placement(self.ownership.placement, live)
         self.executor.update_members(live, outdated)
         self.steward.on_members_changed(sorted(lost_nodes))
+
+        # Nodes of 3.2.0 place the slots only when the members change, and all nodes must agree on the placement.
+        self._next_replacement_at = math.inf if outdated else self._find_next_replacement(members, now)
+
+    def _find_next_replacement(self, members: Mapping[NodeId, Member], now: float) -> float:
+        """Return when the next dead member stops counting as a replica; infinity if none counts."""
+        after = self.config.ownership.replace_after
+        times = (member.since + after for member in members.values() if member.state is MemberState.DEAD)
+        return min((at for at in times if now < at), default=math.inf)
 
     def _compute_placement(self, members: Mapping[NodeId, Member], now: float) -> Placement:
         """Place the slots on live members, and on members that died recently, so that a restart moves no data.
@@ -391,6 +403,9 @@ class Core:
 
     def tick(self, now: float, wall_ms: int) -> None:
         self._set_time(now, wall_ms)
+        if now >= self._next_replacement_at:
+            self.update_members(self.ownership.members, now, wall_ms)
+
         self.replicator.tick(now)
         self.leases.tick(now)
         self.copies.tick(now)

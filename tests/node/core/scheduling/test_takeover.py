@@ -299,3 +299,37 @@ def test_nothing_is_leased_under_a_claim_that_a_dead_node_replaced() -> None:
     assert {job.token for job in harness.find_jobs("shard", task)} <= {largest}
     advance_all([harness], 10.0)
     assert harness.only_job("shard", task).token == largest
+
+
+def test_each_dead_replica_is_replaced_in_time_although_gossip_has_no_further_news() -> None:
+    live = make_mesh("a", "b", "c", "d", "e")[:3]
+    for _ in range(24):
+        live[0].submit(make_spec("many"))
+    advance_all(live, 1.0)
+
+    now = live[0].now
+    dead = [
+        make_member("d", state=MemberState.DEAD, since=now - OWNERSHIP.replace_after + 5),
+        make_member("e", state=MemberState.DEAD, since=now - OWNERSHIP.replace_after + 10),
+    ]
+    for harness in live:
+        harness.set_members(*map(make_member, "abc"), *dead)
+
+    for seconds, expected in ((4.0, "abcde"), (5.0, "abce"), (5.0, "abc")):
+        advance_all(live, seconds)
+        for harness in live:
+            assert "".join(sorted(node.id for node in harness.core.ownership.placement.candidates)) == expected
+
+    assert get_ledger_hashes(live[0].core) == get_ledger_hashes(live[1].core) == get_ledger_hashes(live[2].core)
+    assert not any(harness.core.copies.count_missing_copies().slots for harness in live)
+
+
+def test_beside_the_previous_release_a_dead_replica_is_replaced_only_when_the_members_change() -> None:
+    harness = CoreHarness("a", ownership=OWNERSHIP)
+    dead = make_member("d", state=MemberState.DEAD, since=harness.now - OWNERSHIP.replace_after + 1)
+    harness.set_members(make_member("a"), make_member("b", protocol=6), dead)
+    harness.advance(2.0)
+    assert len(harness.core.ownership.placement.candidates) == 3
+
+    harness.set_members(make_member("a"), make_member("b", boot=2), dead)
+    assert len(harness.core.ownership.placement.candidates) == 2
