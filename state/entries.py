@@ -71,6 +71,7 @@ class RunHistory(Mapping[str, RunFacts]):
         scheduled_times: The distinct `scheduled_ms` of all facts, sorted. It may include some of pruned runs.
         last_load_ms: The highest `load_ms` that any fact has had.
         late_changes: Counts the facts about the state of a run that came after its end, or after a later run.
+        has_early_retry: Whether a retry has had an id that sorts before that of its origin.
         folds: The cache of `merge.fold_runs`: key -> (the id of the last run that the value includes, the value).
 
     """
@@ -80,6 +81,7 @@ class RunHistory(Mapping[str, RunFacts]):
         "_runs",
         "_unsettled",
         "folds",
+        "has_early_retry",
         "last_load_ms",
         "late_changes",
         "newest",
@@ -94,6 +96,7 @@ class RunHistory(Mapping[str, RunFacts]):
         self.scheduled_times: list[int] = []
         self.last_load_ms = 0
         self.late_changes = 0
+        self.has_early_retry = False
         self.folds: dict[Hashable, tuple[str, Any]] = {}
 
     # ---- reading

@@ -153,6 +153,8 @@ class FactIndex:
         run = runs.open_run(name)
         if isinstance(fact, RunFact):
             runs.add_times(fact)
+            if fact.origin > name:
+                runs.has_early_retry = True
             if name != runs.newest or (run.facts and _has_ended(run)):
                 runs.late_changes += 1
         _add_run_fact(run, parts, fact, self.fragments)

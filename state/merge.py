@@ -428,8 +428,9 @@ def fold_runs(task: TaskFacts, step: Callable[..., Value], initial: Value, *args
 
     value = initial
     if len(runs) > 1:
-        # A retry is newer than its origin, so usually `without` concerns none of the cached runs.
-        key = (step, args, without if without < newest else "")
+        # Usually `without` concerns none of the cached runs, and all callers can share one value.
+        may_skip_cached = without < newest or runs.has_early_retry
+        key = (step, args, without if may_skip_cached else "")
         last_cached, value = runs.folds.get(key, (None, initial))
         uncached = list(takewhile(lambda name: name != last_cached, reversed(runs)))[1:]
         if uncached:

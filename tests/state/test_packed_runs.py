@@ -5,7 +5,7 @@ import pytest
 
 from state import facts as model
 from state import merge, snapshot
-from state.entries import TaskFacts
+from state.entries import RunFacts, TaskFacts
 from state.envelope import Writer
 from state.facts import EndedShard, FinishedShards, PrunedRunsSummary, RunFact, RunPlan, SubmitPart
 from state.ledger import Ledger
@@ -131,3 +131,20 @@ def test_a_run_with_an_unreadable_fact_stays_readable() -> None:
     assert ledger.apply_envelope(envelope) == []
     ledger.compact()
     assert list(get_task(ledger).runs[RUNS[0]].facts) == [A]
+
+
+def append_name(names: list[str], name: str, _run: RunFacts) -> list[str]:
+    return [*names, name]
+
+
+@pytest.mark.parametrize("skips_first", [True, False])
+def test_a_retry_that_sorts_before_its_origin_is_skipped_only_on_request(*, skips_first: bool) -> None:
+    """A retry gets such an id if it is requested in the second of a scheduled run that has started again."""
+    first, retry, origin = "20260101T000000Z", "20260101T000000Z-000002-retry-ab", "20260101T000000Z-again1-ab"
+    ledger = Ledger(3, lambda: 1)
+    for name, retried in ((first, ""), (origin, ""), (retry, origin)):
+        ledger.write(A, [("p", f"r|p|0|{name}|{A}", RunFact((1, "a", 1), "failed", 1, 1, origin=retried))])
+
+    expected = {origin: [first], "": [first, retry, origin]}
+    for without in sorted(expected, reverse=skips_first):
+        assert merge.fold_runs(get_task(ledger), append_name, [], without=without) == expected[without]
