@@ -147,4 +147,5 @@ def test_a_retry_that_sorts_before_its_origin_is_skipped_only_on_request(*, skip
 
     expected = {origin: [first], "": [first, retry, origin]}
     for without in sorted(expected, reverse=skips_first):
-        assert merge.fold_runs(get_task(ledger), append_name, [], without=without) == expected[without]
+        names: list[str] = merge.fold_runs(get_task(ledger), append_name, [], without=without)
+        assert names == expected[without]
