@@ -362,8 +362,11 @@ class Steward:
         single_reports = self.results.single_reports
         self.results.single_reports = []
         for slot, submission, index, report, sender in single_reports:
-            self._refresh_task((slot, submission, index))
-            self.results.handle_report(sender, report)
+            key = slot, submission, index
+            # A later report may have been its success. As a live task, it would then run again.
+            if not self.results.expedite_outcome(key):
+                self._refresh_task(key)
+                self.results.handle_report(sender, report)
 
     # ---- slots
 

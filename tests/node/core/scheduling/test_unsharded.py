@@ -4,6 +4,8 @@ import contextlib
 
 import pytest
 
+from node.core.protocol.jobs import JobCounts
+from node.core.protocol.wire import WireReport, unpack_report
 from node.core.scheduling.state import MAX_SINGLE_NOTICES
 from node.runtime.events import EventStream, expand_task_ids
 from state.facts import FIRST_RUN
@@ -81,3 +83,17 @@ def test_an_unsharded_source_is_planned_for_a_range_too(harness: CoreHarness) ->
     harness.send_command(task, "run", run="second")
     harness.advance()
     assert harness.find_jobs("plan") + harness.find_jobs("solo") + harness.find_jobs("shard") == []
+
+
+def test_a_bulk_task_whose_progress_and_success_arrive_together_does_not_run_again(harness: CoreHarness) -> None:
+    (task,) = harness.submit(make_spec("solo"))
+    job = harness.only_job("solo")
+    harness.jobs.clear()
+    for state in ("progress", "done"):
+        report = unpack_report(WireReport(key=job.key, state=state, token=job.token, counts=JobCounts(1, 1)))
+        harness.core.steward.results.handle_report(harness.core.me, report)
+    harness.flush()
+    assert not harness.jobs
+
+    harness.advance(1.0)
+    assert harness.get_reader(task).get_state()[0] == "succeeded"
