@@ -557,6 +557,7 @@ class Steward:
                 shard.state = "leased"
                 shard.node = lease.node
                 shard.leased_at = lease.at
+                shard.position = None  # the job began without one, even if that of a former steward has arrived since
                 shard.rate = submitted.limits.rate
                 self.scheduler.rates_changed[key] = task
                 self.scheduler.backlog.track_leases(task)

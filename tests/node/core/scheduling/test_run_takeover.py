@@ -16,7 +16,18 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import derive_run_id
 from node.spec.effective import decode_spec
 from sharding.ids import parse_task_id
-from state.facts import FIRST_RUN, CommandFact, EndedShard, Fact, FinishedShards, RunFact, Totals, make_fact_key
+from state.facts import (
+    FIRST_RUN,
+    CommandFact,
+    EndedShard,
+    Fact,
+    FinishedShards,
+    RunFact,
+    RunProgress,
+    ShardProgress,
+    Totals,
+    make_fact_key,
+)
 from tests.node.core.harness import WALL_START_MS, CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.node.core.scheduling.test_pause import NAMES, TTL, PartitionedMesh
 from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
@@ -202,6 +213,32 @@ def receive_fact(harness: CoreHarness, task: str, key: str, fact: Fact) -> None:
     other.flush()
     harness.core.handle_message(other.name, Envelopes(list(other.log.values())), harness.now, harness.wall)
     harness.flush()
+
+
+def test_a_job_that_was_leased_in_bulk_does_not_get_the_late_position_of_a_former_steward() -> None:
+    (harness,) = make_mesh("a")
+    (task,) = harness.submit(make_spec())
+    assert harness.only_job("solo").resume is None
+
+    at = harness.get_reader(task).id
+    token = (0, "z", 1)
+    facts: dict[str, Fact] = {
+        "r": RunFact(token, "running", WALL_START_MS, WALL_START_MS),
+        "q": RunProgress({"0": ShardProgress(token, "running", position=39)}),
+    }
+    other = CoreHarness("z")
+    other.set_members()
+    writes = [
+        (at.submission, make_fact_key(kind, at.submission, 0, FIRST_RUN, OTHER_WRITER), facts[kind]) for kind in facts
+    ]
+    other.core.replicator.write(at.slot, writes, other.now)
+    other.flush()
+    harness.core.handle_message(other.name, Envelopes(list(other.log.values())), harness.now, harness.wall)
+    harness.flush()
+
+    run = harness.get_reader(task).live_run
+    assert run is not None
+    assert run.shards["0"].position is None
 
 
 def test_a_live_task_that_another_steward_ended_in_bulk_is_stopped() -> None:
