@@ -139,6 +139,9 @@ class Bench:
                 self._next_facts_at = self.now + HISTORY_STEP
                 self._broadcast_facts()
             self.flush()
+            while self.core.scheduler.woken:  # a real node does not pause between these ticks
+                self.core.tick(*self.time)
+                self.flush()
 
     def wait_for_voters(self) -> None:
         """Until all members have confirmed who votes on leases."""
@@ -294,8 +297,6 @@ def measure_task_count(count: int, *, named: bool) -> Column:
         while not again.core.scheduler.owned_slots or again.core.steward._unadopted:
             again.run(TICK)
         column["pauses while it takes the tasks up, s"] = again.now
-        while again.core.scheduler.woken:  # a real node does not pause between these ticks
-            again.run(TICK)
     ledgers = again.core.replicator.ledgers
     assert sum(submission.count for ledger in ledgers.values() for submission in ledger.submissions.values()) == count
     assert again.core.scheduler.owned_slots.keys() >= ledgers.keys()
