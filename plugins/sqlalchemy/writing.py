@@ -283,10 +283,11 @@ class Writer:
     def _check_names(self, table: str, fields: Sequence[str]) -> None:
         limit = self._store.db.dialect.max_identifier_length
         remedy = "rename it with the transform `fields`"
-        unit = "characters" if self._system in ("mariadb", "mssql", "mysql") else "bytes"
+        counts_characters = self._system in ("mariadb", "mssql", "mysql")
+        unit = "characters" if counts_characters else "bytes"
 
         def measure_name(name: str) -> int:
-            return len(name if unit == "characters" else name.encode())
+            return len(name) if counts_characters else len(name.encode())
 
         if measure_name(table) > limit:
             raise Permanent(f"the name {table!r} has more than {limit} {unit}; set a shorter `table`", code="options")

@@ -84,7 +84,8 @@ class SyncSchedule:
         self.next_round_at = 0.0
         self._turn = 0
         """The peer that gets the next routine digest, counted from this node's place among the `peers`. So nodes that
-        start together pick different peers, and no node goes without digests for long.
+        start together pick different peers, and no node goes without digests for long. `PeerRotation` would not do:
+        nodes that all knew only the same seed at first would go on from it in step.
         """
         self._queued: set[NodeId] = set()
         self._next_far: dict[NodeId, float] = {}
