@@ -28,7 +28,7 @@ from tests.support.distribution import distribute_tests
 from tests.support.event_loops import patch_event_loops
 from tests.support.outside_data import EXPECTS_PARQUET_CORPUS, PARQUET_CORPUS, install_flights
 from tests.support.ports import NO_METADATA_SERVICE
-from tests.support.repetitions import IS_CAMPAIGN, is_campaign_case
+from tests.support.repetitions import IS_CAMPAIGN, is_campaign_case, is_core_case
 
 pytest_plugins = ["tests.forking.plugin", "tests.support.servers", "tests.support.suppressed_errors"]
 
@@ -123,6 +123,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if not IS_CAMPAIGN:
         config.hook.pytest_deselected(items=[item for item in items if is_campaign_case(item)])
         items[:] = [item for item in items if not is_campaign_case(item)]
+
+    # `-m` sees only the name of a marker, and not the cases that its arguments choose.
+    if config.getoption("markexpr") == "slow and core":
+        config.hook.pytest_deselected(items=[item for item in items if not is_core_case(item)])
+        items[:] = [item for item in items if is_core_case(item)]
+
     items[:] = distribute_tests(items, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")), lambda item: item.nodeid)
     for index, item in enumerate(items):
         item.stash[TEST_INDEX] = index

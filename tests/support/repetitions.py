@@ -22,7 +22,16 @@ def list_seeds(suite: int, campaign: int) -> range:
 
 def is_campaign_case(item: pytest.Item) -> bool:
     """Whether the test has the marker `campaign`, without arguments or with a shell pattern for the id of this case."""
-    marker = item.get_closest_marker("campaign")
+    return _is_marked_case(item, "campaign")
+
+
+def is_core_case(item: pytest.Item) -> bool:
+    """Whether the test has the marker `core`, without arguments or with a shell pattern for the id of this case."""
+    return _is_marked_case(item, "core")
+
+
+def _is_marked_case(item: pytest.Item, marker_name: str) -> bool:
+    marker = item.get_closest_marker(marker_name)
     if marker is None:
         return False
     case = item.name.partition("[")[2].removesuffix("]")
