@@ -29,7 +29,7 @@ export PYTHONDONTWRITEBYTECODE =
 
 .PHONY: help demo demo-sites test test-newest test-core test-all check fmt docs docs-serve servers sim chaos bench
 .PHONY: servers-npm pictures sim-day sim-limits sim-mutants fuzz connectors outages orchestrators interop check-platforms
-.PHONY: stress upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts
+.PHONY: stress upgrade-test install-test deploy-test sidecar-test dist lock audit coverage-starts prepare-newest
 
 help:
 	@echo "make demo      start three nodes here, collect a batch of URLs and a file, kill one node, and compare"
@@ -121,6 +121,10 @@ $(VENV)/compiled: $(VENV)/ready
 test: $(VENV)/compiled
 	$(SUITE) $(call WATCHDOG,$(QUICK_HANG_SECONDS)) -m 'not slow' $(PART_PATHS) $(PYTEST_ARGS)
 	@echo "Tests that need a server or root, and the long ones, were left out. To run them too: make test-all"
+
+# For .ci/run: this uses one core, so it runs beside other tests.
+prepare-newest: $(NEWEST)/python/bin/python
+	$(MAKE) $(NEWEST)/venv/compiled PYTHON=$< VENV=$(NEWEST)/venv
 
 test-newest: $(NEWEST)/python/bin/python
 	$(MAKE) test PYTHON=$< VENV=$(NEWEST)/venv
