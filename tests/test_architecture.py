@@ -2,6 +2,7 @@
 
 import ast
 import functools
+import gc
 import graphlib
 import inspect
 import re
@@ -98,9 +99,11 @@ def parse_source(path: Path) -> ast.Module:
 
 @pytest.fixture(scope="module", autouse=True)
 def _release_trees() -> Iterator[None]:
-    """The syntax trees would slow down every later garbage collection."""
+    """The syntax trees have millions of nodes. Looking for garbage among them takes as long as building them."""
+    gc.disable()
     yield
     parse_source.cache_clear()
+    gc.enable()
 
 
 @functools.cache
