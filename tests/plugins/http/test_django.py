@@ -17,7 +17,7 @@ from tests.plugins.http.warehouse import INSTANT, SINK, Warehouse
 from tests.support.ports import reserve_ports
 from tests.support.servers import ROOT, run_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.core]
+pytestmark = pytest.mark.slow
 
 TOKEN = "the-token-of-ada"
 SIGN_IN = ("-H", f"Authorization: Token {TOKEN}")
@@ -96,6 +96,7 @@ def shop(django: Shop) -> Shop:
 
 
 @pytest.mark.parametrize("pagination", PAGINATIONS)
+@pytest.mark.core("cursor")
 def test_an_address_is_enough(shop: Shop, tmp_path: Path, pagination: str) -> None:
     warehouse = Warehouse(tmp_path, shop.run_sql)
     command = (f"{shop.url}/{pagination}/", SINK, *SIGN_IN)
