@@ -132,6 +132,7 @@ async def test_a_dead_node_is_named(nodes: list[NodeApp]) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("alone", [False, True])
+@pytest.mark.core("False")
 async def test_a_replaced_log_stays_suspect_when_it_outgrows_the_true_one(nodes: list[NodeApp], *, alone: bool) -> None:
     """In a mesh it does not help to remove the node's own copy of the heads too."""
     first, app = nodes

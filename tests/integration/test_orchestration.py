@@ -429,6 +429,7 @@ async def test_the_examples_of_the_documentation_form_a_chain(
 
 
 @pytest.mark.parametrize("streams", [False, True])
+@pytest.mark.core("False")
 def test_collect_copy_runs_steps_as_the_caller(tmp_path: Path, postgresql: str, *, streams: bool) -> None:
     db = ScratchDatabase(postgresql)
     query(tmp_path / "in.db", "CREATE TABLE t AS SELECT 1 AS id UNION SELECT 2")

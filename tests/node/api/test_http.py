@@ -24,8 +24,6 @@ from tests.node.api.conftest import ROUTES, make_route, serve_routes
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
-pytestmark = pytest.mark.core
-
 VALID_TASK: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 
 

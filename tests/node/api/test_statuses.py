@@ -57,7 +57,7 @@ def reached(node: RunningNode) -> StatusFinder:
     return CallGraph(node.app.driver.rpc._handlers).find_error_statuses
 
 
-@pytest.mark.costly
+@pytest.mark.slow
 @FOR_EACH_ROUTE
 def test_every_reachable_status_is_documented(route: Route, reached: StatusFinder) -> None:
     statuses_reached = {status for status in reached(route) if (route.name, status) not in IMPOSSIBLE_STATUSES}

@@ -286,7 +286,7 @@ async def test_a_sorted_list_sees_all_tasks(client: AsyncClient) -> None:
     assert ({task.id for task in last.items}, last.next) == ({task.id for task in page.items[:3]}, None)
 
 
-@pytest.mark.costly
+@pytest.mark.slow
 async def test_the_streams_of_all_tasks_are_listed_problems_first(node: RunningNode, client: AsyncClient) -> None:
     with closing(sqlite3.connect(node.root / "listed.db")) as db:
         db.executescript("".join(f"CREATE TABLE {name} AS SELECT 1 AS id;" for name in ("ant", "bee", "cat")))

@@ -25,8 +25,6 @@ from tests.bench.load import run_benchmark
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
-pytestmark = pytest.mark.core
-
 YEARLY = {"schedule": "0 0 1 1 *"}
 """A schedule that keeps a task from ending during the test."""
 SLOW = {"source": {"plugin": "bench", "records": 1000}, "limits": {"rate": "20/s"}}

@@ -164,6 +164,7 @@ def test_a_command_keeps_a_cursor_for_each_endpoint(api: Tracker) -> None:
     api.assert_copied(Path("o.db"), "issues", "labels")
 
 
+@pytest.mark.slow
 def test_a_later_call_requests_each_page_once(api: Tracker) -> None:
     command = (api.url + "/a/{stream}?since={since}", "o.db", "-t", "issues", "-t", "labels", "--incremental=version")
     read_result(*command, "--key=id")
@@ -182,6 +183,7 @@ def test_an_edited_copy_of_an_api_is_not_replaced_unasked(api: Tracker) -> None:
     assert query_sqlite(Path("o.db"), "SELECT id FROM labels WHERE text = 'mine'") == [(1,)]
 
 
+@pytest.mark.slow
 def test_an_endpoint_can_be_added_or_printed(api: Tracker) -> None:
     url = api.url + "/a/{stream}"
     read_result(url, "o.db", "-t", "issues")
@@ -263,6 +265,7 @@ async def test_a_node_signs_in_once_and_restarts_only_an_edited_table(api: Track
     api.assert_copied(node.root / "o.db", *task["streams"])
 
 
+@pytest.mark.slow
 async def test_a_skipped_endpoint_keeps_its_rows_without_a_question(api: Tracker, node: RunningNode) -> None:
     task = build_task({"plugin": "http", "url": f"{api.url}/a"})
     async with AsyncClient(node.url) as client:
@@ -281,6 +284,7 @@ async def test_a_skipped_endpoint_keeps_its_rows_without_a_question(api: Tracker
     assert query_sqlite(node.root / "o.db", "SELECT id FROM comments ORDER BY id") == copied
 
 
+@pytest.mark.slow
 async def test_a_removed_endpoint_is_not_reported_as_missing(api: Tracker, node: RunningNode) -> None:
     task = build_task({"plugin": "http", "url": f"{api.url}/a"})
     fewer = {name: rule for name, rule in task["streams"].items() if name != "comments"}
@@ -299,6 +303,7 @@ async def test_a_removed_endpoint_is_not_reported_as_missing(api: Tracker, node:
 
 
 @pytest.mark.parametrize("case", ["at once", "after a run", "after a refresh", "full copy", "targets"])
+@pytest.mark.core("after a run")
 async def test_a_restored_endpoint_asks_before_it_starts_over(api: Tracker, node: RunningNode, case: str) -> None:
     task = build_task({"plugin": "http", "url": api.url + ("/{target.id}" if case == "targets" else "/a")})
     if case == "targets":
@@ -330,6 +335,7 @@ async def test_a_restored_endpoint_asks_before_it_starts_over(api: Tracker, node
     api.assert_copied(node.root / "o.db", table)
 
 
+@pytest.mark.slow
 async def test_a_refresh_by_pattern_spares_a_removed_endpoint(api: Tracker, node: RunningNode) -> None:
     task = build_task({"plugin": "http", "url": f"{api.url}/a"})
     fewer = task | {"streams": {name: rule for name, rule in task["streams"].items() if name != "comments"}}
@@ -358,6 +364,7 @@ async def test_a_refresh_by_pattern_spares_a_removed_endpoint(api: Tracker, node
             await client.control_task("tracker", "run", refresh)
 
 
+@pytest.mark.slow
 async def test_a_saved_task_continues_the_command(
     api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -378,6 +385,7 @@ async def test_a_saved_task_continues_the_command(
     api.assert_copied(node.root / "o.db", "issues", "labels")
 
 
+@pytest.mark.slow
 def test_a_command_reads_the_endpoints_of_each_target(api: Tracker) -> None:
     task = build_task({"plugin": "http", "url": api.url + "/{target.id}"})
     Path("task.json").write_text(json.dumps(task | {"targets": {"values": [{"id": "a"}, {"id": "b"}]}}))

@@ -22,8 +22,6 @@ from tests.plugins.shared.tables.stores import STORES
 from tests.plugins.sqlalchemy.test_sqlalchemy import URL
 from tests.plugins.sqlalchemy.test_sqlalchemy import Database as FirebirdDatabase
 
-pytestmark = pytest.mark.core
-
 SHOP = [
     "CREATE TABLE towns (id bigint, part bigint, PRIMARY KEY (part, id))",
     """CREATE TABLE users (id bigint PRIMARY KEY, name varchar(20) UNIQUE, town bigint, part bigint,
@@ -76,11 +74,13 @@ SYSTEMS = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("system", SYSTEMS)
+@pytest.mark.core("postgresql", "mariadb", "sqlite")
 def test_the_objects_of_each_system_are_named(system: str, request: pytest.FixtureRequest) -> None:
     result = read_result(create_shop(system, request, SHOP), "copy.db")
     assert (result.left_out, result.replaced_types, result.warnings) == (LEFT_OUT, {}, [])
 
 
+@pytest.mark.core
 @pytest.mark.parametrize("system", SYSTEMS)
 async def test_more_tables_need_no_more_statements(
     system: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
@@ -154,6 +154,7 @@ def test_what_sqlite_tolerates_is_named(request: pytest.FixtureRequest) -> None:
     assert encoded == {"uses: data": 2, "uses: other": 1}, result.changed_values
 
 
+@pytest.mark.core
 def test_data_outside_of_the_columns_is_named(postgresql: str, request: pytest.FixtureRequest) -> None:
     statements = ["CREATE VIRTUAL TABLE notes USING fts5(body)", "INSERT INTO notes (rowid, body) VALUES (77, 'a')"]
     assert read_result(create_shop("sqlite", request, statements), "notes.db").left_out["full-text rowid"] == ["notes"]
@@ -161,6 +162,7 @@ def test_data_outside_of_the_columns_is_named(postgresql: str, request: pytest.F
     assert read_result(shop, "files.db").left_out == {"large object table": ["pg_catalog.pg_largeobject"]}
 
 
+@pytest.mark.core
 def test_rows_without_columns_and_unowned_sequences_are_named(postgresql: str) -> None:
     source = create_database(
         postgresql,
@@ -171,6 +173,7 @@ def test_rows_without_columns_and_unowned_sequences_are_named(postgresql: str) -
     assert left_out == {"zero-column table": ["bare"], "sequence": ["invoices"], "default": ["t(a)", "t(b)"]}
 
 
+@pytest.mark.core
 def test_a_composite_type_with_other_fields_is_named(postgresql: str) -> None:
     tables = "CREATE TYPE same AS (a int); CREATE TABLE t (id int PRIMARY KEY, p pair, ps pair[], s same)"
     rows = "INSERT INTO t VALUES (1, (1, 2), ARRAY[(1, 2)::pair], ROW(1))"
@@ -182,6 +185,7 @@ def test_a_composite_type_with_other_fields_is_named(postgresql: str) -> None:
     }
 
 
+@pytest.mark.core
 @pytest.mark.slow
 @pytest.mark.parametrize("system", ["mysql8", "mariadb"])
 @pytest.mark.campaign("*mysql8*")
@@ -221,6 +225,7 @@ def locate_sink(kind: str, request: pytest.FixtureRequest) -> tuple[str, ...]:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "files", "delta", "mongodb", "clickhouse", "sqlalchemy"])
 @pytest.mark.campaign("clickhouse", "files", "delta", "sqlalchemy")
+@pytest.mark.core("sqlite")
 def test_the_copy_of_a_dropped_table_is_named(kind: str, request: pytest.FixtureRequest) -> None:
     sink = locate_sink(kind, request)
     shop = create_shop("sqlite", request, [f'CREATE TABLE "{name}" AS SELECT 1 AS id' for name in ("kept", "o/ld")])
@@ -252,6 +257,7 @@ def test_a_label_is_explained_once_and_invalid_text_names_its_table(postgresql: 
     assert "table notes: " in read_error(shop, "copy.csv", "-t", "notes")[1]
 
 
+@pytest.mark.core
 @pytest.mark.slow
 def test_a_column_without_a_name_stops_its_table_until_it_is_renamed(request: pytest.FixtureRequest) -> None:
     shop = create_shop("sqlite", request, ['CREATE TABLE t ("" text); INSERT INTO t VALUES (7); CREATE TABLE u (a)'])
@@ -263,6 +269,7 @@ def test_a_column_without_a_name_stops_its_table_until_it_is_renamed(request: py
         assert copy.execute("SELECT label FROM t").fetchall() == [("7",)]
 
 
+@pytest.mark.core
 def test_doubles_in_json_reach_mysql_exactly(postgresql: str, mysql8: str) -> None:
     check_json_doubles(postgresql, ScratchDatabase(mysql8))
 

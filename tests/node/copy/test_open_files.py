@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.real_start]
 
 
 @pytest.mark.parametrize("plugin", ["parquet", "csv", "delta", "iceberg"])
+@pytest.mark.core("parquet")
 def test_a_copy_has_more_tables_than_it_may_open_files(tmp_path: Path, plugin: str) -> None:
     tables = (f"CREATE TABLE t{number} AS SELECT {number} AS id;" for number in range(TABLES))
     with contextlib.closing(sqlite3.connect(tmp_path / "shop.db")) as db:

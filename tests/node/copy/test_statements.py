@@ -72,7 +72,7 @@ def read_rows(url: str) -> list[str]:
     return run_psql(url, "".join(f"TABLE {name} ORDER BY id;" for name in NAMES))
 
 
-@pytest.mark.core
+@pytest.mark.core("full")
 @pytest.mark.parametrize(
     ("routes", "flags"),
     [(["full", "repeated"], []), (["first", "nightly"], ["--incremental", "version"]), (["prepared"], [])],
@@ -126,7 +126,6 @@ def test_new_rows_without_a_key(server: str, route: str) -> None:
         assert read_result(*arguments).rows == 2 * len(NAMES[::10])
 
 
-@pytest.mark.core
 def test_a_migration_into_prepared_tables(server: str) -> None:
     shop = create_database(server, TABLES + ROWS)
     copy = create_database(server, TABLES)
@@ -169,7 +168,6 @@ def test_new_rows_of_mysql(tmp_path: Path) -> None:
     assert (int(after) - int(before)) / len(NAMES) <= MAX_MYSQL_STATEMENTS
 
 
-@pytest.mark.core
 def test_a_copy_with_a_python_transform(server: str) -> None:
     shop = create_database(server, TABLES + ROWS)
     copy = create_database(server)

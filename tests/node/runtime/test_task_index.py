@@ -119,6 +119,7 @@ def take_random_step(harness: CoreHarness, compactor: Compactor, tasks: list[str
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("seed", "cached_items"), [(1, 1000), (2, 1000), (3, 8)])
+@pytest.mark.core("3-8")
 async def test_the_index_equals_a_full_scan_after_each_step(
     seed: int, cached_items: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

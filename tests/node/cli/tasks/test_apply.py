@@ -70,6 +70,7 @@ def test_a_saved_task_is_read_as_it_was(text: str) -> None:
 
 
 @pytest.mark.costly
+@pytest.mark.core("tenant-token")
 def test_one_folder_serves_two_environments(
     mesh: RunningNode, task_folder: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

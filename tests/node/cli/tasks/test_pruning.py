@@ -130,6 +130,7 @@ def test_the_task_of_a_project_is_not_overwritten_unasked(project: Project) -> N
 
 
 @pytest.mark.parametrize("cause", ["edit", "return"])
+@pytest.mark.core("tenant-token*")
 def test_a_deployment_confirms_no_loss_of_rows(project: Project, cause: str) -> None:
     task = project.make_copy("sql", table="t") | INCREMENTAL
     task["sink"]["mode"] = "append"
@@ -195,6 +196,7 @@ HISTORIES = [({}, False), ({"mode": "upsert"}, True), ({"mode": "upsert", "on_de
 
 
 @pytest.mark.parametrize(("sink", "has_window"), HISTORIES)
+@pytest.mark.core("tenant-token-sink1-*")
 def test_an_upsert_that_returns_keeps_its_history(project: Project, sink: dict[str, str], *, has_window: bool) -> None:
     task = make_history(project, sink, has_window=has_window)
     project.write(other={})
@@ -207,6 +209,7 @@ def test_an_upsert_that_returns_keeps_its_history(project: Project, sink: dict[s
     assert project.read_keys("sql") == [1, 2, 3]
 
 
+@pytest.mark.core("tenant-token*")
 def test_a_deployment_does_not_read_a_moving_window_again(project: Project) -> None:
     task = make_history(project, {"mode": "upsert"}, has_window=True)
     task["transform"][0]["compute"] = {"twice": "id * 2"}
@@ -218,6 +221,7 @@ def test_a_deployment_does_not_read_a_moving_window_again(project: Project) -> N
     assert project.read_keys("sql") == [1, 2]
 
 
+@pytest.mark.core("tenant-token*")
 def test_a_reload_asks_before_it_reads_a_moving_window_again(project: Project) -> None:
     make_history(project, {"mode": "upsert"}, has_window=True)
     reload = ("run", f"{project.name}-old", "--wait", "--reload")
@@ -228,6 +232,7 @@ def test_a_reload_asks_before_it_reads_a_moving_window_again(project: Project) -
     assert project.read_keys("sql") == [2]
 
 
+@pytest.mark.slow
 def test_a_confirmed_refresh_says_what_it_destroys(project: Project) -> None:
     make_history(project, {"mode": "upsert"}, has_window=False)
     _, errors = run_cli(project.capsys, "run", f"{project.name}-old", "--wait", "--full-refresh", "--yes")
@@ -242,6 +247,7 @@ def test_a_reload_that_keeps_filtered_rows_asks_nothing(project: Project) -> Non
 
 
 @pytest.mark.parametrize(("sink", "has_window"), HISTORIES)
+@pytest.mark.core("tenant-token*")
 def test_a_renamed_upsert_keeps_its_history(project: Project, sink: dict[str, str], *, has_window: bool) -> None:
     project.write(new=make_history(project, sink, has_window=has_window), other={})
     if "on_delete" in sink:
@@ -376,6 +382,7 @@ def test_a_task_joins_a_project_with_its_cursor_and_stays_there(project: Project
 @pytest.mark.parametrize(("sink", "task_folder"), SINKS_AND_TOKENS, indirect=["task_folder"])
 @pytest.mark.parametrize("schedule", [YEARLY["schedule"], None])
 @pytest.mark.parametrize(("mode", "keys"), [({}, [2, 3]), (INCREMENTAL, [1, 2, 3])])
+@pytest.mark.core("mode0-*-None-sql-*", "mode1-*-None-jsonl-*")
 def test_a_renamed_task_continues(project: Project, sink: str, schedule: Any, mode: Any, keys: list[int]) -> None:
     task = project.make_copy(sink, table="t") | mode
     project.fill_source(1, 2)
@@ -397,6 +404,7 @@ def test_a_renamed_task_continues(project: Project, sink: str, schedule: Any, mo
 @pytest.mark.parametrize(("sink", "task_folder"), SINKS_AND_TOKENS, indirect=["task_folder"])
 @pytest.mark.parametrize("selection", [{"table": "t"}, {}])
 @pytest.mark.parametrize("transform", [[], [{"plugin": "fields", "drop": ["n"]}]])
+@pytest.mark.core("transform0-selection0-sql-*", "transform1-selection1-jsonl-*")
 def test_a_renamed_append_stores_each_row_once(project: Project, sink: str, selection: Any, transform: Any) -> None:
     source = project.root / f"{project.name}-in.db"
     query_sqlite(source, "CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER); INSERT INTO t VALUES (1, NULL), (2, 5)")
@@ -432,6 +440,7 @@ def test_a_rename_replaces_only_the_tables_without_a_history(project: Project) -
 @pytest.mark.parametrize(
     ("on_delete", "mode", "cause"), [("keep", {}, "start over"), ("soft_delete", INCREMENTAL, "miss")]
 )
+@pytest.mark.core("tenant-token*")
 def test_a_rename_that_would_harm_a_history_is_refused(project: Project, on_delete: str, mode: Any, cause: str) -> None:
     task = project.make_copy("sql")
     task["sink"] |= {"on_delete": on_delete, "mode": "upsert"}
@@ -456,6 +465,7 @@ def test_a_rename_that_would_harm_a_history_is_refused(project: Project, on_dele
         (INCREMENTAL, {"on_delete": "delete"}, "abc", [3]),
     ],
 )
+@pytest.mark.core("tenant-token-mode[01]-*")
 def test_a_task_is_renamed_twice(project: Project, mode: Any, sink: Any, names: str, keys: list[int]) -> None:
     task = project.make_copy("sql", table="t") | mode
     task["sink"] |= sink
@@ -467,6 +477,7 @@ def test_a_task_is_renamed_twice(project: Project, mode: Any, sink: Any, names: 
     assert project.read_keys("sql") == keys
 
 
+@pytest.mark.slow
 def test_a_refresh_says_that_it_keeps_the_rows_of_an_earlier_name(project: Project) -> None:
     project.write(new=make_history(project, {}, has_window=False))
     project.prune("--yes")
@@ -485,6 +496,7 @@ def test_a_refresh_says_that_it_keeps_the_rows_of_an_earlier_name(project: Proje
     assert project.read_keys("sql") == [3]
 
 
+@pytest.mark.slow
 def test_a_renamed_append_that_returns_names_a_remedy_that_works(project: Project) -> None:
     task = project.make_copy("sql", table="t") | INCREMENTAL
     task["sink"]["mode"] = "append"
@@ -511,6 +523,7 @@ def test_a_renamed_append_that_returns_names_a_remedy_that_works(project: Projec
 
 
 @pytest.mark.parametrize("schedule", [YEARLY["schedule"], "manual"])
+@pytest.mark.core("tenant-token*")
 def test_a_task_that_never_ran_returns_unasked(project: Project, schedule: str) -> None:
     task = project.make_copy("sql", table="t") | INCREMENTAL | {"schedule": schedule}
     task["sink"]["mode"] = "append"

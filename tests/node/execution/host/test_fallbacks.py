@@ -35,6 +35,7 @@ def test_refusal():
 
 
 @pytest.mark.parametrize("side", BUGS)
+@pytest.mark.core("sink")
 def test_a_command_survives_a_bug_in_the_group_and_leaves_its_traceback(
     side: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

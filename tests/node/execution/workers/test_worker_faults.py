@@ -150,6 +150,7 @@ async def test_a_thread_that_outlives_its_job_loses_its_worker(node: OneWorkerHa
 
 
 @pytest.mark.parametrize("call", ["compute", "block"])
+@pytest.mark.core("block")
 async def test_a_long_call_is_not_a_hang(node: OneWorkerHarness, call: str) -> None:
     node.submit("slow", fault=call, seconds=1.5 * watchdog.HANG_CPU)
     await node.assert_complete("slow", 10)

@@ -111,7 +111,7 @@ async def test_a_crash_is_seen_as_death(mesh: MembershipMesh) -> None:
     assert first.get_peer_state(other) in LIVE
 
 
-@pytest.mark.costly
+@pytest.mark.slow
 async def test_no_old_messages_wait_for_a_dead_member(mesh: MembershipMesh) -> None:
     """They would arrive after the partition, and declare live members dead."""
     here, other, crashed = await mesh.start_joined_nodes(3)

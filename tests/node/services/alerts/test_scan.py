@@ -43,7 +43,7 @@ def test_the_checkpoint_decides_whether_a_table_is_still_stopped(
     assert is_table_stopped(alert, ChangePosition(log=1, tables=tables, at=1000 + seconds_later)) is expected
 
 
-@pytest.mark.costly
+@pytest.mark.slow
 async def test_a_failed_task_is_found_in_the_archive(tmp_path: Path) -> None:
     """No steward claims a slot whose tasks are all archived."""
 

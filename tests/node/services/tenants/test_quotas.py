@@ -36,6 +36,7 @@ async def test_too_many_tasks_are_refused_but_a_repeated_request_is_not(node: Ru
 
 @pytest.mark.costly
 @pytest.mark.parametrize("quota", ["records_per_day", "bytes_per_day", "storage"])
+@pytest.mark.core("records_per_day")
 async def test_a_used_up_quota_holds_all_work(
     node: RunningNode, owner: AsyncClient, monkeypatch: pytest.MonkeyPatch, quota: str
 ) -> None:
@@ -71,7 +72,7 @@ async def test_a_tenant_cannot_fill_the_mesh_with_tokens_and_secrets(
             await client.create_access_token("more", role="viewer")
 
 
-@pytest.mark.costly
+@pytest.mark.slow
 async def test_two_nodes_share_the_quotas(tmp_path: Path) -> None:
     endless = {**SMALL_TASK, "source": {"plugin": "bench", "records": 10**6}, "limits": {"rate": 1}, "tenant": "t"}
     with (
