@@ -52,7 +52,6 @@ async def wait_for_hints(node: Node, *ids: str) -> None:
     await wait_until(has_hints, f"node {node.name} is healthy, with the hints {ids}", every=0.5)
 
 
-@pytest.mark.core
 async def test_two_meshes_name_each_other_and_an_unused_node_joins(mesh: NetMesh, tmp_path: Path) -> None:
     a, b = mesh.nodes
     key_file = tmp_path / "new.key"

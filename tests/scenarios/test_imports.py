@@ -20,7 +20,6 @@ from tests.scenarios.mesh import COMMAND, Mesh, Node
 __all__ = ["mysql", "postgres"]
 
 pytestmark = [
-    pytest.mark.core,
     pytest.mark.real_start,
     pytest.mark.processes,
     pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"),

@@ -86,7 +86,6 @@ def find_leaks(folder: Path, api: RotatingApi) -> list[Path]:
     return [path for path in files if any(token.encode() in path.read_bytes() for token in api.issued)]
 
 
-@pytest.mark.core
 async def test_a_token_outlasts_nodes_and_is_spent_once(tmp_path: Path, api: RotatingApi) -> None:
     async with SeparateHosts(tmp_path, "abc") as mesh:
         a, b, c = mesh.nodes
@@ -142,6 +141,7 @@ async def test_only_a_rotating_token_needs_a_majority(tmp_path: Path, api: Rotat
         assert not api.reuses
 
 
+@pytest.mark.core
 async def test_a_cancelled_task_keeps_the_token_that_was_on_its_way(tmp_path: Path, api: RotatingApi) -> None:
     async with SeparateHosts(tmp_path, "a") as mesh, mesh.nodes[0].open_client() as client:
         (node,) = mesh.nodes

@@ -128,7 +128,7 @@ async def test_errors_name_the_blocked_host(tmp_path: Path, capsys: Capture, pos
         assert not await list_alerts(client, "host")  # no other host has succeeded
 
 
-@pytest.mark.parametrize("user", [pytest.param("connection", marks=pytest.mark.core), "source", "sink"])
+@pytest.mark.parametrize("user", ["connection", "source", "sink"])
 async def test_a_blocked_host_has_one_alert_until_it_is_repaired(tmp_path: Path, postgresql: str, user: str) -> None:
     database = await asyncpg.connect(postgresql)
     await database.execute(f"CREATE DATABASE blocked_{user}")

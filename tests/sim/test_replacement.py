@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.core]
 
 
 @pytest.mark.parametrize("seed", range(len(PLANS)))
+@pytest.mark.core("0", "1", "2")
 def test_tasks_and_locks_outlive_all_hosts(seed: int) -> None:
     simulate_replacement(seed)
 

@@ -13,8 +13,6 @@ from tests.sim.run import WORLDS_PER_PROCESS, Result, get_forkserver, simulate_w
 from tests.sim.world import BULK_COMMAND_SEEDS
 from tests.support.repetitions import list_seeds
 
-pytestmark = pytest.mark.core
-
 SEEDS = list_seeds(suite=6, campaign=30)
 FAILED_ONCE = (89, 242)
 """89: another steward's outcomes arrive while a part of their submission is not durable yet.
@@ -58,6 +56,7 @@ def beside() -> Iterator[WorldRunner]:
 
 @pytest.mark.parametrize("seed", sorted({*SEEDS, *FAILED_ONCE, BULK_COMMAND_SEEDS[0]}))
 @pytest.mark.campaign("[2-6]", "242")
+@pytest.mark.core("19")
 def test_invariants_hold_under_faults(seed: int, beside: WorldRunner) -> None:
     print(f"again: make sim SEED={seed} SEEDS=1 SECONDS=60")
     assert beside.run_seed(seed).failure is None
