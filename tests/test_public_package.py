@@ -12,8 +12,6 @@ import pytest
 
 from tests.tools import wheel
 
-pytestmark = pytest.mark.core
-
 ROOT = Path(__file__).resolve().parent.parent
 
 

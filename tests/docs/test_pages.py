@@ -285,7 +285,7 @@ def _read_anchors(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.costly
+@pytest.mark.slow
 def test_the_messages_that_are_explained_exist() -> None:
     """Each message of docs/troubleshooting.md is a part of a text in the code; … stands for what varies."""
     modules = [path for package in ("collect_node", "node", "plugins") for path in (ROOT / package).rglob("*.py")]

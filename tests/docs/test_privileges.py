@@ -36,7 +36,7 @@ def create_user(base: ScratchDatabase, grants: str) -> str:
     return re.sub(r"//\w+@", f"//{user}@", base.url)
 
 
-@pytest.mark.parametrize("job", [pytest.param("upsert", marks=pytest.mark.core), *list(JOBS)[1:]])
+@pytest.mark.parametrize("job", JOBS)
 def test_the_listed_privileges_are_enough(base: ScratchDatabase, job: str) -> None:
     sink = ScratchDatabase(base.server)
     blocks = read_blocks(DOCS / "privileges.md", "sql")

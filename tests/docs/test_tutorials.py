@@ -43,6 +43,7 @@ TIMED_OUT = 124
     "*/python-source.md",
     "examples/README.md",
 )
+@pytest.mark.core("README.md")
 def test_the_commands_work(pages: list[str], tmp_path: Path) -> None:
     """In one shell without a terminal, in a folder that has the examples. At the end, each job is run again."""
     find_program("curl")

@@ -141,7 +141,6 @@ async def test_the_cookie_is_secure_if_the_balancer_terminates_tls(
 
 
 @NEEDS_BROWSER
-@pytest.mark.core
 async def test_a_browser_signs_in_and_opens_the_views(
     balancer: str, client: AsyncClient, nodes: list[RunningNode]
 ) -> None:
