@@ -37,7 +37,6 @@ def choose_cases(sink: str) -> list[Case]:
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Exception ignored in. <socket:pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("sink", [Case.parse(CHOSEN).sink] if CHOSEN else PARTS["sink"])
-@pytest.mark.core("postgresql", "sqlite")
 def test_the_sink_equals_the_model(sink: str, request: pytest.FixtureRequest) -> None:
     play_cases(choose_cases(sink), request)
 
