@@ -14,7 +14,7 @@ from collect_node.plugin.tables import check_type_names
 from plugins.files.reading.casts import get_domain
 from plugins.files.reading.inference import NULL_TEXTS
 from plugins.files.reading.source import FileOptions
-from plugins.files.stores.charset import is_text_encoding
+from plugins.files.stores.charset import check_encoding_name
 
 DELIMITERS = ",;\t|"
 """In the order of preference if several fit equally well."""
@@ -93,10 +93,7 @@ class CsvOptions(FileOptions, kw_only=True):
             raise InvalidOption("columns", "are missing", remedy="name the columns, or set header = true")
         if len(set(self.columns)) < len(self.columns):
             raise InvalidOption("columns", "contain a name twice", remedy="give each column its own name")
-        if not is_text_encoding(self.encoding):
-            raise InvalidOption(
-                "encoding", "is not known", allowed='the name of an encoding, such as "cp1252" or "utf-16"'
-            )
+        check_encoding_name(self.encoding)
 
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         yield from super().find_ignored(usage)

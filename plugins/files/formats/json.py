@@ -31,7 +31,7 @@ from plugins.files.reading.source import (
     FilterFactory,
     ReadResult,
 )
-from plugins.files.stores.charset import UTF8
+from plugins.files.stores.charset import UTF8, check_encoding_name
 
 _NOT_SPACE = re.compile(r"[^ \t\r\n]")
 _COMMA = re.compile(r"[ \t\r\n]*,[ \t\r\n]*")
@@ -58,6 +58,10 @@ class JsonOptions(TypedJsonOptions, kw_only=True):
         ),
     ] = ""
     encoding: Annotated[str, about("The encoding of the text, if it is not UTF-8.", "utf-16")] = "utf-8"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        check_encoding_name(self.encoding)
 
 
 class JsonScanner:

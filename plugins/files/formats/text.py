@@ -11,7 +11,7 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
 from plugins.files.reading.encodings import explain_undecodable
 from plugins.files.reading.source import BATCH_RECORDS, FileOptions, FileSource, ReadResult
-from plugins.files.stores.charset import is_text_encoding
+from plugins.files.stores.charset import check_encoding_name
 
 
 class LinesOptions(FileOptions, kw_only=True):
@@ -27,8 +27,7 @@ class LinesOptions(FileOptions, kw_only=True):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if not is_text_encoding(self.encoding):
-            raise InvalidOption("encoding", "is not known", allowed='the name of an encoding, such as "latin-1"')
+        check_encoding_name(self.encoding)
         try:
             # Do not compile it: this runs in the node, and each wide character class takes milliseconds.
             groups = _parser.parse(self.pattern).state.groupdict

@@ -9,6 +9,8 @@ import functools
 import io
 from typing import IO, Any
 
+from collect_node.plugin.options import InvalidOption
+
 UTF8 = "utf-8"
 _ASCII = bytes(range(128))
 _BYTE_ORDER_MARKS = (  # UTF-32 first, because its mark begins with the UTF-16 mark
@@ -28,11 +30,13 @@ def _replace_undecodable(error: UnicodeError) -> tuple[str, int]:
 codecs.register_error("collect.lost", _replace_undecodable)
 
 
-def is_text_encoding(encoding: str) -> bool:
+def check_encoding_name(encoding: str) -> None:
+    """Raise InvalidOption unless the option `encoding` names an encoding of text."""
     try:
-        return bool("a".encode(encoding))
-    except (LookupError, UnicodeError):
-        return False
+        "a".encode(encoding)
+    except (LookupError, ValueError):
+        allowed = 'the name of an encoding, such as "cp1252" or "utf-16"'
+        raise InvalidOption("encoding", "is not known", allowed=allowed) from None
 
 
 def detect_wide_encoding(encoding: str, first: bytes) -> str:
