@@ -25,10 +25,11 @@ from collect_node import ProblemError
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase
+from tests.scenarios.backlog import Backlog
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
-from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION
+from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION, write_source_files
 from tests.scenarios.versions import build_later_version
 from tests.tools.wheel import SOURCE, run_command
 
@@ -268,6 +269,7 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
     if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
         pytest.skip(f"these features are new only to version {PREVIOUS_VERSION}")
 
+    write_source_files(pair.root)
     commands = []
     for number, feature in enumerate(NEW_FEATURES):
         await run_task(a, PLAIN_TASK | {"name": f"edited-{number}"})
@@ -325,6 +327,10 @@ async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> 
             await new.control_tasks("pause", batch="pages")
         await wait_for_state("scheduled")
 
+        # The old node does not know this action, so it must get an edit of each task.
+        await run_collect(a, "task prioritize 9 --tenant sales --yes")
+        assert {(await fetch_task(a, task.id)).priority for task in tasks} == {9}
+
         warnings: list[str] = []
         await new.control_tenant("sales", "pause", on_warning=warnings.append)
         assert any("still start tasks that are submitted later" in warning for warning in warnings)
@@ -335,6 +341,54 @@ async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> 
     async with b.open_client() as upgraded:
         await upgraded.control_tenant("sales", "resume")
     await wait_for_state("scheduled")
+
+
+async def pause_backlog(backlog: Backlog, node: Node) -> None:
+    """Pause the tenant, and wait until its tasks have left their places."""
+    async with node.open_client() as owner:
+        await owner.control_tenant(backlog.tenant, "pause")
+        await backlog.wait_for_states("paused", "succeeded")
+
+        async def is_idle() -> bool:
+            return not any(use.used for use in await owner.list_resources() if use.resource == "shards")
+
+        await wait_until(is_idle, "no shard runs")
+
+
+async def test_upgrade_with_backlogs(tmp_path: Path, programs: tuple[Path, Path], postgresql_logical: str) -> None:
+    """A shared rate holds, whichever version grants it and whichever asks. A paused tenant fetches nothing."""
+    old, new = programs
+    rate = 10
+    mesh = Mesh(tmp_path, place=lambda _: NodeSetup(flags=()))
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
+    for node in mesh.nodes:
+        node.program = old
+    active, paused = Backlog(mesh, "shop", postgresql_logical), Backlog(mesh, "sales", postgresql_logical)
+
+    async with mesh, active.serve(f"{rate}/s"), paused.serve("1/h"):
+        await paused.fill()
+        await pause_backlog(paused, mesh.nodes[0])
+        requests_before_pause = len(paused.arrivals)
+        await paused.set_rate("100/s")  # from now on, only the pause holds it back
+
+        # The coordinator goes second. So it serves a new node while it is old, and then an old one while it is new.
+        coordinator = active.find_coordinator()
+        first, last = (node for node in mesh.nodes if node is not coordinator)
+        await active.check_progress(coordinator)
+        for node in (first, coordinator):
+            await replace_program(mesh, node, new)
+            await active.check_progress(coordinator)
+        await finish_upgrade(mesh, last, new)
+        await active.check_progress(coordinator)
+
+        await active.check_rows()
+        active.check_rate(rate)
+        assert len(paused.arrivals) == requests_before_pause
+
+        async with first.open_client() as owner:
+            await owner.control_tenant(paused.tenant, "resume")
+        await paused.check_rows()
+        check_nodes(mesh.nodes)
 
 
 async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str) -> None:

@@ -1,0 +1,163 @@
+"""A tenant's backlog of small tasks under a shared rate, with the log of their API as outside evidence."""
+
+import asyncio
+import bisect
+import contextlib
+import json
+import os
+import re
+import time
+from collections import Counter
+from collections.abc import AsyncIterator
+
+import aiohttp
+import psutil
+from aiohttp import web
+
+from collect_node import AsyncClient
+from collect_node.schema.connections import ConnectionSpec
+from gossip.identity import NodeId
+from node.services.resources.rates import GRANT_AHEAD
+from sharding.placement import rank_nodes
+from tests.node.services.tenants.conftest import create_tenant
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.http_server import serve_api
+from tests.scenarios.mesh import Mesh, Node, wait_until
+
+TOKEN = "made-up-token"
+TASKS_PER_SUBMIT = 25
+"""Few enough that each node stewards some of the backlog."""
+MIN_WAITING_TASKS = 200
+MIN_REQUESTS_PER_NODE = 15
+
+
+class Backlog:
+    """Each task fetches one item from an API of its own, and appends it to a table.
+
+    Attributes:
+        size: The number of submitted tasks.
+        arrivals: The time of each request, in monotonic seconds.
+
+    """
+
+    def __init__(self, mesh: Mesh, tenant: str, postgresql: str) -> None:
+        self.tenant = tenant
+        self.size = 0
+        self.arrivals: list[float] = []
+        self._mesh = mesh
+        self._key = f"{tenant}:api"
+        self._database = ScratchDatabase(postgresql)
+        self._token = self._monitor_token = ""
+        self._sender_by_connection: dict[object, str] = {}
+        self._sender_by_request: dict[int, str] = {}
+
+    @contextlib.asynccontextmanager
+    async def serve(self, rate: str) -> AsyncIterator[None]:
+        """Start the API, and create the tenant with its rate and its connections."""
+        async with serve_api() as api:
+            api.handler = self._answer_request
+            async with self._mesh.nodes[0].open_client() as owner:
+                self._token = await create_tenant(owner, self.tenant, networks=["127.0.0.0/8"])
+                self._monitor_token = (await owner.create_access_token(f"{self.tenant}-monitor", role="viewer")).token
+            await self.set_rate(rate)
+            async with self._open_client() as client:
+                await client.add_connection("api", ConnectionSpec(url=api.build_url("/"), password=TOKEN))
+                await client.add_connection("db", self._database.url)
+            yield
+
+    def _open_client(self) -> AsyncClient:
+        return AsyncClient([self._mesh.nodes[0].url], self._token)
+
+    async def _answer_request(self, request: web.Request) -> web.Response:
+        index = len(self.arrivals)
+        self.arrivals.append(time.monotonic())
+        assert request.headers["Authorization"] == f"Bearer {TOKEN}"
+
+        if (connection := request.transport) is not None:
+            if connection not in self._sender_by_connection:
+                port = connection.get_extra_info("peername")[1]
+                self._sender_by_connection[connection] = await asyncio.to_thread(self._find_sender, port)
+            self._sender_by_request[index] = self._sender_by_connection[connection]
+        return web.json_response([{"id": int(request.path.rpartition("/")[2])}])
+
+    def _find_sender(self, port: int) -> str:
+        """Return the name of the node whose process group uses this local port; "" if the process has ended."""
+        names = {node.pid: node.name for node in self._mesh.nodes}
+        for socket in psutil.net_connections("tcp4"):
+            if socket.pid and socket.laddr and socket.laddr.port == port:
+                with contextlib.suppress(ProcessLookupError, KeyError):
+                    return names[os.getpgid(socket.pid)]
+        return ""
+
+    def _count_senders(self, first_request: int) -> Counter[str]:
+        return Counter(name for index, name in self._sender_by_request.items() if index >= first_request)
+
+    async def set_rate(self, rate: str) -> None:
+        async with self._mesh.nodes[0].open_client() as owner:
+            await owner.change_settings({f"rates.{self._key}": rate})
+
+    async def fill(self) -> None:
+        """Submit tasks until enough of them wait. So a backlog remains, however long the steps of a test take."""
+        async with self._open_client() as client:
+            while self.size - len(self.arrivals) < MIN_WAITING_TASKS:
+                lines = map(_encode_task, range(self.size, self.size + TASKS_PER_SUBMIT))
+                assert not (await client.submit_bulk(b"\n".join(lines))).rejected
+                self.size += TASKS_PER_SUBMIT
+
+    def find_coordinator(self) -> Node:
+        """Return the node that grants the turns while all nodes are alive."""
+        return self._mesh.get_node(rank_nodes(self._key, [NodeId(node.id) for node in self._mesh.nodes])[0])
+
+    async def _count_turns(self, node: Node) -> float:
+        headers = {"Authorization": f"Bearer {self._monitor_token}"}
+        async with aiohttp.request("GET", f"{node.url}/metrics", headers=headers, raise_for_status=True) as reply:
+            metrics = await reply.text()
+        metric = re.search(rf'^collect_rate_turns_total{{.*"{self._key}".*}} (\S+)', metrics, re.MULTILINE)
+        return float(metric[1]) if metric else 0
+
+    async def check_progress(self, coordinator: Node) -> None:
+        """Wait until each node has sent requests, and check that `coordinator` has granted them."""
+        turns = await self._count_turns(coordinator)
+        first_request = len(self.arrivals)
+        started_at = time.monotonic()
+
+        async def have_all_sent() -> bool:
+            await self.fill()
+            senders = self._count_senders(first_request)
+            return all(senders[node.name] >= MIN_REQUESTS_PER_NODE for node in self._mesh.nodes)
+
+        await wait_until(have_all_sent, "each node has sent requests", every=0.5)
+        sent = len(self.arrivals) - first_request
+        granted = await self._count_turns(coordinator) - turns
+        senders = dict(self._count_senders(first_request))
+        print(f"{sent} requests in {time.monotonic() - started_at:.0f} s, {senders}; {granted:g} turns")
+        # The first requests may have had their turns already, but these are fewer than those of a single node.
+        assert granted > sent - MIN_REQUESTS_PER_NODE
+
+    async def wait_for_states(self, *states: str) -> None:
+        async def have_states() -> bool:
+            async with self._open_client() as client:
+                found = [task.state async for task in client.iter_tasks()]
+            return len(found) == self.size and set(found) <= set(states)
+
+        await wait_until(have_states, f"the tasks of {self.tenant} are {' or '.join(states)}", every=1)
+
+    def check_rate(self, per_second: int) -> None:
+        """Check each period of five seconds. A busy host may hold up requests that have their turn."""
+        peak = max(bisect.bisect(self.arrivals, start + 5) - index for index, start in enumerate(self.arrivals))
+        print(f"{len(self.arrivals)} requests for {self.size} tasks; at most {peak} in 5 s")
+        assert peak <= per_second * (5 + GRANT_AHEAD)
+
+    async def check_rows(self) -> None:
+        """Wait for the end of all tasks, and check that each has stored its row once."""
+        await self.wait_for_states("succeeded")
+        assert self._database.fetch_rows("SELECT id FROM items ORDER BY id") == [{"id": n} for n in range(self.size)]
+
+
+def _encode_task(number: int) -> bytes:
+    task = {
+        "source": {"connection": "api", "url": f"items/{number}"},
+        "sink": {"connection": "db", "table": "items", "mode": "append"},
+        "limits": {"rate_key": "api"},
+    }
+    return json.dumps(task).encode()
