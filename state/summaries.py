@@ -6,6 +6,13 @@ then ignores their facts, and leaves them out when it compacts. Digests cover en
 Invariant: a fact is removed only if a summary has taken it into account. A summary names the last run of each writer
 that it has seen. So the runs from the other side of a partition stay until a later summary includes them. If both sides
 wrote a summary, both count until a later one replaces them. The order in which facts arrive does not matter.
+
+One writer's facts about a run may thus outlive those of another. So a steward that publishes a run which it has taken
+over writes its own copy of the plan and of the ended shards.
+
+Limit: a summary replaces all facts of a writer about a run, even if it has seen only the first of them. If that writer
+has published the run meanwhile, and its side has not pruned it, the run counts as unpublished. Its records may then be
+collected again, but none is skipped.
 """
 
 import re

@@ -303,7 +303,7 @@ def _patch_others(hits: Hits) -> list[Patch]:
         hits["fact before its task"] += not submission.parts
         if parts[0] == "p":
             run = submission.ensure_task(int(parts[2])).runs.get(parts[3])
-            hits["two plans of one run"] += run is not None and bool(run.plans) and parts[4] not in run.plans
+            hits["two plans of one run"] += run is not None and bool(run.plans) and fact not in run.plans.values()
 
     def compact(self: Ledger, finished: Any = (), expired: Any = ()) -> None:
         hits["ledger folded"] += 1

@@ -462,6 +462,7 @@ class ResultRecorder:
 
         if run.stream_runs is not None and run.is_stream_publish(shard):
             shard.max_cursor = run.stream_runs.compute_cursor(split_shard_key(shard.key)[0])
+            self._copy_inherited_facts(task, run)
         run.unrecorded_ends.append(shard.to_ended_shard(run.token, self.scheduler.wall_ms))
         if run.solo:
             run.published = True
@@ -584,6 +585,8 @@ class ResultRecorder:
         restarts = restart or (has_failed and should_restart_run(run))
         if restarts:
             state = "cancelled"
+        if run.published:
+            self._copy_inherited_facts(task, run)
 
         # `loaded` is set when the steps begin. If it is set, it is the steps that have ended now.
         if run.loaded is None:
@@ -607,6 +610,27 @@ class ResultRecorder:
         self.ended.append(task)
         changes = {"schema_changes": list(fact.totals.schema_changes)} if fact.totals.schema_changes else {}
         self.scheduler.emit_notice(task, state, run=run.name, error=error or None, fault=fact.fault, **changes)
+
+    def _copy_inherited_facts(self, task: LiveTask, run: LiveRun) -> None:
+        """Write the plan and the ended shards of other stewards again, because this one has published the run or a
+        stream of it.
+
+        Beyond a partition, another steward may end the run as unpublished and prune it. Its summary then replaces those
+        facts without keeping their source state, streams or covered ranges; see `state.summaries`.
+        """
+        facts = task.facts.runs.get(run.name)
+        writer = self.scheduler.writer
+        if facts is None or facts.writers.keys() <= {writer} or run.has_copied_facts:
+            return
+        run.has_copied_facts = True
+
+        plan = merge.pick_plan(facts)
+        if plan is None:  # a run of one shard records all that it passes on in its own fact
+            return
+        if writer not in facts.plans:
+            self.scheduler.queue_plan(task, run.name, plan)
+        run.unrecorded_ends += [ended for ended in facts.ended.values() if ended.token != run.token]
+        self._record_ended_shards(task, run)
 
     def _finish_load(self, task: LiveTask, run: LiveRun, state: str) -> None:
         """Record the end of the shards. If the load has succeeded, the task's cursor moves, whatever the steps do."""

@@ -85,6 +85,8 @@ class LiveRun:
     retries: list[float] = field(default_factory=list)
     """A heap of the times at which failed jobs may be leased again."""
     unrecorded_ends: list[EndedShard] = field(default_factory=list)
+    has_copied_facts: bool = False
+    """Whether this steward has written its own copy of what other stewards recorded about the run."""
     repeats: int = 0
     """How often this steward has repeated shards that a sink had lost."""
     sink_generation: int | None = None
