@@ -49,7 +49,8 @@ class CopyResult(msgspec.Struct, kw_only=True):
     - `unlisted`: the kinds of objects that the source may hide from its user, so that `left_out` lacks them. Each has
       the privilege that would show them, such as `{"trigger": "TRIGGER"}`.
     - `stale_tables`: the tables that an earlier call has copied, and that the source no longer has. Their copies stay.
-    - `notes`: the lines about these four fields that the command prints, because they are new.
+    - `notes`: the lines about these four fields that the command prints, because they are new, and those about
+      widened columns.
     - `targets`: how many of a list were copied. `failed_targets`: the errors of up to 1,000 others, by id. The state is
       "partial" if there are both.
     - `resumed`: the call has continued an interrupted copy.

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from collect_node.plugin.notices import WIDENED_COLUMN
 from collect_node.plurals import format_count
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.copy.call import CopyCall
@@ -38,8 +39,9 @@ class CopySummary:
             self._shown_warnings = bookmarked | self._shown_warnings
 
     def add_problems(self, task: Task) -> None:
-        """Add the dead letters and the alerts of a run, whether or not it has succeeded."""
+        """Add the dead letters, the alerts and the widened columns of a run, whether or not it has succeeded."""
         self.save_dead_letters()
+        self._note_widened_columns(task)
         reported = task.run.warnings if task.run else ()  # they may begin with their target
         self._call.result.warnings += [
             text for text in self._call.node.alerts if not any(own.endswith(text) for own in reported)
@@ -104,6 +106,16 @@ class CopySummary:
         self._call.result.notes += select_new_notes(
             self._call.job, self._call.result, remedies, has_new_columns=self._has_new_columns(task)
         )
+
+    def _note_widened_columns(self, task: Task) -> None:
+        """Name the columns whose type the run has changed. Their readers notice that, as when `true` becomes 1."""
+        if task.run is None:
+            return
+        notes = self._call.result.notes
+        for text in task.run.schema_changes:
+            notice = task.run.find_notice(text)
+            if notice and notice.kind == WIDENED_COLUMN and text not in notes:
+                notes.append(text)
 
     def _has_new_columns(self, task: Task) -> bool:
         """Check whether this call has written a destination for the first time, or has changed its columns.

@@ -11,7 +11,7 @@ from pymongo import MongoClient
 
 from node.cli.app import run_command
 from plugins.sql.reading.scan import FIRST_ROWS
-from tests.node.copy.conftest import read_result
+from tests.node.copy.conftest import read_result, run_copy
 from tests.plugins.databases import ScratchDatabase, query_sqlite
 
 
@@ -41,6 +41,31 @@ def test_a_boolean_of_sqlite_is_widened() -> None:
         query_sqlite(Path("a.db"), f"INSERT INTO t VALUES {row}")
         read_result("a.db", "b.db", "--table", "t", "--incremental", "id")
     assert query_sqlite(Path("b.db"), "SELECT * FROM t ORDER BY id") == [(1, 1), (2, 2)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [("--key", "id"), ("--write-mode", "append")])
+def test_only_the_call_that_widens_a_column_says_so(options: tuple[str, ...]) -> None:
+    notes = []
+    for key, flag in enumerate((True, 2, False)):
+        Path("t.jsonl").write_text(json.dumps({"id": key, "flag": flag}))
+        notes.append([note for note in read_result("t.jsonl", "b.db", *options).notes if "flag" in note])
+    assert notes == [[], ["column flag was widened from boolean to int64"], []]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", [(), ("--table", "t*", "--sink-table", "merged")])
+def test_a_widened_column_is_named_in_a_copy_of_several_tables(options: tuple[str, ...]) -> None:
+    copy = ("a.db", "b.duckdb", "--incremental", "id", *options)
+    for table in ("t1", "t2"):
+        query_sqlite(Path("a.db"), f"CREATE TABLE {table} (id integer PRIMARY KEY, flag boolean)")
+        query_sqlite(Path("a.db"), f"INSERT INTO {table} VALUES (1, true)")
+    assert "widened" not in run_copy(*copy).stderr
+
+    query_sqlite(Path("a.db"), "INSERT INTO t2 VALUES (2, 2)")
+    [line] = [line for line in run_copy(*copy).stderr.splitlines() if "widened" in line]
+    assert line.endswith("column flag was widened from boolean to int64")
+    assert options or "t2" in line
 
 
 def test_rare_texts_among_the_numbers_of_a_collection_arrive(mongodb: str) -> None:
