@@ -13,5 +13,7 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `test_handover`: the same histories for a task that continues a `collect copy`.
 - `test_targets`: the same histories for one of two targets, and for the source `python`.
 - `api`, `test_apis`: the same histories for a REST API.
+- `test_rare_values`: the same histories for further sources and events, and for merged tables.
+- `test_batches`: the same parts and model for many small tasks that fill one table.
 - `test_kafka`: their change streams through a topic into a mirror, which takes two tasks.
 """

@@ -9,32 +9,58 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, urlencode
 
+from collect_node.plugin import Record
+
 PAGE_SIZE = 5
 SUFFIX = ".endpoint"
+_TOKEN_PREFIX = "cGFnZQ-"
 
 
 class _Handler(BaseHTTPRequestHandler):
     """The path of a request is that of a file, without its `SUFFIX`. `since` is the lowest `version` to return."""
 
     def do_GET(self) -> None:
-        path, _, text = self.path.partition("?")
-        query = dict(parse_qsl(text))
+        """Link to the next page in a header."""
+        if (rows := self._read_rows()) is None:
+            return
+        path, query = self._parse_url()
+        start = int(query.get("at", 0))
+        end = start + PAGE_SIZE
+        link = f'<{path}?{urlencode(query | {"at": end})}>; rel="next"' if end < len(rows) else ""
+        self._send_json(rows[start:end], link)
+
+    def do_POST(self) -> None:
+        """Return the token of the next page, which only the body of a request can pass back."""
+        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if (rows := self._read_rows()) is None:
+            return
+        start = int(body.get("start_cursor", "").removeprefix(_TOKEN_PREFIX) or 0)
+        end = start + PAGE_SIZE
+        token = f"{_TOKEN_PREFIX}{end}" if end < len(rows) else None
+        self._send_json({"results": rows[start:end], "next_cursor": token, "has_more": bool(token)})
+
+    def _parse_url(self) -> tuple[str, dict[str, str]]:
+        path, _, query = self.path.partition("?")
+        return path, dict(parse_qsl(query))
+
+    def _read_rows(self) -> list[Record] | None:
+        """Return the rows of all pages, or answer with 404. A row without a `version` passes any `since`."""
+        path, query = self._parse_url()
         try:
             rows = json.loads(Path(path + SUFFIX).read_text())
         except FileNotFoundError:
             self.send_error(404)
-            return
+            return None
+        since = int(query.get("since", 0))
+        return [row for row in rows if row.get("version", since) >= since]
 
-        rows = [row for row in rows if row["version"] >= int(query.get("since", 0))]
-        start = int(query.get("at", 0))
-        end = start + PAGE_SIZE
-
+    def _send_json(self, document: Any, link: str = "") -> None:
         self.send_response(200)
         self.send_header("Content-Type", "application/json")
-        if end < len(rows):
-            self.send_header("Link", f'<{path}?{urlencode(query | {"at": end})}>; rel="next"')
+        if link:
+            self.send_header("Link", link)
         self.end_headers()
-        self.wfile.write(json.dumps(rows[start:end]).encode())
+        self.wfile.write(json.dumps(document).encode())
 
     def log_message(self, *_: Any) -> None:
         pass

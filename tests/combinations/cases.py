@@ -7,7 +7,7 @@ from tests.combinations.transforms import TRANSFORMS
 from tests.plugins.shared.tables.stores import STORES
 
 PARTS = {
-    "source": tuple(name for name in SOURCES if name not in ("python", "http")),
+    "source": tuple(name for name in SOURCES if name not in ("csv-report", "python", "http", "http-post")),
     "mode": ("full", "incremental", "continuous"),
     "scope": ("one-table", "all-tables", "many-tables"),
     "route": ("direct", "site"),
@@ -17,7 +17,7 @@ PARTS = {
     "table": ("our-table", "user-table"),
     "on_delete": ("default", "delete", "keep", "soft_delete"),
 }
-"""`test_targets` and `test_apis` add the sources "python" and "http" and the route "targets", with fewer cases."""
+"""`test_targets`, `test_apis` and `test_rare_values` add the other sources and the route "targets"."""
 GROUP_SINKS = ("postgresql", "mysql", "sqlite", "duckdb")
 EVENTS = (
     "truncate",
@@ -37,6 +37,8 @@ EVENTS = (
     "empty_sink",
 )
 """The methods of `History`. Besides these, every history has inserts, updates, deletes, changed keys and a restart."""
+RARE_EVENTS = ("widen_flag", "omit_cursor")
+"""More methods of `History`. The fixed set leaves them to `test_rare_values`."""
 
 
 class Case(NamedTuple):
@@ -74,7 +76,7 @@ class Case(NamedTuple):
     @property
     def reads_changed_documents(self) -> bool:
         """Whether a run gets only a few records, and no schema."""
-        is_schemaless = self.source in ("jsonl", "mongodb", "python", "http")
+        is_schemaless = self.source in ("jsonl", "mongodb", "python") or self.kind == "api"
         return self.source == "mongodb-changes" or (self.has_cursor and is_schemaless)
 
     @property
@@ -113,6 +115,11 @@ class Case(NamedTuple):
         )
 
     @property
+    def merges_tables(self) -> bool:
+        """Whether the targets are tables of one database, as `collect copy` makes them for one `--sink-table`."""
+        return (self.kind, self.route, self.scope) == ("table", "targets", "one-table")
+
+    @property
     def follows_sql_log(self) -> bool:
         return self.follows_log and SOURCES[self.source].key_column == "id"
 
@@ -145,6 +152,12 @@ class Case(NamedTuple):
         """Check that the event can happen to this task, and that the task offers the command for it."""
         if event == "migrate":
             return self.follows_sql_log
+        if event == "widen_flag":  # a declared boolean cannot get a number, except in SQLite
+            has_any_value = self.source in ("jsonl", "sqlite", "mongodb", "mongodb-changes") or self.kind == "api"
+            keeps_types = (self.sink, self.route) == ("clickhouse", "site")  # the 2 would become a dead letter
+            return has_any_value and not keeps_types and not TRANSFORMS[self.transform].hides
+        if event == "omit_cursor":
+            return self.has_cursor and self.has_key and self.kind != "file"
         if event == "repair":
             is_log = self.kind == "file" and self.has_cursor
             return self.route != "site" and self.has_key and not is_log

@@ -12,7 +12,7 @@ from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from tests.combinations.cases import Case
 from tests.combinations.mesh import Mesh, poll
 from tests.combinations.sinks import SITE, TARGET, TWIN
-from tests.combinations.sources import SOURCES, TABLE
+from tests.combinations.sources import SOURCES, TABLE, TWIN_TABLE
 from tests.combinations.transforms import TRANSFORMS
 
 
@@ -52,6 +52,12 @@ def build_target_sections(source: dict[str, Any], twin: dict[str, Any]) -> dict[
     [(place, twin_place)] = {pair for pair in words if pair[0] != pair[1]}
     values = [{"id": TARGET, "place": place}, {"id": TWIN, "place": twin_place}]
     return {"targets": {"values": values}, "source": json.loads(text.replace(place, "{target.place}"))}
+
+
+def build_merge_sections(source: dict[str, Any]) -> dict[str, Any]:
+    """Return `[targets]` and `[source]` for two tables of one database."""
+    values = [{"id": TARGET, "table": TABLE}, {"id": TWIN, "table": TWIN_TABLE}]
+    return {"targets": {"values": values}, "source": source | {"table": "{target.table}"}}
 
 
 def _list_transforms(case: Case) -> list[dict[str, Any]]:

@@ -12,12 +12,12 @@ from typing import Any
 from collect_node import ProblemError, Unconfirmed
 from collect_node.plugin import Record
 from tests.combinations.cases import Case
-from tests.combinations.driver import TaskDriver, build_spec, build_target_sections
+from tests.combinations.driver import TaskDriver, build_merge_sections, build_spec, build_target_sections
 from tests.combinations.mesh import Mesh, poll
 from tests.combinations.model import BAD_PRICE, Model
 from tests.combinations.outcomes import find_refusal, has_neighbor, is_allowed_stop
 from tests.combinations.sinks import TWIN, SinkTable
-from tests.combinations.sources import NEIGHBOR, SOURCES, TABLE, ServerTable, Setup
+from tests.combinations.sources import FLAG, NEIGHBOR, SOURCES, TABLE, TWIN_TABLE, ServerTable, Setup, format_create
 from tests.combinations.transforms import TRANSFORMS
 
 SECRET = "confidential"
@@ -140,7 +140,11 @@ class History:
             self._sink.create_table(self._model.read_copy()[0], key)
         self._model.start_over()
         spec = build_spec(case, self._source.locate_table(), self._sink.locate_table(), key)
-        if case.route == "targets":
+        if case.merges_tables:
+            copy = [format_create(setup, TWIN_TABLE), f"INSERT INTO {TWIN_TABLE} SELECT * FROM {TABLE}"]
+            self._source.apply_change(copy, [])
+            spec |= build_merge_sections(spec["source"])
+        elif case.route == "targets":
             (twin_folder := folder.with_name(f"{folder.name}-twin")).mkdir()
             twin = source.create_table(source.plugin, dataclasses.replace(setup, folder=twin_folder))
             twin.apply_change(inserts, self._model.read_source())
@@ -368,6 +372,26 @@ class History:
         self._source.widen_column("qty")
         self._touch_rows("qty = 5000000000")
         self._run()
+
+    def widen_flag(self) -> None:
+        """A column of booleans gets a 2. Its true and false may then be stored as 1 and 0."""
+        self._change_source(f"ALTER TABLE {TABLE} ADD COLUMN {FLAG} boolean")
+        self._touch_rows(f"{FLAG} = true")
+        self._touch_rows(f"{FLAG} = (id % 2 = 0)")
+        assert self._run()
+        self._touch_rows(f"{FLAG} = 2")
+        assert self._run()
+
+    def omit_cursor(self) -> None:
+        """A row without a cursor value is inserted and changed, and gets a value in the end."""
+        key = next(self._serials)
+        update = f"UPDATE {TABLE} SET qty = qty + 1, version = NULL WHERE id = {key}"
+        self._change_source(self._format_insert(12, key=key), update)
+        assert self._run()
+        self._change_source(update)
+        assert self._run()
+        self._change_source(self._format_update(key, "qty = qty + 1"))
+        assert self._run()
 
     def migrate(self) -> None:
         """Change the table in ways that the log has no rows for, directly between changes of rows."""

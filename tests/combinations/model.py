@@ -77,7 +77,8 @@ class Model:
                 json_object({", ".join(f"'{name}', {value}" for name, value in columns.items())}) AS row,
                 coalesce({self._transform.where}, false) AS is_selected,
                 price = '{BAD_PRICE}' AS is_bad
-            FROM {self._select_source()} WHERE version > {self.cursor if case.has_cursor and not reads_all else 0}
+            FROM {self._select_source()}
+            WHERE version IS NULL OR version > {self.cursor if case.has_cursor and not reads_all else 0}
         """)
         self._remove_rows(reads_all=reads_all)
         # A repair writes no row that is right, so such a row keeps the value of a dropped column.

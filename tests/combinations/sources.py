@@ -1,6 +1,7 @@
 """The sources of the test. Each holds one table, and is changed through the system's own client."""
 
 import contextlib
+import csv
 import json
 import os
 import sqlite3
@@ -23,6 +24,8 @@ TABLE = "items"
 READER = "functions.py:read_files"
 NEIGHBOR = "neighbors"
 """A second table of a change stream, which must go on while the first one is stopped."""
+TWIN_TABLE = "twins"
+"""A second table that is merged with the first one."""
 COLUMNS = {
     "id": "integer NOT NULL",
     "code": "varchar(40) NOT NULL",
@@ -34,6 +37,8 @@ COLUMNS = {
     "version": "integer",
 }
 """`code` is unique too, but the source does not declare that. `version` is the cursor."""
+FLAG = "active"
+"""A column of booleans that an event adds."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,16 +107,19 @@ class Files(SourceTable):
             self._earlier_version = self._version
             self._version = max(row["version"] for row in rows)
         draft = self._setup.folder / "draft"
-        if self._plugin == "parquet":
-            table = pa.Table.from_pylist([*rows], None if rows else self._arrow_schema)
-            self._arrow_schema = table.schema
-            pq.write_table(table, draft)
-        else:
-            draft.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+        self._write_file(draft, rows)
         modified = draft.stat().st_mtime - 3600  # a run would wait for a new file to come to rest
         os.utime(draft, (modified, modified))
         [folder] = (self._setup.folder / "input").iterdir()
         draft.rename(folder / f"{self._files:04d}.{self._plugin}")
+
+    def _write_file(self, file: Path, rows: Sequence[Record]) -> None:
+        if self._plugin == "parquet":
+            table = pa.Table.from_pylist([*rows], None if rows else self._arrow_schema)
+            self._arrow_schema = table.schema
+            pq.write_table(table, file)
+        else:
+            file.write_text("".join(f"{json.dumps(to_document(row))}\n" for row in rows))
 
     def drop_old_versions(self, rows: Sequence[Record]) -> None:
         for file in (self._setup.folder / "input" / TABLE).iterdir():
@@ -126,6 +134,19 @@ class Files(SourceTable):
 
     def rename_table(self, old: str, new: str) -> None:
         (self._setup.folder / "input" / old).rename(self._setup.folder / "input" / new)
+
+
+class Reports(Files):
+    """CSV files with a title, which the source must find by itself, and a line of totals."""
+
+    def locate_table(self) -> dict[str, Any]:
+        return super().locate_table() | {"skip_footer": 1, "null": [""]}
+
+    def _write_file(self, file: Path, rows: Sequence[Record]) -> None:
+        with file.open("w", newline="") as text:
+            if rows:
+                lines = [["Stock report"], [], rows[0].keys(), *(row.values() for row in rows), ["Total", len(rows)]]
+                csv.writer(text).writerows(lines)
 
 
 class FunctionFiles(Files):
@@ -147,7 +168,7 @@ class Endpoint(SourceTable):
 
     def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:
         draft = self._setup.folder / "draft"
-        draft.write_text(json.dumps(rows))
+        draft.write_text(json.dumps(list(map(to_document, rows))))
         draft.rename(self._locate_file(TABLE))
 
     def rename_table(self, old: str, new: str) -> None:
@@ -157,9 +178,26 @@ class Endpoint(SourceTable):
         return self._setup.folder / f"{name}{api.SUFFIX}"
 
 
-def _format_create(setup: Setup) -> str:
+class SearchEndpoint(Endpoint):
+    """The same list as the answer to a POST. The source must find out that its body takes the token of a page."""
+
+    def locate_table(self) -> dict[str, Any]:
+        return super().locate_table() | {"method": "POST", "body": {"filter": "all"}}
+
+
+def to_document(row: Record) -> Record:
+    """Return a row of the model as JSON or BSON has it: with true and false, and without an empty cursor field."""
+    document = dict(row)
+    if document.get(FLAG) in (0, 1):
+        document[FLAG] = bool(document[FLAG])
+    if document["version"] is None:
+        del document["version"]
+    return document
+
+
+def format_create(setup: Setup, table: str = TABLE) -> str:
     columns = ", ".join(f"{name} {declaration}" for name, declaration in COLUMNS.items())
-    return f"CREATE TABLE {TABLE} ({columns}{', PRIMARY KEY (id)' * setup.has_key})"
+    return f"CREATE TABLE {table} ({columns}{', PRIMARY KEY (id)' * setup.has_key})"
 
 
 class ServerTable(SourceTable):
@@ -169,7 +207,7 @@ class ServerTable(SourceTable):
         super().__init__(plugin, setup)
         self._db = ScratchDatabase(setup.server)
         self._is_postgresql = setup.server.startswith("postgresql")
-        self._db.run(_format_create(setup))
+        self._db.run(format_create(setup))
         if self._is_postgresql:
             self._db.run(f"ALTER DATABASE {self._db.name} SET TimeZone = 'Asia/Shanghai'")
         if self._is_postgresql and setup.logs_old_rows:
@@ -189,7 +227,7 @@ class ServerTable(SourceTable):
 
     def add_neighbor_row(self, row: Record, *, is_first: bool) -> None:
         if is_first:
-            self._db.run(_format_create(replace(self._setup, has_key=True)).replace(TABLE, NEIGHBOR))
+            self._db.run(format_create(replace(self._setup, has_key=True), NEIGHBOR))
         if is_first and self._is_postgresql:
             self._db.run(f"ALTER TABLE {NEIGHBOR} REPLICA IDENTITY FULL")
         self._db.run(f"INSERT INTO {NEIGHBOR} ({', '.join(row)}) VALUES ({', '.join(map(repr, row.values()))})")
@@ -226,7 +264,7 @@ class ServerTable(SourceTable):
 class SqliteTable(SourceTable):
     def __init__(self, plugin: str, setup: Setup) -> None:
         super().__init__(plugin, setup)
-        self.apply_change([_format_create(setup)], [])
+        self.apply_change([format_create(setup)], [])
 
     def locate_table(self) -> dict[str, Any]:
         selection = {"schema": "main"} if self._setup.reads_all_tables else {"table": TABLE}
@@ -267,7 +305,7 @@ class Collection(SourceTable):
 
     def apply_change(self, statements: Sequence[str], rows: Sequence[Record]) -> None:
         before = self._rows
-        self._rows = {row["id"]: row for row in rows}
+        self._rows = {row["id"]: to_document(row) for row in rows}
         with self._open_database() as db:
             collection = db[self._name]
             collection.delete_many({"_id": {"$nin": [*self._rows]}})
@@ -304,8 +342,10 @@ class Source:
 SOURCES = {
     "jsonl": Source("file", "jsonl", Files),
     "parquet": Source("file", "parquet", Files),
+    "csv-report": Source("file", "csv", Reports),
     "python": Source("file", "python", FunctionFiles),
     "http": Source("api", "http", Endpoint, "rest_api"),
+    "http-post": Source("api", "http", SearchEndpoint, "rest_api"),
     "postgresql": Source("table", "sql", ServerTable, "postgresql"),
     "sqlite": Source("table", "sql", SqliteTable),
     "mongodb": Source("collection", "mongodb", Collection, "mongodb", "_id"),
