@@ -2,11 +2,13 @@
 
 The two take turns, and the fastest round of each counts. Every value of every copy is compared with its source.
 Without `--jobs` it runs all jobs, and writes their figures into README.md and docs/internals/performance.md.
+With `AGAINST=REVISION`, the command of that Git revision takes turns with them too.
 It fails if a copy is wrong, or a figure is above its limit. It needs Linux, PostgreSQL, MariaDB and pgloader.
 """
 
 import argparse
 import compileall
+import shlex
 import sys
 import time
 from pathlib import Path
@@ -14,6 +16,7 @@ from pathlib import Path
 from collect_node.launcher import INTERNAL_PACKAGES
 from plugins.files.stores.uploads import CLOSED_SECONDS
 from tests.bench import rates
+from tests.bench.ratios import extract_revision
 from tests.bench.whole import report
 from tests.bench.whole.jobs import JOBS, MAIN_JOBS, ROUTE_JOBS, ROUTE_TABLES, SIZE_JOBS, Commands, MissingToolError
 from tests.bench.whole.lab import Lab, Measurement
@@ -25,19 +28,31 @@ SHORT_JOB_ROUNDS = 5
 JOB_GROUPS = {"main": MAIN_JOBS, "sizes": SIZE_JOBS, "routes": ROUTE_JOBS}
 
 
-def measure_job(lab: Lab, commands: Commands, rounds: int) -> report.Result:
+def measure_job(lab: Lab, commands: Commands, rounds: int, other_code: Path | None) -> report.Result:
+    """`other_code`: the files of another revision, which runs our command too."""
     ours: list[Measurement] = []
     native: list[Measurement] = []
+    other: list[Measurement] = []
+    turns = [(commands.ours, ours), (commands.native, native)]
+    if other_code:
+        turns.append((f"PYTHONPATH={shlex.quote(str(other_code))} {commands.ours}", other))
+
     time.sleep(CLOSED_SECONDS)  # we would wait for a file that has only just been written
     started_at = time.monotonic()
     while len(ours) < rounds or (len(ours) < SHORT_JOB_ROUNDS and time.monotonic() - started_at < MIN_SECONDS):
-        for command, measurements in ((commands.ours, ours), (commands.native, native)):
+        for command, measurements in turns:
             lab.clear_outputs()
             commands.prepare(command)
             measurements.append(lab.measure(command))
             if not commands.is_equal():
                 raise SystemExit(f"the copy differs from its source: {command[:300]}")
-    return report.Result(min(ours), min(native))
+    return report.Result(min(ours), min(native), min(other, default=None))
+
+
+def _compile_product(root: Path) -> None:
+    """Compile the modules, as pip does when it installs them."""
+    for package in ("collect_node", *INTERNAL_PACKAGES):
+        compileall.compile_dir(root / package, quiet=1)
 
 
 def _is_quiet() -> bool:
@@ -50,6 +65,7 @@ def main() -> int:
     parser.add_argument("--jobs", default="", help=f"some of {','.join(JOBS)}, or of the groups {','.join(JOB_GROUPS)}")
     parser.add_argument("--tables", type=int, default=ROUTE_TABLES, help="of each route; needs --jobs")
     parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--against", metavar="REVISION", help="also compare each job with this Git revision")
     parser.add_argument(
         "--environment",
         type=lambda path: Path(path).absolute(),
@@ -64,17 +80,23 @@ def main() -> int:
     was_quiet = bool(flags.jobs) or _is_quiet()
     if not was_quiet:
         print("Other programs are busy. The pages will say so.", flush=True)
-    for package in ("collect_node", *INTERNAL_PACKAGES):  # as pip does when it installs them
-        compileall.compile_dir(ROOT / package, quiet=1)
+
     results = {}
     with Lab(flags.environment, flags.tables if flags.jobs else ROUTE_TABLES) as lab:
+        _compile_product(ROOT)
+        other_code = None
+        if flags.against:
+            other_code = Path(lab.enter_context(extract_revision(flags.against)))
+            _compile_product(other_code)
+
         for name in names:
             try:
-                results[name] = measure_job(lab, JOBS[name].prepare(lab), flags.rounds)
+                results[name] = measure_job(lab, JOBS[name].prepare(lab), flags.rounds, other_code)
             except MissingToolError as error:
                 print(f"{name:14}NOT RUN: {error}", flush=True)
             else:
                 print(report.format_line(name, results[name]), flush=True)
+
     is_complete = results.keys() == set(names)
     if is_complete and not flags.jobs:
         remark = "" if was_quiet and _is_quiet() else "; other programs were busy"

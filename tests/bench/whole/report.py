@@ -16,11 +16,16 @@ MAX_MEDIUM_RATIO = 3.5
 MAX_GROWTH = 1.5
 MAX_NIGHTLY_RATIO = 0.6
 MAX_API_CPU_RATIO = 0.6
+MAX_REVISION_RATIO = 1.05
+"""No slower, within the noise of a mean over all jobs."""
 
 
 class Result(NamedTuple):
+    """`other`: our command in the revision of `--against`."""
+
     ours: Measurement
     native: Measurement
+    other: Measurement | None
 
     @property
     def ratio(self) -> float:
@@ -28,8 +33,15 @@ class Result(NamedTuple):
 
 
 def format_line(name: str, result: Result) -> str:
-    ours, native = (f"{run.seconds:7.2f} s {run.cpu:6.2f} s CPU {run.megabytes:4} MB" for run in result)
-    return f"{name:14}ours {ours}   {JOBS[name].native_tool:9}{native} {result.ratio:6.1f} x"
+    line = f"{name:14}ours {_format_measurement(result.ours)}"
+    line += f"   {JOBS[name].native_tool:9}{_format_measurement(result.native)} {result.ratio:6.1f} x"
+    if result.other:
+        line += f"   revision {_format_measurement(result.other)} {result.ours.seconds / result.other.seconds:5.2f} x"
+    return line
+
+
+def _format_measurement(run: Measurement) -> str:
+    return f"{run.seconds:7.2f} s {run.cpu:6.2f} s CPU {run.megabytes:4} MB"
 
 
 def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
@@ -50,6 +62,9 @@ def list_limits(results: Mapping[str, Result]) -> Iterator[Limit]:
     if {"tables", "tables2000"} <= results.keys():
         growth = results["tables2000"].ours.seconds / results["tables"].ours.seconds / 10
         yield Limit("time for a table, 2,000 over 200 tables", growth, MAX_GROWTH)
+    if changes := [result.ours.seconds / result.other.seconds for result in results.values() if result.other]:
+        mean = statistics.geometric_mean(changes)
+        yield Limit(f"time over the other revision's, geometric mean of {len(changes)} jobs", mean, MAX_REVISION_RATIO)
 
 
 def write_pages(results: Mapping[str, Result], machine: str) -> None:
