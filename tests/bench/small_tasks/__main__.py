@@ -8,6 +8,7 @@ host. A run of all rows at the full scale updates docs/internals/performance.md.
 """
 
 import argparse
+import itertools
 import math
 import re
 import statistics
@@ -33,6 +34,9 @@ MAX_LATENCY_MS = 100
 PACE = 10_000
 """Empty tasks a second. A slow host gets two thirds of its highest rate instead."""
 PACED_SECONDS = 30
+STEADY_RATE = 100
+"""Real tasks a second, which a rate limit allows. Three nodes on two cores then have time to spare."""
+MAX_CONSISTENCY_MS = 1000
 ROUNDS = 3
 """How often this tree and another revision take turns."""
 LOOP = "x the loop"
@@ -148,6 +152,15 @@ async def report_control(lab: Lab) -> AsyncIterator[Figure]:
     yield _make_latency_figure(f"all three at the highest rate, {highest.rate:,.0f} tasks/s", all_requests, math.inf)
 
 
+async def report_steady_load(lab: Lab) -> AsyncIterator[Figure]:
+    async with run_database("PostgreSQL") as sink:
+        latencies, delays = await meters.measure_steady_load(lab, sink, STEADY_RATE * PACED_SECONDS, STEADY_RATE)
+
+    load = f"on three nodes with {STEADY_RATE} real tasks/s"
+    yield _make_latency_figure(f"status, pause and edit {load}", [*itertools.chain(*latencies.values())])
+    yield _make_latency_figure(f"a change until all nodes show it, {load}", delays, MAX_CONSISTENCY_MS)
+
+
 async def report_memory(lab: Lab) -> AsyncIterator[Figure]:
     async with run_database("PostgreSQL") as sink:
         size = await meters.measure_waiting_memory(lab, sink, 50_000)
@@ -173,6 +186,7 @@ ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
     "empty": report_empty,
     "wait": report_waits,
     "control": report_control,
+    "steady": report_steady_load,
     "memory": report_memory,
     "bulk-commands": report_bulk_commands,
 }

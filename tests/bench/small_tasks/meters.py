@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import os
 import subprocess
 import tempfile
@@ -18,7 +19,7 @@ import psutil
 from collect_node import AsyncClient
 from collect_node.schema.tasks import Task
 from tests.bench import rates
-from tests.bench.small_tasks.lab import SETTLE_SECONDS, Lab, Sink, Spec
+from tests.bench.small_tasks.lab import EMPTY, SETTLE_SECONDS, Lab, Sink, Spec
 from tests.bench.small_tasks.probe import Latencies, Request, probe_mesh
 from tests.scenarios.mesh import Mesh
 from tests.support.servers import ROOT, run_redis
@@ -33,6 +34,10 @@ LOOP_CONNECTIONS = 4
 LOAD_TIMEOUT = 600.0
 COUNT_INTERVAL = 0.25
 """Seconds between two requests for the number of tasks that have ended."""
+CHANGE_INTERVAL = 0.1
+"""Seconds between two changes whose way to all nodes is timed."""
+READ_INTERVAL = 0.005
+"""Seconds after which a node that does not show a change yet is asked again."""
 PEERS_PYTHON = ROOT / ".venv-peers/bin/python"
 
 
@@ -98,6 +103,50 @@ async def measure_waits(lab: Lab, nodes: int, tasks: int) -> list[float]:
             seconds.append(time.perf_counter() - began)
             assert task.state == "succeeded", task.reason
     return seconds
+
+
+async def measure_steady_load(lab: Lab, sink: Sink, tasks: int, rate: int) -> tuple[Latencies, list[float]]:
+    """Let three nodes work off a backlog of real tasks, under a limit of `rate` tasks a second.
+
+    Returns:
+        The latencies of all kinds of request meanwhile, and the seconds that each change took to show on all nodes.
+    """
+    count = lab.scale_count(tasks)
+    async with lab.run_mesh(3, sink, rate=f"{rate}/s") as mesh, mesh.nodes[0].open_client() as client:
+        warm_tasks = await _warm_up(mesh, lambda number: sink.build_real_task(count + number))
+        await _submit_tasks(mesh, _encode_tasks(sink.build_real_task, range(count)))
+
+        async with probe_mesh([node.url for node in mesh.nodes], ("status", "pause", "edit")) as latencies:
+            backlog = asyncio.create_task(_wait_for_successes(client, warm_tasks + count))
+            delays = await _time_changes(mesh, until=backlog)
+            await backlog
+    return latencies, delays
+
+
+async def _time_changes(mesh: Mesh, until: asyncio.Task[None]) -> list[float]:
+    """Pause or resume a task through each node in turn. Return the seconds until all nodes show each change."""
+
+    async def wait_for_state(client: AsyncClient, task: str, state: str) -> None:
+        while (await client.get_task(task)).state != state:
+            await asyncio.sleep(READ_INTERVAL)
+
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(node.open_client()) for node in mesh.nodes]
+        task = await clients[0].submit_task({**EMPTY, "name": "changed", "schedule": "0 0 1 1 *"})
+        changes = itertools.cycle([("pause", "paused"), ("resume", "scheduled")])
+
+        delays = []
+        for client, (action, state) in zip(itertools.cycle(clients), changes):
+            began = time.perf_counter()
+            await client.control_task(task.id, action)
+            async with asyncio.timeout(LOAD_TIMEOUT):
+                await asyncio.gather(*(wait_for_state(reader, task.id, state) for reader in clients))
+            delays.append(time.perf_counter() - began)
+
+            if until.done():
+                break
+            await asyncio.sleep(CHANGE_INTERVAL)
+    return delays
 
 
 async def measure_waiting_memory(lab: Lab, sink: Sink, tasks: int) -> float:
