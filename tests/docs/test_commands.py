@@ -42,6 +42,7 @@ PREREQUISITES = {
     "(pause|cancel|set) weather": ["task delete weather --yes", "submit slow.toml"],
     "cancel weather --run": ["task delete weather --yes", "submit endless.toml", "run weather"],
     "resume weather": ["task pause weather"],
+    "prioritize": ["submit --bulk tasks.jsonl --batch prices"],
     "retry weather( --wait)?$": ["task cancel weather"],
     "(watch|wait|errors|export|run) weather": ["task delete weather --yes", "submit weather.toml --wait"],
     "retry weather.*--file": [
