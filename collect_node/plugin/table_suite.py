@@ -48,6 +48,8 @@ class TableTarget(ABC):
         roots: `FolderRoots`, if the sink writes files.
         refuses: The features that the sink lacks. The suite checks that a submit or `open` refuses them.
         column_types: The types that a user's table can have. Empty if the system has no columns.
+        adapts_columns: Whether the sink widens the columns that it has created, and stores an empty text as null in
+            them. Other sinks may reject such rows, so by default these cases are skipped.
 
     """
 
@@ -55,6 +57,7 @@ class TableTarget(ABC):
     roots: Any = None
     refuses: frozenset[Feature] = frozenset()
     column_types: frozenset[str] = frozenset({"int32", "int64", "text", "json"})
+    adapts_columns = False
 
     @abstractmethod
     def locate_table(self, name: str) -> Mapping[str, Any]:
@@ -660,6 +663,8 @@ async def _check_other_number_type(driver: SinkDriver, mode: str) -> None:
 
 async def _check_widened_flag(driver: SinkDriver, mode: str) -> None:
     """A source takes MySQL's `tinyint(1)` for a boolean, except in the batches that have other numbers."""
+    if not driver.target.adapts_columns:
+        return
     flags = build_schema(_KEY, id="int64", v="boolean")
     await driver.load([{"id": 1, "v": True}], mode, flags)
     run = driver.begin_run(mode)
@@ -673,6 +678,8 @@ async def _check_widened_flag(driver: SinkDriver, mode: str) -> None:
 
 async def _check_widened_time(driver: SinkDriver) -> None:
     """A source takes MySQL's `time` for a time of day, except in the batches that have longer or negative ones."""
+    if not driver.target.adapts_columns:
+        return
     for key, (kind, text) in enumerate([("time", "01:00:00"), ("duration", "25:00:00"), ("time", "01:00:00")]):
         await driver.load([{"id": key, "v": text}], schema=build_schema(_KEY, id="int64", v=kind))
     stored = {row["id"]: row["v"] for row in driver.target.read_table(TABLE)}
@@ -681,6 +688,8 @@ async def _check_widened_time(driver: SinkDriver) -> None:
 
 
 async def _check_empty_text(driver: SinkDriver) -> None:
+    if not driver.target.adapts_columns:
+        return
     if not driver.target.column_types:
         return  # a document keeps any value
     inferred = Schema(tuple(replace(field, inferred=True) for field in _SCHEMA.fields), _KEY)

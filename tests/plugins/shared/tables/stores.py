@@ -38,6 +38,7 @@ def _quote_text(text: str | None) -> str:
 
 class SqlStore(TableTarget):
     sink: type[Sink[Any]] = SqlSink
+    adapts_columns = True
     declarations: Mapping[str, str] = {"int32": "integer", "int64": "bigint", "text": "text", "json": "json"}
     table_options = ""
 
@@ -185,6 +186,7 @@ class ClickHouseStore(SqlStore):
 
 class MongoStore(TableTarget):
     sink = MongoSink
+    adapts_columns = True
     column_types = frozenset[str]()
 
     def __init__(self, url: str) -> None:
@@ -223,6 +225,7 @@ class MongoStore(TableTarget):
 
 
 class LakeStore(TableTarget):
+    adapts_columns = True
     column_types = WITHOUT_JSON
 
     def __init__(self, kind: str, folder: Path) -> None:
