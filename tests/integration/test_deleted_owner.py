@@ -110,7 +110,9 @@ async def test_a_task_of_another_mesh_is_not_deleted(shop: Shop) -> None:
     query_sqlite(shop.mesh.root / "out.db", forge)
 
     await shop.submit("new", TABLE)
-    assert "not known to be deleted" in await shop.run("new", full_refresh=True, yes=True)
+    error = await shop.run("new", full_refresh=True, yes=True)
+    assert "it belongs to task old; this task would replace its rows" in error
+    assert "If that task is gone, remove its copy" in error
 
 
 async def test_a_task_that_has_left_its_identity_takes_over_too(shop: Shop) -> None:
