@@ -27,6 +27,7 @@ import msgspec
 
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import Concern, TaskLag
+from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.tasks import ErrorEntry, Finding, Task
 from node.problems import build_refusal
 
@@ -244,6 +245,12 @@ class ListLaggingTasks(Call[list[TaskLag]], name="behind"):
     """Cluster -> alerts: list the tasks of this node that are furthest behind. `tenant`: None for all tenants."""
 
     tenant: str | None
+
+
+class CheckConnectionAddress(Call[list[str]], name="connection-address"):
+    """Secrets -> tasks: return a warning if no node may reach the server of this connection."""
+
+    connection: ConnectionInfo
 
 
 class ExpireMeshLogs(Call[None], name="expire-mesh-logs"):

@@ -14,6 +14,8 @@ from plugins.shared.network.net import NetworkRules
 def find_host(table: Mapping[str, Any]) -> str | None:
     """Return the host in the options of a plugin, or a pattern for Amazon's. None for a local file."""
     url = table.get("url") or table.get("path") or ""
+    if not isinstance(url, str):  # a secret, or a list
+        return None
     if url.startswith("s3:") and not table.get("s3", {}).get("endpoint"):
         return "*.amazonaws.com"
     with contextlib.suppress(ValueError):  # a template, or several hosts

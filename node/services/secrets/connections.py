@@ -26,7 +26,7 @@ from node.api.context import Caller, record_change
 from node.api.request import Confirmed, read_typed_body
 from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
-from node.calls import Call, handles
+from node.calls import Call, CheckConnectionAddress, handles
 from node.clock import read_wall_ms
 from node.core.scheduling.task import LiveTask
 from node.problems import (
@@ -236,6 +236,7 @@ class ConnectionRoutes:
         known_nodes = {facts.name for facts in self._host.node_facts.values()}.union(self._host.list_dead_nodes())
         if unknown := ", ".join(sorted(set(info.limited_to) - known_nodes)):
             warnings.append(f"the mesh has no node named {unknown}; one that joins with that name gets the connection")
+        warnings += await self._host.rpc.call_local(CheckConnectionAddress(info))
 
         record_change(request, before, {**msgspec.to_builtins(info), "credentials": MASK})
         value = SecretValue(msgspec.json.encode(Connection(info, connection.spec)).decode())

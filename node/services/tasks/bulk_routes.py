@@ -32,6 +32,7 @@ from node.api.signature import Param
 from node.core.machine import Core
 from node.problems import Refused, build_refusal, build_validation_error
 from node.runtime.health import SubmitThrottle
+from node.services.tasks.addresses import Destination
 from node.services.tasks.roots import may_have_paths
 from node.services.tasks.submit import Durability, Force, TaskSubmits
 from node.spec.check import CheckedSpec
@@ -103,6 +104,7 @@ class BulkSubmit:
         self._ids: list[str | None] = []
         self._rejected: list[RejectedLine] = []
         self._warnings: set[str] = set()
+        self._destinations: set[Destination] = set()
         self._achieved: list[int] = []
         self._refused: Refused | None = None
         self._pending: set[asyncio.Task[None]] = set()
@@ -176,6 +178,8 @@ class BulkSubmit:
         if self._refused is not None:
             details = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
             raise Refused(details, retry_after=self._refused.retry_after)
+
+        self._warnings.update(await self._tasks.addresses.check_destinations(list(self._destinations)))
         names = set[str]().union(*self._batches.values())
         return BulkSubmitResult(
             accepted=accepted,
@@ -198,9 +202,10 @@ class BulkSubmit:
             task.result()
 
     async def _submit_group(self, specs: list[tuple[int, CheckedSpec]], key: str, batch: str) -> None:
+        checked = [spec for _, spec in specs]
         try:
             submitted = await self._tasks.submit_tasks(
-                [spec for _, spec in specs],
+                checked,
                 key=key,
                 durability=self._durability,
                 force=self._force,
@@ -215,6 +220,7 @@ class BulkSubmit:
                     self._reject_line(index, refused.problem)
             return
         self._warnings.update(submitted.warnings)
+        self._destinations |= self._tasks.addresses.pick_bulk_destinations(checked)
         self._achieved.append(submitted.durability)
         for (index, _), task in zip(specs, submitted.ids, strict=True):
             self._ids[index] = task
