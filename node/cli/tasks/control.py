@@ -447,14 +447,14 @@ def _control_by_filter(request: ControlRequest) -> int:
     selection = request.selection
     filters = {name: getattr(selection, name) for name in ("tenant", "name", "last_run", "batch", "error")}
     filters["state"] = choose_states(action, tuple(selection.state), selection.batch)
-    if selection.batch is not None:
-        _require_batch(selection.batch, selection.tenant, request.endpoint)
     if not selection.yes:
         page = call_mesh(request.endpoint, lambda client: client.list_tasks(**filters, limit=1000))
         page.items = [task for task in page.items if is_selected(task, action, selection.state)]
         if page.partial:
             print_warning(page.explain_missing())
         if not (page.items or page.next):
+            if selection.batch is not None:  # the action is not sent, so the node cannot refuse a wrong name
+                _require_batch(selection.batch, selection.tenant, request.endpoint)
             print("no task matches")
             return OK
         print(format_table([build_short_task_row(task) for task in page.items[:MAX_PREVIEW_TASKS]]))

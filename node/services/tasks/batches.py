@@ -299,7 +299,11 @@ async def _run_in_turns(steps: Iterator[None]) -> float:
 
 def _require_status(reading: BatchReading, name: str) -> BatchStatus:
     if reading.status is None:
-        raise build_not_found(
-            f"there is no batch {name!r}, or it has no tasks left; `collect task batch` lists the batches"
-        )
+        raise build_unknown_batch_error(name)
     return reading.status
+
+
+def build_unknown_batch_error(name: str) -> Refused:
+    return build_not_found(
+        f"there is no batch {name!r}, or it has no tasks left; `collect task batch` lists the batches"
+    )

@@ -19,6 +19,7 @@ from node.calls import ExpireMeshLogs
 from node.problems import Refused, build_parameter_error, require_confirmation
 from node.replication_slots import SourceReleases
 from node.service import ServiceHost
+from node.services.tasks.batches import build_unknown_batch_error
 from node.services.tasks.control import CHANGE_WITH_BODY, DESTROY_WITH_BODY, read_control_options
 from node.services.tasks.control_bulk import BulkResult, BulkSender, ControlSubmissions
 from node.services.tasks.control_changer import ControlTask
@@ -77,7 +78,8 @@ class BulkControls:
     ) -> Reply[MatchCount]:
         """Apply `{action}` to all tasks that match the filter.
 
-        Without a filter, `all=true` is required, so that a forgotten filter cannot stop everything.
+        Without a filter, `all=true` is required, so that a forgotten filter cannot stop everything. The answer is
+        404 if `batch` names a batch that has no tasks.
         """
         for parameter in ("state", "tenant", "name", "last_run"):
             # A list ignores these if they are empty. Here an unset variable of a script would change more tasks.
@@ -92,6 +94,8 @@ class BulkControls:
         options = await read_control_options(request, action, confirmed=confirmed)
         selection = selection._replace(state=choose_states(action, selection.state, selection.batch))
         result = await self._change_matching_tasks(action, options, selection, key)
+        if selection.batch and not result.told:
+            await self._require_batch(selection.batch, selection.tenant)
         return self._build_reply(request, action, result, key)
 
     @post("/v1/tenants/{tenant}/{action:pause|resume}", name="{action}_tenant", body=Nothing, **CHANGE_WITH_BODY)
@@ -119,6 +123,12 @@ class BulkControls:
         options = await read_control_options(request, action, confirmed=confirmed)
         result = await self._change_matching_tasks(action, options, TaskSelector(tenant=tenant), key)
         return self._build_reply(request, action, result, key)
+
+    async def _require_batch(self, name: str, tenant: str | None) -> None:
+        """Raise Refused 404 if the batch surely has no task, so that a wrong name does not pass for a success."""
+        page = await self._lists.fetch_page(TaskSelector(tenant=tenant, batch=name), limit=1)
+        if not (page.items or page.partial):
+            raise build_unknown_batch_error(name)
 
     def _build_reply(self, request: web.Request, action: str, result: MatchCount, key: str) -> Reply[MatchCount]:
         """Tell the audit log of the change. After a pause, name the nodes that may not know of it."""

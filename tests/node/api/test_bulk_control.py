@@ -140,6 +140,16 @@ async def test_tasks_with_one_error_are_retried_and_dead_letters_are_not_deleted
     assert await count_states(client, "default", "troubled") == {}
 
 
+@pytest.mark.parametrize("action", ["pause", "retry", "delete"])
+async def test_an_unknown_batch_is_not_found(node: RunningNode, client: AsyncClient, action: str) -> None:
+    node.run(store_batch(node.app, "spelled", f"big-{action}", [QUICK]))
+    for tenant, batch in ((None, "bgi"), ("another", f"big-{action}")):
+        with pytest.raises(ProblemError, match=f"there is no batch '{batch}'") as refused:
+            await client.control_tasks(action, tenant=tenant, batch=batch, yes=True)
+        assert refused.value.problem.status == 404
+    assert await client.control_tasks(action, batch=f"big-{action}", state=["failed"], yes=True) == 0
+
+
 @pytest.mark.parametrize("body", [{}, {"priority": 10}])
 async def test_a_wrong_priority_is_refused(client: AsyncClient, body: dict[str, int]) -> None:
     with pytest.raises(ProblemError, match="priority"):
