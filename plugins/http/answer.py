@@ -110,6 +110,8 @@ def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now
     is_rate_limit = _reports_rate_limit(response) if rule is None else response.status == 429
     if action == "wait" and is_rate_limit:
         raise build_rate_limit_error(response, after)
+    if action == "fail" and rule is not None and rule.status == 403:  # so no other host is tried
+        raise Permanent(response.summary, code="http-403")
     raise build_response_error(response, action, after)
 
 

@@ -63,6 +63,16 @@ async def test_answers_of_an_api(status: int, body: str, *, is_local: bool) -> N
         await asyncio.to_thread(assert_verdict, {"plugin": "http", "url": str(server.make_url("/"))}, is_local=is_local)
 
 
+async def test_a_rule_makes_a_403_final() -> None:
+    async def answer(_: web.BaseRequest) -> web.Response:
+        return web.Response(status=403, text="Forbidden")
+
+    rules = [{"status": 403, "action": "fail"}]
+    async with RawTestServer(answer) as server:
+        source = {"plugin": "http", "url": str(server.make_url("/")), "response_actions": rules}
+        await asyncio.to_thread(assert_verdict, source, is_local=False)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "is_local"),
