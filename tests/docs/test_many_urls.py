@@ -1,20 +1,22 @@
-"""Follows the guide about many URLs on a real node, once with curl and once with Python."""
+"""Follows the guide about many URLs with real nodes and PostgreSQL: on the command line, with curl and with Python."""
 
 import asyncio
-import json
-import sqlite3
+import os
+import re
 import subprocess
+import sys
+import uuid
 from collections import Counter
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+import asyncpg
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from tests.docs.blocks import DOCS, read_blocks
-from tests.scenarios.mesh import Mesh, wait_until
+from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 from tests.support.servers import find_program
 from tests.support.waiting import HANG_TIMEOUT
 
@@ -25,6 +27,14 @@ URLS = 100
 FORBIDDEN = {7, 50, 99}
 """These products are refused until the shop is repaired."""
 MISSING = 20
+SHOP_TOKEN = "token-of-the-shop"
+COMMAND_LINE = "sh batch"
+ACCEPTED = {
+    COMMAND_LINE: rf"{URLS} accepted, 0 refused, stored on .*\nbatch prices\n",
+    "sh curl": rf'{{\s+"accepted": {URLS},\s+"rejected": \[\],\s+"warnings": \[\]\s+}}\n',
+    "python": rf"{URLS} \[\] \[\]\n",
+}
+"""The whole output of a submit without rejected lines and warnings."""
 
 
 class Shop:
@@ -42,6 +52,7 @@ class Shop:
             self.callbacks.append(len(self.answers))
             return web.Response(status=204)
 
+        assert request.headers["Authorization"] == f"Bearer {SHOP_TOKEN}"
         await self.gate.wait()
         product = int(request.path.removeprefix("/products/"))
         self.answers[product] += 1
@@ -53,43 +64,73 @@ class Shop:
 
 
 class Reader:
-    """Runs the blocks of one language in the current folder. `site` replaces the address of the application."""
+    """Runs the blocks of one language in the current folder. `addresses`: what replaces those of the page."""
 
-    def __init__(self, language: str, site: str, capture: pytest.CaptureFixture[str]) -> None:
-        self._language, self._site, self._capture = language, site, capture
+    def __init__(self, language: str, addresses: dict[str, str], capture: pytest.CaptureFixture[str]) -> None:
+        self._language, self._addresses, self._capture = language, addresses, capture
         self._python_names: dict[str, Any] = {}
         self._shell_function = read_blocks(PAGE, "sh curl")[0].splitlines()[0]
 
-    async def follow_section(self, section: str) -> str:
+    async def follow_section(self, section: str, language: str = "") -> str:
         """Return what its block has printed."""
-        (block,) = read_blocks(PAGE, self._language, section)
-        block = block.replace("https://app.example.org/", self._site)
-        if self._language == "python":
+        language = language or self._language
+        (block,) = read_blocks(PAGE, language, section)
+        for written, real in self._addresses.items():
+            block = block.replace(written, real)
+        if language == "python":
             self._capture.readouterr()
             await asyncio.to_thread(exec, block, self._python_names)
             return self._capture.readouterr().out
 
         command = ["bash", "-eo", "pipefail", "-c", f"{self._shell_function}\n{block}"]
-        return await asyncio.to_thread(subprocess.check_output, command, text=True, timeout=HANG_TIMEOUT)
+        done = await asyncio.to_thread(
+            subprocess.run, command, input="", capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False
+        )
+        waits_for_failed_tasks = "--wait" in block
+        assert done.returncode == int(waits_for_failed_tasks), done.stderr
+        return done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("language", ["sh curl", "python"])
+async def fetch_rows(url: str, statement: str) -> list[tuple[Any, ...]]:
+    connection = await asyncpg.connect(url)
+    try:
+        return [tuple(row) for row in await connection.fetch(statement)]
+    finally:
+        await connection.close()
+
+
+@pytest.mark.parametrize(("language", "hosts"), [(COMMAND_LINE, "abc"), ("sh curl", "a"), ("python", "a")])
 async def test_a_batch_of_urls_is_collected(
-    language: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    language: str,
+    hosts: str,
+    postgresql: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     for program in ("curl", "jq"):
         find_program(program)
-    shop, mesh = Shop(), Mesh(tmp_path, "a")
+    database = f"dwh_{uuid.uuid4().hex}"
+    await fetch_rows(postgresql, f"CREATE DATABASE {database}")
+    shop, mesh = Shop(), Mesh(tmp_path, hosts, shared=False, place=lambda _: LAN_SETUP)
     mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.1"]\n[resources]\nworkers = 1\n')
-    (node,) = mesh.nodes
+    node = mesh.nodes[0]
 
     async with RawTestServer(shop.answer_request) as server, mesh, node.open_client() as client:
         token = (node.data / "api.token").read_text().strip()
         for name, value in {"NODE": node.url, "TOKEN": token, "COLLECT_URL": node.url, "COLLECT_TOKEN": token}.items():
             monkeypatch.setenv(name, value)
+        monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
         monkeypatch.chdir(tmp_path)
-        (tmp_path / "urls.txt").write_text("".join(f"{server.make_url(f'/products/{n}')}\n" for n in range(URLS)))
-        reader = Reader(language, str(server.make_url("/")), capsys)
+        site = str(server.make_url(""))
+        (tmp_path / "urls.txt").write_text("".join(f"{site}/products/{n}\n" for n in range(URLS)))
+        (tmp_path / "token.txt").write_text(SHOP_TOKEN)
+        addresses = {
+            "https://api.example.org": site,
+            "https://app.example.org": site,
+            "postgresql://loader@db.internal/dwh": f"{postgresql}/{database}",
+        }
+        reader = Reader(language, addresses, capsys)
 
         async def is_running() -> bool:
             return (await client.get_batch("prices")).state == "running"
@@ -100,9 +141,12 @@ async def test_a_batch_of_urls_is_collected(
         async def has_called_back() -> bool:
             return any(task.batch is None for task in (await client.list_tasks(state=["succeeded"], limit=500)).items)
 
+        await reader.follow_section("Add the connections", COMMAND_LINE)
+        await reader.follow_section("Write the tasks", COMMAND_LINE)
         await reader.follow_section("Limit the rate")
         assert (await client.get_setting("rates.shop")).value == "50/s"
-        assert json.loads(await reader.follow_section("Submit the tasks")) == []
+        for _ in range(2):  # the key keeps the second submit from adding tasks
+            assert re.fullmatch(ACCEPTED[language], await reader.follow_section("Submit the tasks"))
         (task,) = (await client.list_tasks(batch="prices", limit=1)).items
         assert (await client.get_task(task.id)).spec["limits"]["rate_key"] == "shop"
         await reader.follow_section("Ask for a callback")
@@ -117,12 +161,17 @@ async def test_a_batch_of_urls_is_collected(
         assert (await client.get_batch("prices")).tasks == {"succeeded": URLS - 4, "failed": 4}
         await wait_until(has_called_back, "the callback has succeeded")
 
+        # A 403 may concern only the address of a host, so each host tries once.
+        before = shop.answers.copy()
+        await client.control_tasks("retry", batch="prices")
+        await client.wait_for_batch("prices", timeout=HANG_TIMEOUT)
+        assert shop.answers - before == Counter(dict.fromkeys(FORBIDDEN, len(hosts)) | {MISSING: 1})
+
         shop.is_repaired = True
         before = shop.answers.copy()
         assert str(URLS - 1) in await reader.follow_section("Retry the failed tasks")
         assert shop.answers - before == Counter(FORBIDDEN)
         assert shop.callbacks == [URLS]
 
-    with closing(sqlite3.connect(mesh.root / "shop.db")) as db:
-        rows = db.execute("SELECT id, cents FROM prices ORDER BY id").fetchall()
+    rows = await fetch_rows(f"{postgresql}/{database}", "SELECT id, cents FROM prices ORDER BY id")
     assert rows == [(product, product * 10) for product in range(URLS) if product != MISSING]

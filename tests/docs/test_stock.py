@@ -28,6 +28,7 @@ BLOCKS = {
     ("files.md", "python"): 1,  # test_readers.py
     ("http.md", "toml part"): 7,  # test_tasks.py
     ("many-urls.md", "python"): 7,  # test_many_urls.py
+    ("many-urls.md", "sh batch"): 9,  # test_many_urls.py
     ("many-urls.md", "sh curl"): 7,  # test_many_urls.py
     ("move-an-application.md", "sql"): 2,  # tests/interop/check_applications.py
     ("http.md", "toml graphql"): 1,  # tests/plugins/http/test_django.py
