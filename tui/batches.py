@@ -3,11 +3,11 @@
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from collect_node.plugin.faults import put_reason_first
 from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchFailure, BatchStatus
 from collect_node.schema.cluster import ResourceUse
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
-from tui.runs import put_reason_first
 from tui.view import BatchRef, Snapshot, UiState, format_duration, format_number
 
 INCOMPLETE = "counts are incomplete: a node has not answered"

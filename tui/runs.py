@@ -3,7 +3,6 @@
 Times are relative to the `as_of` of an answer, so the clock and the time zone of the terminal do not matter.
 """
 
-import re
 from collections.abc import Sequence
 from datetime import datetime
 
@@ -11,7 +10,6 @@ from collect_node.plugin.faults import name_host
 from collect_node.schema.tasks import Task
 
 _UNITS = (("d", 86_400), ("h", 3600), ("m", 60))
-_FAILED_REQUEST = re.compile(r"^(?P<request>(?:on [^:]+: )?source [\w-]+: [A-Z]+ \S+): (?P<reason>[^;]+)")
 
 
 def format_interval(start: str, end: str) -> str:
@@ -53,11 +51,6 @@ def explain_state(task: Task) -> str:
     if task.run and task.run.error:
         return name_host(task.run.error, task.run.fault)
     return ""
-
-
-def put_reason_first(error: str) -> str:
-    """Move the request of an error behind its reason, as in "404 Not Found (...)". A URL alone can fill a line."""
-    return _FAILED_REQUEST.sub(r"\g<reason> (\g<request>)", error)
 
 
 def describe_avoided_hosts(task: Task) -> list[str]:

@@ -7,7 +7,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from collect_node.plugin.faults import name_host
+from collect_node.plugin.faults import name_host, put_reason_first
 from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.cluster import Cluster, Node, ResourceUse
@@ -486,7 +486,7 @@ def build_task_row(task: Task, names: dict[str, str]) -> TaskRow:
         rate=rate,
         eta=eta,
         steward=_name_node(task.steward, names),
-        note=note if task.name else runs.put_reason_first(note),
+        note=note if task.name else put_reason_first(note),
         trouble=_classify_task_trouble(task),
         source=source,
         sink=sinks,

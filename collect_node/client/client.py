@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import uuid
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pathlib import Path
 from time import monotonic
@@ -80,6 +81,9 @@ from collect_node.schema.tasks import (
 )
 
 SHARDS_PER_PAGE = 1000
+BULK_LINES_PER_TIMEOUT = 500
+"""Lines of a bulk submit that even a busy node stores within the client's timeout."""
+MAX_BULK_TIMEOUT_FACTOR = 30
 BATCH_WAIT_SECONDS = 5
 """For one request of `wait_for_batch`. It stays below the time after which a node counts as silent."""
 Duration = str | float
@@ -350,10 +354,23 @@ class AsyncClient(Connection):
 
         An invalid line is reported in the result and does not block the others. The tasks join `batch`, or else a new
         batch, which the result names. See `submit_task` for the other options.
+
+        A node gets the client's timeout once for every 500 lines, up to 30 times. If the request fails midway, a note
+        on the error names the `key` with which a repeated call adds only the missing tasks.
         """
         query: Query = {"batch": batch, "durability": durability, "force": force, "yes": yes}
         path = "/v1/tasks/batch"  # the former name of /v1/tasks/bulk, which nodes of version 3.2.0 know too
-        return await self.request("POST", path, BulkSubmitResult, body=body, media=NDJSON, query=query, key=key)
+        key = key or uuid.uuid4().hex
+        factor = math.ceil(max(1, body.count(b"\n")) / BULK_LINES_PER_TIMEOUT)
+        timeout = self._timeout * min(factor, MAX_BULK_TIMEOUT_FACTOR)
+        try:
+            return await self.request(
+                "POST", path, BulkSubmitResult, body=body, media=NDJSON, query=query, key=key, timeout=timeout
+            )
+        except (Unreachable, ProblemError) as error:
+            if isinstance(error, Unreachable) or error.problem.status >= 500 or error.problem.state_changed:
+                error.add_note(f"some tasks may be stored; to add only the others, repeat the call with key={key!r}")
+            raise
 
     submit_batch = submit_bulk
     """The former name of `submit_bulk`."""

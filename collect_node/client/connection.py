@@ -57,6 +57,8 @@ OVERLOADED = ":overloaded"
 """The problem type with which an overloaded node refuses a submit, before acting on it. Its status is 429."""
 OVERLOAD_PATIENCE = 600.0
 """Seconds for which a submit is repeated while the nodes are overloaded."""
+TIMED_OUT = "connected, but the request timed out"
+"""The reason that a node is given up although it is running."""
 NDJSON = "application/x-ndjson"
 
 
@@ -80,6 +82,8 @@ class _FailedAttempts:
         self._method = method
         self._last_refusal: ProblemError | None = None
         self._silence_reason = ""
+        self._slow = set[str]()
+        """The nodes whose last attempt has timed out."""
         self._unsure = set[str]()
         """The nodes that may have carried out the request."""
         self._not_found = dict[str, ProblemError]()
@@ -91,6 +95,10 @@ class _FailedAttempts:
     def add_silence(self, url: str, error: _NoResponse) -> None:
         """Note that a node has not answered."""
         self._silence_reason = str(error)
+        if self._silence_reason == TIMED_OUT:
+            self._slow.add(url)
+        else:
+            self._slow.discard(url)
         if error.sent:
             self._unsure.add(url)
 
@@ -129,7 +137,8 @@ class _FailedAttempts:
             return _add_doubt(self._last_refusal, doubt)
         answers = "".join(f"; {url} answers: {error}" for url, error in self._not_found.items())
         silent = [url for url in urls if url not in self._not_found]
-        return Unreachable(silent or urls, self._silence_reason + doubt + answers)
+        reason = TIMED_OUT if self._slow else self._silence_reason
+        return Unreachable(silent or urls, reason + doubt + answers, timed_out=bool(self._slow))
 
 
 class RequestOptions(TypedDict, total=False):
@@ -142,6 +151,7 @@ class RequestOptions(TypedDict, total=False):
         media: The content type of `body`. The default is JSON.
         key: The Idempotency-Key. A request that changes something gets a random one by default.
         if_match: The revision for the header If-Match.
+        timeout: Seconds to wait for the response of one node, in place of the client's timeout.
 
     """
 
@@ -151,6 +161,7 @@ class RequestOptions(TypedDict, total=False):
     media: str
     key: str | None
     if_match: int | None
+    timeout: float
 
 
 class Connection:
@@ -270,9 +281,11 @@ class Connection:
             headers["If-Match"] = f'"{revision}"'
         body = msgspec.json.encode(options["json"]) if "json" in options else options.get("body")
         path += _format_query(options.get("query", {}))
-        return _decode_response(await self._try_nodes(method, path, headers, body), shape)
+        return _decode_response(await self._try_nodes(method, path, headers, body, options.get("timeout")), shape)
 
-    async def _try_nodes(self, method: str, path: str, headers: dict[str, str], body: bytes | None) -> bytes:
+    async def _try_nodes(
+        self, method: str, path: str, headers: dict[str, str], body: bytes | None, timeout: float | None
+    ) -> bytes:
         """Try all nodes in turn, for several rounds, and return the body of the first successful response."""
         attempts = _FailedAttempts(method)
         outlasts_restart = method != "GET" and len(self._urls) > 1
@@ -285,7 +298,9 @@ class Connection:
             for url in self.urls:
                 try:
                     with _translate_errors():
-                        async with await self._send_request(method, url + path, headers, body) as response:
+                        async with await self._send_request(
+                            method, url + path, headers, body, timeout=timeout
+                        ) as response:
                             content = await response.read()
                 except _NoResponse as error:
                     attempts.add_silence(url, error)
@@ -320,15 +335,23 @@ class Connection:
         await asyncio.sleep((refusal.retry_after or RETRY_DELAY) * random.uniform(1, 1.5))
 
     async def _send_request(
-        self, method: str, url: str, headers: dict[str, str], body: bytes | None = None, *, idle: float = 0.0
+        self,
+        method: str,
+        url: str,
+        headers: dict[str, str],
+        body: bytes | None = None,
+        *,
+        idle: float = 0.0,
+        timeout: float | None = None,
     ) -> "aiohttp.ClientResponse":
         """Send a request to one node, and return its open response. Raises ProblemError if the node refuses.
 
         With `idle`, the response may take any time, but may not pause for longer than this many seconds.
         If the node refuses the token and the token has changed meanwhile, the request is sent once more.
         """
+        limits = _build_time_limits(timeout or self._timeout, idle)
         try:
-            return await self._send_attempt(method, url, headers, body, idle)
+            return await self._send_attempt(method, url, headers, body, limits)
         except ProblemError as error:
             if error.problem.status != 401:
                 raise
@@ -336,7 +359,7 @@ class Connection:
             if renewed == headers:
                 raise
         headers.update(renewed)
-        return await self._send_attempt(method, url, headers, body, idle)
+        return await self._send_attempt(method, url, headers, body, limits)
 
     def _reload_token(self) -> dict[str, str]:
         """Read the token again, because a key rotation changes it. Return the header that carries it."""
@@ -346,23 +369,19 @@ class Connection:
         return self._headers
 
     async def _send_attempt(
-        self, method: str, url: str, headers: dict[str, str], body: bytes | None, idle: float
+        self, method: str, url: str, headers: dict[str, str], body: bytes | None, limits: "aiohttp.ClientTimeout"
     ) -> "aiohttp.ClientResponse":
         import aiohttp
         from yarl import URL
 
         if self._session is None:
             self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True))
-        if idle:
-            timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=idle)
-        else:
-            timeout = aiohttp.ClientTimeout(self._timeout, sock_connect=min(CONNECT_TIMEOUT, self._timeout))
         response = await self._session.request(
             method,
             URL(url, encoded=True),
             headers=headers,
             data=None if body is None else io.BytesIO(body),  # large raw bytes would block the event loop
-            timeout=timeout,
+            timeout=limits,
             allow_redirects=False,
             middlewares=(_send_once,) if method in ("PUT", "DELETE") else (),
         )
@@ -392,7 +411,7 @@ class Connection:
             else:
                 self._try_first(url)
                 return
-        raise Unreachable(self._urls, reason)
+        raise Unreachable(self._urls, reason, timed_out=reason == TIMED_OUT)
 
     async def stream_lines(self, method: str, path: str, shape: type[T], *, query: Query) -> AsyncIterator[T]:
         """Yield each JSON line of a long response as a `shape`. Once a node answers, there is no failover."""
@@ -413,7 +432,7 @@ class Connection:
                 reason = str(error)
                 if begun:
                     break
-        raise Unreachable(self._urls, reason)
+        raise Unreachable(self._urls, reason, timed_out=reason == TIMED_OUT)
 
     async def stream_events(self, *, task: str | None = None, after: str | None = None) -> AsyncIterator[Event]:
         """Yield the events of the mesh as they happen, without end. If a node fails, continue through another.
@@ -453,7 +472,7 @@ class Connection:
             broken = True
             self._urls = [*(other for other in self._urls if other != url), url]
             if failures >= MIN_ROUNDS * len(self._urls):
-                raise Unreachable(self._urls, reason)
+                raise Unreachable(self._urls, reason, timed_out=reason == TIMED_OUT)
             await asyncio.sleep(RETRY_DELAY)
 
     async def _read_events(self, url: str, task: str | None, after: str | None) -> AsyncIterator[Event | None]:
@@ -485,6 +504,14 @@ def compute_retry_delay(rounds: int, seconds_left: float) -> float | None:
     """Return the seconds to wait after `rounds` failed rounds through all nodes, or None to give up."""
     delay = RETRY_DELAY * (1 << min(rounds - 1, 3))
     return delay if rounds < MIN_ROUNDS or delay < seconds_left else None
+
+
+def _build_time_limits(timeout: float, idle: float) -> "aiohttp.ClientTimeout":
+    import aiohttp
+
+    if idle:
+        return aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT, sock_read=idle)
+    return aiohttp.ClientTimeout(timeout, sock_connect=min(CONNECT_TIMEOUT, timeout))
 
 
 def _find_local_token(urls: Sequence[str]) -> str | None:
@@ -532,7 +559,9 @@ def _translate_errors() -> Iterator[None]:
         raise _NoResponse(reason or type(error).__name__, sent=False) from error
     except aiohttp.ClientResponseError as error:  # its own text quotes the bytes that came instead
         raise _NoResponse("the port does not speak HTTP; use the node's HTTP port, not a mesh port") from error
-    except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError, TimeoutError) as error:
+    except TimeoutError as error:
+        raise _NoResponse(TIMED_OUT) from error
+    except (aiohttp.ClientConnectionError, aiohttp.ClientPayloadError) as error:
         raise _NoResponse(str(error) or type(error).__name__) from error
 
 

@@ -85,13 +85,17 @@ class Unconfirmed(ProblemError):
 
 
 class Unreachable(ClientError):
-    """None of the nodes in `urls` answered. The message says why, and whether a change may have been carried out."""
+    """None of the nodes in `urls` answered. The message says why, and whether a change may have been carried out.
+
+    `timed_out` is true if a node accepted the connection, but did not answer in time.
+    """
 
     code = "unreachable"
 
-    def __init__(self, urls: Sequence[str], reason: str) -> None:
+    def __init__(self, urls: Sequence[str], reason: str, *, timed_out: bool = False) -> None:
         super().__init__(f"no node answers at {', '.join(urls)}: {reason}")
         self.urls = list(urls)
+        self.timed_out = timed_out
 
 
 class RunFailed(ClientError):

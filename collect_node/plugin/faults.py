@@ -108,6 +108,14 @@ def name_hosts(text: str, hosts: Iterable[str]) -> str:
     return f"on {', '.join(names)}: {text}" if names else text
 
 
+_FAILED_REQUEST = re.compile(r"^(?P<request>(?:on [^:]+: )?source [\w-]+: [A-Z]+ \S+): (?P<reason>[^;]+)")
+
+
+def put_reason_first(error: str) -> str:
+    """Move the request of an error behind its reason, as in "404 Not Found (...)". A URL alone can fill a line."""
+    return _FAILED_REQUEST.sub(r"\g<reason> (\g<request>)", error)
+
+
 def convert_old_error(text: str | None) -> Fault:
     """Return the fault of an error of version 3.0.0, whose stored state and plugins give only a text.
 

@@ -34,6 +34,8 @@ NAMES = dict.fromkeys(
     " ".join(words[:length]) for words in map(str.split, COMMANDS) for length in range(1, len(words) + 1)
 )
 """All commands and groups of commands, each group before its commands."""
+COMMANDS_WITHOUT_BATCH = ("show", "why", "task errors", "task wait", "task watch")
+"""Commands for which users guess the option --batch, although `collect task batch` does their work for a batch."""
 
 
 def build_app(argv: Sequence[str]) -> "App":
@@ -94,6 +96,9 @@ def _parse_and_run(words: Sequence[str]) -> int:
     try:
         code = build_app(words[1:-1] if completing else words)(words, result_action="return_value")
     except CycloptsError:
+        has_batch_option = any(word.partition("=")[0] == "--batch" for word in words)
+        if has_batch_option and _find_command(words) in COMMANDS_WITHOUT_BATCH:
+            print("`collect task batch NAME` shows a batch, and with --wait follows it", file=sys.stderr)
         return USAGE
     return code if isinstance(code, int) else OK
 

@@ -20,13 +20,16 @@ from node.terminal.failures import (
     UNREACHABLE,
     USAGE,
     CommandError,
+    NoNodeError,
+    NotFoundError,
     UsageError,
     choose_refusal_code,
     format_problem,
 )
 from node.terminal.inputs import confirm_losses
-from node.terminal.output import OutputFormat, print_warning
+from node.terminal.output import OutputFormat
 from node.terminal.startup import wait_for_local_node
+from node.terminal.status_line import print_event
 
 if TYPE_CHECKING:
     from cyclopts.completion import CompletionContext
@@ -36,6 +39,7 @@ T = TypeVar("T")
 
 COMPLETION_TIMEOUT = 3.0
 """Seconds that tab completion waits for the names of tasks."""
+SLOW_NODE_REMEDY = "the node is busy or stuck; check its log and the load of its host, or name another with --url"
 
 Flag = Annotated[bool, Parameter(negative="", show_default=False)]
 RepeatedOption = Annotated[tuple[str, ...], Parameter(negative="", show_default=False)]
@@ -133,7 +137,7 @@ def call_mesh(endpoint: Endpoint, action: Callable[[AsyncClient], Awaitable[T]],
 
     def report_overload(_: ProblemError) -> None:
         client.on_overload = None  # once is enough
-        print_warning("the mesh is overloaded, and accepts new tasks only slowly; waiting for it")
+        print_event("warning: the mesh is overloaded, and accepts new tasks only slowly; waiting for it")
 
     client.on_overload = report_overload
 
@@ -144,10 +148,14 @@ def call_mesh(endpoint: Endpoint, action: Callable[[AsyncClient], Awaitable[T]],
     try:
         return asyncio.run(run_with_client())
     except ProblemError as error:
+        if error.code == "not-found":
+            raise NotFoundError(format_problem(error.problem)) from None
         raise CommandError(format_problem(error.problem), choose_refusal_code(error.problem)) from None
     except Unreachable as error:
-        raise CommandError(
-            f"{error}\n  is a node running? start one with `collect-node`, or name one with --url", UNREACHABLE
+        if error.timed_out:
+            raise CommandError(f"{error}\n  {SLOW_NODE_REMEDY}", UNREACHABLE) from None
+        raise NoNodeError(
+            f"{error}\n  is a node running? start one with `collect-node`, or name one with --url"
         ) from None
     except UnicodeEncodeError as error:
         raise UsageError(f"{error.object[:80]!a} is not {error.encoding.upper()}; set your terminal to UTF-8") from None

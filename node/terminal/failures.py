@@ -29,6 +29,17 @@ class UsageError(CommandError):
         super().__init__(text, USAGE)
 
 
+class NotFoundError(CommandError):
+    """Ends the command because the mesh does not know the task or other object that it names."""
+
+
+class NoNodeError(CommandError):
+    """Ends the command because no node seems to be running. A node that is only slow does not cause this error."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text, UNREACHABLE)
+
+
 def choose_exit_code(*, failed: bool, partly: bool) -> int:
     """Return the exit code for the worse of the two conditions that holds, or OK."""
     if failed:

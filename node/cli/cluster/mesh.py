@@ -16,7 +16,16 @@ from collect_node.platform.processes import replace_process
 from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node
-from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, resolve_endpoint
+from node.cli.session import (
+    DEFAULT_ENDPOINT,
+    SLOW_NODE_REMEDY,
+    Endpoint,
+    Flag,
+    Output,
+    RepeatedOption,
+    call_mesh,
+    resolve_endpoint,
+)
 from node.terminal.failures import FAILED, OK, UNREACHABLE, sanitize_text
 from node.terminal.output import format_pairs, format_table, print_result, print_warnings, should_use_colour
 
@@ -171,7 +180,7 @@ async def _fetch_diagnoses(client: AsyncClient) -> list[Diagnosis]:
     try:
         health = (await client.get_cluster()).health
     except Unreachable as error:
-        return [_diagnose_connection(url, str(error)) for url in error.urls]
+        return [_diagnose_connection(url, error) for url in error.urls]
     mesh = [_diagnose_concern(concern) for concern in (health.concerns if health else ())]
     return (mesh or [Diagnosis(check="mesh", state="good", what="all nodes work")]) + await client.diagnose_nodes()
 
@@ -187,15 +196,17 @@ def _diagnose_concern(concern: Concern) -> Diagnosis:
     )
 
 
-def _diagnose_connection(url: str, reason: str) -> Diagnosis:
+def _diagnose_connection(url: str, failure: Unreachable) -> Diagnosis:
     """Try to connect, and say what went wrong."""
     try:
         parts = urlsplit(url)
         host = parts.hostname or ""
         port = parts.port or (443 if parts.scheme == "https" else 80)
         socket.create_connection((host, port), CONNECT_TIMEOUT).close()
-        what = f"port {port} is open, but {reason}"
+        what = f"port {port} is open, but {failure}"
         remedy = "check that this is the port of http.bind, and whether it needs https:// and SSL_CERT_FILE"
+        if failure.timed_out:
+            remedy = SLOW_NODE_REMEDY
     except (ValueError, socket.gaierror):
         what = f"{url} names no known host and port"
         remedy = "correct --url, COLLECT_URL or the context"

@@ -39,7 +39,7 @@ from node.cli.session import (
 from node.logins import local_connections as local
 from node.logins.passwords import name_password_sources, prompt_password
 from node.spec.problems import redact_value
-from node.terminal.failures import FAILED, OK, UNREACHABLE, CommandError, UsageError, sanitize_text
+from node.terminal.failures import FAILED, OK, CommandError, NoNodeError, UsageError, sanitize_text
 from node.terminal.inputs import load_node_config, parse_value
 from node.terminal.output import print_items, print_result, print_warning, print_warnings
 from node.terminal.text_files import read_text_file
@@ -391,11 +391,11 @@ def _should_use_file(endpoint: Endpoint, *, is_local: bool, needs_mesh: bool) ->
         return is_local
     try:
         call_mesh(endpoint, AsyncClient.list_connections)
-    except CommandError as error:
-        if error.code != UNREACHABLE:
-            raise CommandError(f"{error}\n  to use your own file of connections instead, add --local") from None
+    except NoNodeError:
         print(f"no node answers, so this uses your own file {local.locate_connections_file()}", file=sys.stderr)
         return True
+    except CommandError as error:
+        raise CommandError(f"{error}\n  to use your own file of connections instead, add --local") from None
     return False
 
 

@@ -21,7 +21,7 @@ from collect_node.client.contexts import DEFAULT_URL, resolve_urls
 from collect_node.client.tokens import find_token, get_token_folder
 from collect_node.schema.connectors import ConnectorDetails, ConnectorRelease, ConnectorStatus
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, RepeatedOption, call_mesh, combine_exit_codes
-from node.terminal.failures import OK, UNREACHABLE, CommandError, UsageError, format_problem, sanitize_text
+from node.terminal.failures import OK, CommandError, NoNodeError, UsageError, format_problem, sanitize_text
 from node.terminal.inputs import load_node_config
 from node.terminal.output import format_table, print_items, print_result
 
@@ -240,8 +240,8 @@ def _ask_mesh(host: Host, endpoint: Endpoint, action: Callable[[AsyncClient], Aw
         return None
     try:
         return call_mesh(endpoint, action)
-    except CommandError as error:
-        if error.code == UNREACHABLE and list(resolve_urls(endpoint.url, endpoint.context)) == [DEFAULT_URL]:
+    except NoNodeError:
+        if list(resolve_urls(endpoint.url, endpoint.context)) == [DEFAULT_URL]:
             return None
         raise
 

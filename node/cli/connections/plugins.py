@@ -12,7 +12,7 @@ from cyclopts import Parameter
 
 from collect_node import AsyncClient
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, is_mesh_named
-from node.terminal.failures import UNREACHABLE, CommandError, UsageError
+from node.terminal.failures import CommandError, NoNodeError, UsageError
 from node.terminal.output import format_pairs, print_items, print_result
 
 if TYPE_CHECKING:
@@ -35,8 +35,8 @@ def list_plugins(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPO
     """
     try:
         plugins = call_mesh(endpoint, AsyncClient.list_plugins)
-    except CommandError as error:
-        if error.code != UNREACHABLE or is_mesh_named(endpoint):
+    except NoNodeError:
+        if is_mesh_named(endpoint):
             raise
         from node.systems import describe_installation
         from plugins.registry import Registry

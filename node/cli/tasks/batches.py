@@ -12,11 +12,14 @@ from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
+from node.cli.tasks.batch_hints import format_tenant_option
 from node.cli.tasks.watch import REPRINT_INTERVAL, can_draw_bars, parse_timeout, start_progress
 from node.terminal.failures import OK, CommandError, UsageError, choose_exit_code, sanitize_text
 from node.terminal.output import OutputFormat, format_pairs, format_table, print_item, print_result, print_warning
 
 INCOMPLETE_WARNING = "the counts may be incomplete: nodes have not answered, or do not agree yet; see `collect cluster`"
+MAX_HOLD_SECONDS = 30.0
+"""For how long the progress shows the last complete counts in place of newer ones that lack tasks."""
 
 
 def show_batches(
@@ -84,9 +87,14 @@ def follow_batch(
     """
     with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
         with closing(_BatchBar(name) if can_draw_bars() else _BatchLines()) as display:
+            counts = SteadyCounts()
+
+            def show_progress(status: BatchStatus) -> None:
+                display.update(counts.choose_status(status))
+
             status = call_mesh(
                 endpoint,
-                lambda client: client.wait_for_batch(name, timeout=timeout, tenant=tenant, on_progress=display.update),
+                lambda client: client.wait_for_batch(name, timeout=timeout, tenant=tenant, on_progress=show_progress),
             )
         _print_failures(status)
     return status
@@ -97,14 +105,10 @@ def judge_batch(status: BatchStatus) -> int:
     if status.state != "finished":
         raise CommandError(
             f"the time is up, and the batch {status.name} is {status.state}; nothing was cancelled, and "
-            f"`collect task batch {status.name}{_format_tenant_option(status)} --wait` waits again"
+            f"`collect task batch {status.name}{format_tenant_option(status.tenant)} --wait` waits again"
         )
     has_failed = "failed" in status.tasks or "cancelled" in status.tasks
     return choose_exit_code(failed=has_failed, partly="partial" in status.tasks)
-
-
-def _format_tenant_option(status: BatchStatus) -> str:
-    return "" if status.tenant == "default" else f" --tenant {status.tenant}"
 
 
 def _count_ended(status: BatchStatus) -> int:
@@ -154,7 +158,8 @@ def _print_failures(status: BatchStatus) -> None:
 
 
 def _format_progress(status: BatchStatus) -> str:
-    parts = [status.state, f"{_count_ended(status):,}/{status.total:,}"]
+    separator = "/" if status.complete else " of at least "
+    parts = [status.state, f"{_count_ended(status):,}{separator}{status.total:,}"]
     parts += [
         f"{status.tasks[state]:,} {state}" for state in ("failed", "cancelled", "partial") if state in status.tasks
     ]
@@ -166,6 +171,24 @@ def _format_progress(status: BatchStatus) -> str:
     if not status.complete:
         parts.append("(incomplete)")
     return sanitize_text("  ".join(parts))
+
+
+class SteadyCounts:
+    """Keeps the progress from jumping. Each node counts a part of a batch, which is missing if it answers late."""
+
+    def __init__(self) -> None:
+        self._complete: BatchStatus | None = None
+        self._complete_at = 0.0
+
+    def choose_status(self, status: BatchStatus) -> BatchStatus:
+        """Return the status to show: this one, or a recent complete one if this one lacks tasks."""
+        if status.complete:
+            self._complete = status
+            self._complete_at = monotonic()
+        is_recent = monotonic() - self._complete_at < MAX_HOLD_SECONDS
+        if self._complete and is_recent and status.total < self._complete.total:
+            return self._complete
+        return status
 
 
 class _BatchLines:

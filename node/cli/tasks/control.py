@@ -35,8 +35,10 @@ from node.cli.session import (
     report_refusals,
     send_confirmed,
 )
+from node.cli.tasks.batch_hints import fetch_batch_hint, format_tenant_option
+from node.cli.tasks.batches import follow_batch, judge_batch
 from node.cli.tasks.change import print_task_warnings
-from node.cli.tasks.show import RunOutcome, build_short_task_row, print_tasks
+from node.cli.tasks.show import RunOutcome, print_tasks
 from node.cli.tasks.sites import refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
 from node.terminal.failures import (
@@ -49,7 +51,7 @@ from node.terminal.failures import (
     sanitize_text,
 )
 from node.terminal.inputs import ask_confirmation
-from node.terminal.output import OutputFormat, format_table, print_warning
+from node.terminal.output import OutputFormat, print_warning
 from node.terminal.spec_files import read_input
 from state.envelope import chunk_by_size
 
@@ -253,7 +255,8 @@ def retry_tasks(
             edit it.
         code: Replay the dead letters with this code. Repeat it for several codes.
         letter: Replay the dead letter with this id. Repeat it for several ids.
-        wait: Follow the retry until it ends. The exit code is that of `collect run --wait`.
+        wait: Follow the retry until it ends. The exit code is that of `collect run --wait`. With --batch, follow
+            the whole batch, as `collect task batch --wait` does.
         timeout: With --wait: the longest wait, such as 90s or 2h. The run continues afterwards.
     """
     arguments: dict[str, Any] = {"strategy": strategy, "attempts": attempts}
@@ -325,12 +328,31 @@ def _control_tasks(ids: tuple[str, ...], request: ControlRequest) -> int:
     if not (ids or filtered or selection.tenant):
         by_name = "" if request.action == "prioritize" else "name at least one task, or "
         raise UsageError(f"{by_name}choose tasks with --batch, --state, --tenant, --name or --all")
-    if request.deadline is not None and not ids:
-        raise UsageError("--wait needs the names of the tasks, not a filter")
     if request.site is not None and not (ids and request.site):
         raise UsageError("--site needs the name of a site, and the names of the tasks instead of a filter")
 
-    return _control_by_ids(ids, request) if ids else _control_by_filter(request)
+    if ids:
+        return _control_by_ids(ids, request)
+    if request.deadline is not None:
+        return _retry_batch_and_wait(request, request.deadline)
+    return _control_by_filter(request)
+
+
+def _retry_batch_and_wait(request: ControlRequest, deadline: float) -> int:
+    """Retry the matching tasks, and follow their batch. Raises UsageError for any other filter or action."""
+    batch = request.selection.batch
+    tenant = request.selection.tenant
+    refusal = "--wait needs the names of the tasks, not a filter"
+    if batch is None:
+        raise UsageError(refusal)
+    if request.action != "retry":
+        command = f"collect task batch {batch} --wait{format_tenant_option(tenant)}"
+        raise UsageError(f"{refusal}; leave it out, and then use `{command}`")
+
+    # A filter without a tenant matches the batches of all tenants, but a wait does not. Fail before anything changes.
+    call_mesh(request.endpoint, methodcaller("get_batch", batch, tenant=tenant))
+    _control_by_filter(request)
+    return judge_batch(follow_batch(request.endpoint, batch, tenant, request.output, timeout=deadline - monotonic()))
 
 
 def _control_by_ids(ids: tuple[str, ...], request: ControlRequest) -> int:
@@ -374,8 +396,16 @@ async def _apply_to_each_task(
         except ProblemError as error:
             if choose_refusal_code(error.problem) == USAGE:
                 raise  # the arguments are the same for all tasks
-            refused.append(f"{ref}: {format_problem(error.problem)}")
+            hint = await _suggest_batch_option(client, ref, request) if error.code == "not-found" else ""
+            refused.append(f"{ref}: {format_problem(error.problem)}{hint}")
     return done, refused
+
+
+async def _suggest_batch_option(client: AsyncClient, ref: str, request: ControlRequest) -> str:
+    if request.action == "cancel-run" or request.site:  # these cannot be combined with --batch
+        return ""
+    command = "run" if request.action == "run" else f"task {request.action}"
+    return await fetch_batch_hint(client, [ref], command + " --batch {}", tenant=request.selection.tenant)
 
 
 async def _require_local_runs(client: AsyncClient, ids: tuple[str, ...], request: ControlRequest) -> None:
@@ -457,7 +487,7 @@ def _control_by_filter(request: ControlRequest) -> int:
                 _require_batch(selection.batch, selection.tenant, request.endpoint)
             print("no task matches")
             return OK
-        print(format_table([build_short_task_row(task) for task in page.items[:MAX_PREVIEW_TASKS]]))
+        print_tasks(page.items[:MAX_PREVIEW_TASKS], "table")
         more = "more than " if page.next else ""
         ends_schedules = action == "cancel" and any(map(explain_ended_schedule, page.items))
         effect = " and end their schedules" if ends_schedules else ""

@@ -1,5 +1,6 @@
 """The commands that show tasks: list, show, why, errors."""
 
+import shutil
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
@@ -9,7 +10,7 @@ import msgspec
 from cyclopts import Parameter
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.plugin.faults import name_host
+from collect_node.plugin.faults import name_host, put_reason_first
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.diff import DiffResult, describe_stream_diff
 from collect_node.schema.targets import format_states
@@ -39,6 +40,7 @@ from node.cli.session import (
     call_mesh,
     send_confirmed,
 )
+from node.cli.tasks.batch_hints import hint_at_batch
 from node.cli.tasks.sites import MAX_ROWS, print_sites, require_local_runs
 from node.cli.tasks.targets import format_target_summary, show_targets
 from node.error_summary import list_other_host_failures, summarize_errors
@@ -57,6 +59,8 @@ from node.terminal.output import (
 PAGE_SIZE = 1000
 MAX_LISTED_FIELDS = 8
 """Maximum new fields listed in a table."""
+MIN_ERROR_WIDTH = 24
+"""Characters of an error that a list shows even if its lines then wrap: enough for "503 Service Unavailable"."""
 
 T = TypeVar("T")
 NodeNames = dict[str, str]
@@ -156,13 +160,15 @@ def show_task(
     parts = [part for part, wanted in flags.items() if wanted] or ["task"]
     if len(parts) > 1 and output != "table":
         raise UsageError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}")
-    if runs or shards or coverage:
-        require_local_runs(call_mesh(endpoint, lambda client: client.find_tasks(ref, tenant=tenant))[0])
 
-    for part in parts:
-        if len(parts) > 1:
-            print(f"\n{part}:" if part != parts[0] else f"{part}:")
-        SECTION_PRINTERS[part](ref, tenant, output, endpoint)
+    with hint_at_batch([ref], "task batch {}", tenant=tenant, endpoint=endpoint):
+        if runs or shards or coverage:
+            require_local_runs(call_mesh(endpoint, lambda client: client.find_tasks(ref, tenant=tenant))[0])
+
+        for part in parts:
+            if len(parts) > 1:
+                print(f"\n{part}:" if part != parts[0] else f"{part}:")
+            SECTION_PRINTERS[part](ref, tenant, output, endpoint)
 
 
 def _show_task_summary(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
@@ -245,7 +251,8 @@ def explain_task(
 
         collect why weather
     """
-    answer = call_mesh(endpoint, lambda client: client.explain_task(ref, tenant=tenant))
+    with hint_at_batch([ref], "task batch {}", tenant=tenant, endpoint=endpoint):
+        answer = call_mesh(endpoint, lambda client: client.explain_task(ref, tenant=tenant))
     head = {"task": answer.task, "state": answer.state}
     if output != "table":
         print_result(answer, [{**head, "reason": reason} for reason in answer.reasons], output)
@@ -291,7 +298,8 @@ def show_errors(
     if cause is not None and not discard:
         raise UsageError("--cause needs --discard; --causes lists the groups")
 
-    task = call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))
+    with hint_at_batch([ref], "task batch {}", tenant=tenant, endpoint=endpoint):
+        task = call_mesh(endpoint, lambda client: client.get_task(ref, tenant=tenant))
     if "sites" in task.spec:
         _show_site_errors(task, output, endpoint, wants_letters=discard or causes or dead_letters)
     elif discard:
@@ -344,7 +352,24 @@ async def _fetch_letters(client: AsyncClient, ref: str, tenant: str | None) -> l
 
 
 def print_tasks(tasks: list[Task], output: Output) -> None:
-    print_items(tasks, build_short_task_row if output == "table" else build_task_row, output)
+    if output != "table":
+        print_items(tasks, build_task_row, output)
+        return
+
+    rows = [build_short_task_row(task) for task in tasks]
+    errors = [_describe_failure(task) for task in tasks]
+    if any(errors) and sys.stdout.isatty():
+        used = max(map(len, format_table(rows).splitlines())) + len("  ")
+        room = max(MIN_ERROR_WIDTH, shutil.get_terminal_size().columns - used)
+        errors = [f"{error[: room - 1]}…" if error and len(error) > room else error for error in errors]
+    print_result(tasks, [row | {"error": error} for row, error in zip(rows, errors, strict=True)], output)
+
+
+def _describe_failure(task: Task) -> str | None:
+    """Return the error of a task that has failed or is failing, with the reason first so that it can be cut off."""
+    if task.last_error and (task.state == "failed" or task.status == "failing"):
+        return put_reason_first(name_host(task.last_error, task.last_fault))
+    return None
 
 
 def build_short_task_row(task: Task) -> dict[str, Any]:
@@ -364,6 +389,7 @@ def build_short_task_row(task: Task) -> dict[str, Any]:
         "dead letters": task.dead_letters or None,
         "next run": next_run,
         "note": note,
+        "label": None if task.name else task.label or None,
     }
 
     if (sites := task.sites) is not None:
@@ -389,6 +415,8 @@ def build_task_row(task: Task) -> dict[str, Any]:
         "next_run": task.next_run_at,
         "last_run": task.last_run,
         "dead_letters": task.dead_letters,
+        "label": task.label,
+        "last_error": task.last_error,
     }
 
 

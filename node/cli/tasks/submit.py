@@ -1,9 +1,10 @@
 """`collect submit`: submits task files or many tasks from one file, or shows what a submit would do."""
 
+import asyncio
 import re
 import sys
 import uuid
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import nullcontext, redirect_stdout
 from functools import partial
 from itertools import chain
@@ -14,11 +15,12 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 from msgspec.structs import replace
 
-from collect_node import AsyncClient
-from collect_node.plurals import format_count
+from collect_node import AsyncClient, ProblemError, Unreachable
+from collect_node.grouping import group_by
+from collect_node.plurals import abbreviate_names, format_count
 from collect_node.schema.batches import derive_batch_name
 from collect_node.schema.losses import describe_losses
-from collect_node.schema.tasks import BulkSubmitResult, SubmitPlan, Task
+from collect_node.schema.tasks import BulkSubmitResult, RejectedLine, SubmitPlan, Task
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     Endpoint,
@@ -37,6 +39,7 @@ from node.cli.tasks.code import pin_code, send_bundles
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
+from node.error_summary import normalize_error
 from node.terminal.failures import (
     FAILED,
     OK,
@@ -51,11 +54,15 @@ from node.terminal.failures import (
 from node.terminal.inputs import ask_confirmation
 from node.terminal.output import format_changes, format_pairs, print_items, print_result, print_warning
 from node.terminal.spec_files import Specs, assign_tenant, read_spec_files
+from node.terminal.status_line import overwrite_status, print_event
 from state.envelope import chunk_by_size
 
-MAX_BULK_LINES = 5000
-MAX_BULK_BYTES = 8 << 20
-"""The most lines and bytes in one bulk request."""
+MAX_BULK_LINES = 1000
+MAX_BULK_BYTES = 2 << 20
+"""The most lines and bytes in one bulk request. With other values, a key that was used before means other tasks."""
+BULK_PATIENCE = 600.0
+"""Seconds for which one bulk request is repeated while the mesh is too slow to answer it."""
+BULK_RETRY_DELAY = 1.0
 
 OUTCOME_TEXTS = {
     "create": "would be a new task",
@@ -90,7 +97,7 @@ def submit_tasks(
 
     Args:
         files: Task files, or folders of them. Use - for standard input.
-        bulk: A file with one JSON task per line, sent in large requests. Use - for standard input.
+        bulk: A file with one JSON task per line. Use - for standard input.
         batch: With --bulk: the batch of the tasks. By default a name is generated.
         idempotency_key: With --bulk: sending the same file with the same key again creates no task twice.
         force: Collect everything again: a range that was already collected, or an incremental task from its start.
@@ -211,7 +218,7 @@ def _choose_idempotency_key(given: str | None) -> str:
 def _send_bulk_file(
     path: Path, batch: str | None, durability: int | None, endpoint: Endpoint, *, key: str, force: bool, yes: bool
 ) -> BulkSubmitResult:
-    """Submit the lines in large requests, all to one batch. The result numbers them as the file does.
+    """Submit the lines in several requests, all to one batch. The result numbers them as the file does.
 
     The key of each request derives from `key` and its first line, so a repeated command sends the same requests.
     """
@@ -221,43 +228,81 @@ def _send_bulk_file(
             prompt=" Go on?",
         )
 
-    async def send_chunks(client: AsyncClient) -> BulkSubmitResult:
-        total = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
+    total = BulkSubmitResult(accepted=0, ids=[], rejected=[], durability=2)
+
+    async def send_chunks(client: AsyncClient) -> None:
         name = batch
-        for first, lines in _read_line_chunks(path):
-            chunk_key = f"{key}+{first}"
-            body = b"\n".join([*lines, b""])
-            answer = await client.submit_bulk(
-                body, batch=name, durability=durability, force=force, yes=yes, key=chunk_key
+        for chunk in _read_line_chunks(path):
+            _show_status(f"submitting {path}: {total.accepted:,} accepted, {len(total.rejected):,} refused")
+            chunk_key = f"{key}+{min(chunk)}"
+            body = b"\n".join([*chunk.values(), b""])
+            answer = await _repeat_while_slow(
+                partial(
+                    client.submit_bulk, body, batch=name, durability=durability, force=force, yes=yes, key=chunk_key
+                )
             )
             if name is None and answer.batches:  # a node of version 3.2.0 would refuse the parameter
                 name = derive_batch_name(chunk_key)
-            for line in answer.rejected:
-                line.line += first
-            total.accepted += answer.accepted
-            total.ids += answer.ids
-            total.warnings = sorted({*total.warnings, *answer.warnings})
-            total.rejected += answer.rejected
-            total.durability = min(total.durability, answer.durability)
-            total.unbatched |= answer.unbatched
-            for tenant, names in answer.batches.items():
-                total.batches[tenant] = sorted({*total.batches.get(tenant, ()), *names})
-
-        all_names = set(chain.from_iterable(total.batches.values()))
-        total.batch = all_names.pop() if len(all_names) == 1 else None
-        return total
+            _add_bulk_result(total, answer, list(chunk))
 
     try:
-        return call_mesh(endpoint, send_chunks)
+        call_mesh(endpoint, send_chunks)
     except (CommandError, KeyboardInterrupt) as error:
         is_invalid = isinstance(error, CommandError) and error.code == USAGE  # repeating the command would not help
         if not is_invalid:
-            print_warning(f"some tasks may be stored; to add only the others, repeat with --idempotency-key {key}")
+            print_event(
+                f"warning: {format_count(total.accepted, 'task')} known to be stored, and more may be; "
+                f"to add only the others, repeat with --idempotency-key {key}"
+            )
         raise
+    finally:
+        _show_status("")
+
+    total.rejected.sort(key=lambda rejected: rejected.line)
+    all_names = set(chain.from_iterable(total.batches.values()))
+    total.batch = all_names.pop() if len(all_names) == 1 else None
+    return total
+
+
+def _show_status(text: str) -> None:
+    if sys.stderr.isatty():
+        overwrite_status(sanitize_text(text))
+
+
+async def _repeat_while_slow(send: Callable[[], Awaitable[BulkSubmitResult]]) -> BulkSubmitResult:
+    """Repeat a request that a node, or a replica behind it, has not answered in time. Its key makes that safe."""
+    deadline = monotonic() + BULK_PATIENCE
+    has_warned = False
+    while True:
+        try:
+            return await send()
+        except (Unreachable, ProblemError) as error:
+            is_slow = error.timed_out if isinstance(error, Unreachable) else error.code in ("no-replica", "busy")
+            if not is_slow or monotonic() >= deadline:
+                raise
+        if not has_warned:
+            print_event(f"warning: the mesh is slow to answer; retrying for up to {BULK_PATIENCE / 60:g} minutes")
+            has_warned = True
+        await asyncio.sleep(BULK_RETRY_DELAY)
+
+
+def _add_bulk_result(total: BulkSubmitResult, answer: BulkSubmitResult, numbers: list[int]) -> None:
+    """Add the answer to one request to `total`. `numbers`: the number that each of its lines has in the file."""
+    total.ids += [None] * (max(numbers) - len(total.ids))
+    for number, task in zip(numbers, answer.ids, strict=True):
+        total.ids[number - 1] = task
+    total.rejected += [replace(rejected, line=numbers[rejected.line - 1]) for rejected in answer.rejected]
+
+    total.accepted += answer.accepted
+    total.warnings = sorted({*total.warnings, *answer.warnings})
+    total.durability = min(total.durability, answer.durability)
+    total.unbatched |= answer.unbatched
+    for tenant, names in answer.batches.items():
+        total.batches[tenant] = sorted({*total.batches.get(tenant, ()), *names})
 
 
 def _report_bulk_result(path: Path, answer: BulkSubmitResult, output: Output) -> int:
-    """Print the result, and each refused line with its number. Returns the exit code."""
+    """Print the result, and the refused lines with their numbers. Returns the exit code."""
     if output == "table":
         print(
             f"{answer.accepted:,} accepted, {len(answer.rejected):,} refused, stored on "
@@ -272,7 +317,24 @@ def _report_bulk_result(path: Path, answer: BulkSubmitResult, output: Output) ->
     for warning in answer.warnings:
         print_warning(warning)
     refused = [build_refusal_error(f"{path} line {line.line}", line.problem) for line in answer.rejected]
-    return report_refusals(refused, answer.accepted + len(refused))
+    if output != "table":
+        return report_refusals(refused, answer.accepted + len(refused))
+
+    for first, *others in group_by(answer.rejected, _identify_cause).values():
+        print(build_refusal_error(f"{path} line {first.line}", first.problem), file=sys.stderr)
+        if others:
+            numbers = abbreviate_names([str(rejected.line) for rejected in (first, *others)], limit=5)
+            print(f"  {len(others) + 1:,} lines have this error: {numbers}; -o json lists all", file=sys.stderr)
+    return combine_exit_codes(refused, answer.accepted + len(refused))
+
+
+def _identify_cause(rejected: RejectedLine) -> tuple[str, ...]:
+    """Return a value that is equal for lines that were refused for the same reason, even if their values differ."""
+    problem = rejected.problem
+    if problem.losses:  # the user must see each loss before accepting it
+        return (problem.detail,)
+    errors = [f"{item.pointer} {normalize_error(item.message)}" for item in problem.errors]
+    return (problem.type, *(errors or [normalize_error(problem.detail)]))
 
 
 def _follow_bulk_tasks(answer: BulkSubmitResult, output: Output, endpoint: Endpoint, *, timeout: float) -> int:
@@ -293,18 +355,26 @@ def _follow_bulk_tasks(answer: BulkSubmitResult, output: Output, endpoint: Endpo
     return choose_exit_code(failed=FAILED in codes, partly=PARTLY in codes)
 
 
-def _read_line_chunks(path: Path) -> Iterator[tuple[int, list[bytes]]]:
-    """Yield (lines before, lines) for each request. Empty lines are kept, so that line numbers match the file."""
-    first = 0
+def _read_line_chunks(path: Path) -> Iterator[dict[int, bytes]]:
+    """Yield the lines of each request by their numbers in the file. The split depends only on the file's content."""
     min_size = MAX_BULK_BYTES // MAX_BULK_LINES
     try:
         with nullcontext(sys.stdin.buffer) if str(path) == "-" else path.open("rb") as file:
-            lines = (raw.rstrip(b"\r\n") for raw in file)
-            for chunk in chunk_by_size(lines, lambda line: max(len(line), min_size), MAX_BULK_BYTES):
-                yield first, chunk
-                first += len(chunk)
+            lines = _defer_after_batch(enumerate((raw.rstrip(b"\r\n") for raw in file), 1))
+            yield from map(dict, chunk_by_size(lines, lambda line: max(len(line[1]), min_size), MAX_BULK_BYTES))
     except OSError as error:
         raise UsageError(f"{path}: cannot be read: {error.strerror}") from None
+
+
+def _defer_after_batch(lines: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
+    """Move the lines with `after_batch` to the end, because such a task waits only for tasks that were stored first."""
+    deferred = []
+    for number, line in lines:
+        if b'"after_batch"' in line:
+            deferred.append((number, line))
+        else:
+            yield number, line
+    yield from deferred
 
 
 def _show_plans(specs: Specs, output: Output, endpoint: Endpoint, *, force: bool) -> int:

@@ -16,6 +16,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import TERMINAL, Task
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Ids, Ref, Tenant, call_mesh, parse_duration_flag
+from node.cli.tasks.batch_hints import hint_at_batch
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import refuse_waiting
 from node.spec.write_modes import FORMER_WRITER_NOTICE
@@ -48,7 +49,8 @@ def watch_tasks(*ids: Ids, tenant: Tenant = None, endpoint: Endpoint = DEFAULT_E
     """
     if not ids:
         raise UsageError("name at least one task, such as: collect task watch weather")
-    return call_mesh(endpoint, lambda client: follow_tasks(client, ids, tenant=tenant))
+    with hint_at_batch(ids, "task batch {} --wait", tenant=tenant, endpoint=endpoint):
+        return call_mesh(endpoint, lambda client: follow_tasks(client, ids, tenant=tenant))
 
 
 def wait_for_task(
@@ -75,7 +77,8 @@ def wait_for_task(
         timeout: The longest wait, such as 60s or 5m. Without it there is no limit.
     """
     limit = parse_timeout(timeout)
-    task = call_mesh(endpoint, lambda client: _wait_for_state(client, ref, until, limit, tenant))
+    with hint_at_batch([ref], "task batch {} --wait", tenant=tenant, endpoint=endpoint):
+        task = call_mesh(endpoint, lambda client: _wait_for_state(client, ref, until, limit, tenant))
     label = get_task_label(task)
     if task.state != until and not has_run_ended(task):
         raise CommandError(f"{label} is {task.state}, not {until}, after {limit:g} s")

@@ -298,7 +298,9 @@ def test_bulk_is_repeated_with_its_key(mesh: RunningNode, capsys: Capture, monke
         return answer
 
     monkeypatch.setattr(AsyncClient, "submit_bulk", lose_second_answer)
-    key = run_cli(capsys, *submit, code=4)[1].partition("--idempotency-key ")[2].split()[0]
+    err = run_cli(capsys, *submit, code=4)[1]
+    assert "2 tasks known to be stored" in err
+    key = err.partition("--idempotency-key ")[2].split()[0]
     answer = json.loads(run_cli(capsys, *submit, "--idempotency-key", key, "--wait", "-o", "json")[0])
     assert answer["ids"][:4] == stored[:4]
     assert "5: 5 succeeded" in run_cli(capsys, "task", "batch", answer["batch"])[0]
