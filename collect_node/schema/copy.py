@@ -50,7 +50,7 @@ class CopyResult(msgspec.Struct, kw_only=True):
       the privilege that would show them, such as `{"trigger": "TRIGGER"}`.
     - `stale_tables`: the tables that an earlier call has copied, and that the source no longer has. Their copies stay.
     - `notes`: the lines about these four fields that the command prints, because they are new, and those about
-      widened columns.
+      widened columns. With `--follow`, it lacks those that were printed after the first load.
     - `targets`: how many of a list were copied. `failed_targets`: the errors of up to 1,000 others, by id. The state is
       "partial" if there are both.
     - `resumed`: the call has continued an interrupted copy.

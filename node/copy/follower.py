@@ -217,6 +217,8 @@ class Follower(Copier):
 
     _display: FollowDisplay | None = None
     _has_compared = False
+    _printed_notes: frozenset[str] = frozenset()
+    """The notes that were printed after the first load. The summary does not repeat them."""
     _is_restored = False
     """The state folder was rebuilt from the position in the sink."""
     _continues = False
@@ -240,6 +242,7 @@ class Follower(Copier):
         finally:
             # That warning is about a resumed full copy. A change stream catches up with the source by itself.
             self.result.warnings = [text for text in self.result.warnings if text != RESUMED_WARNING]
+            self.result.notes = [text for text in self.result.notes if text not in self._printed_notes]
             if self._display is not None and self._keeps_replication_slot:
                 self.result.warnings.append(self._display.replication_slot_warning or REPLICATION_SLOT_WARNING)
 
@@ -452,6 +455,8 @@ class Follower(Copier):
             await self._summary.note_differences(task)
             for line in self.result.notes:
                 self._display.print_event(sanitize_text(line))
+            if not self._call.options.is_quiet:
+                self._printed_notes = frozenset(self.result.notes)
         await super()._wait_for_progress(task)
 
     def _create_display(self) -> FollowDisplay:
