@@ -155,6 +155,7 @@ class Case(NamedTuple):
         if event == "widen_flag":  # a declared boolean cannot get a number, except in SQLite
             has_any_value = self.source in ("jsonl", "sqlite", "mongodb", "mongodb-changes") or self.kind == "api"
             keeps_types = (self.sink, self.route) == ("clickhouse", "site")  # the 2 would become a dead letter
+            keeps_types |= (self.sink, self.table) == ("sqlalchemy", "user-table")  # it would have to create it again
             return has_any_value and not keeps_types and not TRANSFORMS[self.transform].hides
         if event == "omit_cursor":
             return self.has_cursor and self.has_key and self.kind != "file"
