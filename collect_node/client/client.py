@@ -368,7 +368,10 @@ class AsyncClient(Connection):
                 "POST", path, BulkSubmitResult, body=body, media=NDJSON, query=query, key=key, timeout=timeout
             )
         except (Unreachable, ProblemError) as error:
-            if isinstance(error, Unreachable) or error.problem.status >= 500 or error.problem.state_changed:
+            may_have_stored = (
+                isinstance(error, Unreachable) or error.problem.status >= 500 or error.problem.state_changed
+            )
+            if may_have_stored:
                 error.add_note(f"some tasks may be stored; to add only the others, repeat the call with key={key!r}")
             raise
 

@@ -185,10 +185,12 @@ class SteadyCounts:
         if status.complete:
             self._complete = status
             self._complete_at = monotonic()
+        if self._complete is None:
+            return status
+
         is_recent = monotonic() - self._complete_at < MAX_HOLD_SECONDS
-        if self._complete and is_recent and status.total < self._complete.total:
-            return self._complete
-        return status
+        lacks_tasks = status.total < self._complete.total
+        return self._complete if is_recent and lacks_tasks else status
 
 
 class _BatchLines:

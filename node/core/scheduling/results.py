@@ -620,7 +620,10 @@ class ResultRecorder:
         """
         facts = task.facts.runs.get(run.name)
         writer = self.scheduler.writer
-        if facts is None or facts.writers.keys() <= {writer} or run.has_copied_facts:
+        if facts is None or run.has_copied_facts:
+            return
+        has_other_writers = bool(facts.writers.keys() - {writer})
+        if not has_other_writers:
             return
         run.has_copied_facts = True
 
