@@ -227,6 +227,12 @@ class DestinationTable:
             changed = ", ".join(
                 f"{column.name} to {column.type}" for column in wanted.columns if column not in own.columns
             )
+            if not own.is_made:  # even a full refresh keeps the user's table
+                raise Permanent(
+                    f"table {self.name!r} must be created again to change {changed}, but the sink has not made it",
+                    remedy="choose a table that does not exist yet, so that the sink creates it",
+                    code="schema-changed",
+                )
             raise Permanent(
                 f"table {self.name!r} must be created again to change {changed}, but it has columns, indexes or "
                 "constraints that the sink has not made",
