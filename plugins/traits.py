@@ -111,3 +111,8 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
 def get_traits(table: Mapping[str, Any]) -> PluginTraits:
     """Return the traits of the plugin that a table of a task names. The table need not be valid."""
     return TRAITS[str(table.get("plugin"))]
+
+
+def is_download(table: Mapping[str, Any]) -> bool:
+    """Check whether the source of a task reads a file from a web server."""
+    return get_traits(table).is_file and str(table.get("path")).startswith(("http://", "https://"))

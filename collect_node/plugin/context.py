@@ -328,11 +328,15 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         functions: The Python functions that the plugin may run, each with the folder in which its path begins.
         sent_code: The encoded `CodeBundle` that was sent with the task for the plugin's function, if any.
         hides_values: For transforms and functions: this step or a later one hides a field, so errors show no value.
-        task_key: For transforms: the key by which a sink upserts, if the task names it.
+        task_key: For transforms: the key by which a sink upserts, if the task names it. For HTTP sources: the key of
+            the sinks, under the names that its fields have before the transforms.
+        expects_one_record: For HTTP sources: the task declares that a single record is data, whatever it looks like.
+        discards_records: For HTTP sources: nothing uses the records, so only the requests matter.
         needs_source_key: For transforms: a sink upserts by the primary key of the source, as `trace_key` has traced it.
         known_fields: For transforms: stream -> the fields that published runs have reported as `new_fields`.
         run: For transforms: the id of the run. A retry has the id of the run that it continues.
-        load_time: For transforms: when that run began, in UTC. It rises from run to run, even if a clock is set back.
+        load_time: For transforms and HTTP sources: when that run began, in UTC. It rises from run to run, even if a
+            clock is set back.
         isolated: The task belongs to a tenant that must reach nothing but `roots`, `http` and `network`.
         secrets: The secrets in `options`. A plugin whose server may repeat them must keep them out of its records.
         max_download: The most bytes that the plugin may copy from one response into a temporary file.
@@ -394,6 +398,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     sent_code: bytes = b""
     hides_values: bool = False
     task_key: Sequence[str] = ()
+    expects_one_record: bool = False
+    discards_records: bool = False
     needs_source_key: bool = False
     known_fields: Mapping[str, Sequence[str]] = {}
     run: str = ""

@@ -34,9 +34,14 @@ Below them:
     cached      keeps responses, and asks only whether they have changed
     echo        masks the credentials that a server repeats in its response
     urls        builds URLs without changing their spelling
-    fetch       one HTTP exchange, with redirects and size limits
+    request     a request, and how errors describe it
+    redirects   which redirects are followed, and what their targets may see
+    fetch       one HTTP exchange, with size limits
     session     the pooled HTTP session of a process, and the limits on requests
     connector   resolves names and opens sockets under the `[network]` rules
+
+Files behind a URL, crawls, feeds and catalogs send their requests through this folder too. So `redirects`, `answer`,
+`echo` and `session` hold the rules for all of them, and `tests/contracts/test_http_rules.py` tests each plugin.
 
 The pages of an API depend on each other, so a run is one shard. A range run has one shard for each part of the range. A
 page is a batch, and the position after it names the next page to request.

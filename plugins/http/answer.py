@@ -1,12 +1,13 @@
 """Decides what to do with a response: accept or ignore it, wait, retry, or fail with the API's own words.
 
-The rules of the task come first, then the defaults:
+Every plugin that sends HTTP requests asks here. The rules of the task come first, then the defaults:
 
     429, an empty quota, Retry-After    wait. Limits end after minutes or hours, so keep waiting for up to a day
     202 for a GET                       wait: the answer is being prepared
     408, 425, 5xx, unreadable bodies    try again, as often as the task's retry policy says
     other 4xx                           an error. Some APIs report a limit with 403; the body then says so
     200 with `success: false`           an error, if it comes without records
+    200 with only an error message      an error, or a wait if it names a limit
     200 with `errors` of GraphQL        an error, also beside records
 
 A wait for a rate limit is raised as `RateLimited`. A 202, a 503 and a rule for any status but 429 are not rate limits.
@@ -24,10 +25,11 @@ from collect_node.plugin import CollectError, Permanent, Retryable, ordering
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.local_faults import may_refuse_address
 from collect_node.plugin.options import InvalidOption, about
-from collect_node.plugin.remedies import Phrase
+from collect_node.plugin.remedies import Phrase, SetOption
 from plugins.http.fetch import HttpResponse
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.session import RateLimited
+from plugins.shared.records.error_messages import is_error_message
 
 MAX_WAIT_SECONDS = 86_400.0
 """A longer wait is shortened to one day, and after a day without progress a rate limit fails the run."""
@@ -115,6 +117,18 @@ def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now
     raise build_response_error(response, action, after)
 
 
+def refuse_error_message(response: HttpResponse) -> None:
+    """Raise the error that a response reports in spite of its status, if it has nothing else."""
+    if not (isinstance(response.document, dict) and is_error_message(response.document)):
+        return
+    if RATE_LIMIT_PATTERN.search(response.excerpt):
+        raise build_rate_limit_error(response)
+    raise Permanent(
+        f"{response.summary}; the response is an error message. If it is data, {SetOption('expect.records', 1)}",
+        code=f"http-{response.status}",
+    )
+
+
 def build_rate_limit_error(response: HttpResponse, after: float | None = None) -> RateLimited:
     return RateLimited(response.summary, after=after, give_up_after=MAX_WAIT_SECONDS, code=f"http-{response.status}")
 
@@ -130,14 +144,16 @@ def build_response_error(response: HttpResponse, action: Action, after: float | 
     return Permanent(response.summary, code=code, fault=fault)
 
 
+def is_success(method: str, status: int) -> bool:
+    """Check whether the server has done what was asked. After a GET, a 202 means that the answer is not ready."""
+    return status < 300 and (method, status) != ("GET", 202)
+
+
 def _classify_without_rules(response: HttpResponse) -> Action:
     status = response.status
-    headers = response.headers
-    if status == 202 and response.request.method == "GET":  # it is being prepared
-        return "wait"
-    if status < 300:
+    if is_success(response.request.method, status):
         return "accept"
-    if _reports_rate_limit(response) or "Retry-After" in headers:
+    if status == 202 or _reports_rate_limit(response) or "Retry-After" in response.headers:
         return "wait"
     if status >= 500 or status in (408, 425):
         return "retry"

@@ -9,7 +9,8 @@ from yarl import URL
 
 from collect_node.plugin import PluginContext
 from collect_node.plugin.exact_json import to_json
-from plugins.http.fetch import HttpRequest, HttpResponse, parse_link_headers
+from plugins.http.fetch import HttpResponse, parse_link_headers
+from plugins.http.request import HttpRequest
 
 VALIDATOR_TTL = 45 * 86_400.0
 """Seconds for which a response with an ETag or Last-Modified is cached. A monthly task still finds it."""

@@ -11,7 +11,7 @@ A POST is sent again only if its response has a token for further rows, which sh
 
 import asyncio
 import itertools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -22,7 +22,7 @@ from plugins.http.conventions import Convention, asks_for_count, asks_for_one_pa
 from plugins.http.envelope import Envelope, Hint
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import is_graphql_request
-from plugins.http.lists import choose_records, find_columns, is_empty_envelope
+from plugins.http.lists import choose_records, find_columns, find_keyed_row, is_empty_envelope
 from plugins.http.options import Endpoint
 from plugins.http.paging import Paginator
 from plugins.http.probing import FetchSample, Prober, Sample
@@ -128,6 +128,16 @@ class Choices:
         if self._stated.records:
             return False
         return is_empty_envelope(response) or ("records" in self.options and response.document == {})
+
+    def accept_keyed_row(self, response: HttpResponse, key: Sequence[str]) -> bool:
+        """Decide whether a response is one row because it has the sink's key. Warns if it might be an envelope."""
+        row = None if self.endpoint.records else find_keyed_row(response, key)
+        if row is not None and row.rival:
+            self._warn(
+                f"the response was stored as one row, but its list {row.rival} may have the key {', '.join(key)} too; "
+                f'set records = "@" to confirm that, or records = "{row.rival}" if the list holds the rows'
+            )
+        return row is not None
 
     def choose_rows(self, response: HttpResponse) -> None:
         """Choose the list in a first page, unless one is stated or was chosen before."""

@@ -3,24 +3,32 @@
 import contextlib
 import functools
 import re
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from email.utils import mktime_tz, parsedate_tz
+from typing import TYPE_CHECKING, TypeVar
 
 from yarl import URL
 
 from collect_node.plugin import CollectError, PluginContext
 from plugins.http import cached
-from plugins.http.answer import classify_response
+from plugins.http.answer import classify_response, is_success
 from plugins.http.echo import EchoFilter
-from plugins.http.fetch import HttpRequest, HttpResponse, fetch_response, limit_response_size
+from plugins.http.fetch import HttpResponse, ReadBody, fetch_response, limit_response_size, read_body
+from plugins.http.request import HttpRequest
 from plugins.http.session import RateLimited, require_session, throttle_request
 from plugins.http.sign_in import Auth, Credentials, get_auth_session
 from plugins.shared.options.masking import mask_text
+
+if TYPE_CHECKING:
+    import aiohttp
 
 _PLAIN_PATH = re.compile(r"[\w.:-]*")
 
 ResponseCheck = Callable[[HttpResponse], object]
 """Raises RateLimited if a response reports a rate limit. Its result and its other `CollectError`s are ignored."""
+Result = TypeVar("Result")
+StoreBody = Callable[["aiohttp.ClientResponse", AsyncIterator[bytes]], Awaitable[Result]]
+"""Takes a successful response, and as many blocks of its body as it needs."""
 
 
 class HttpClient:
@@ -52,6 +60,24 @@ class HttpClient:
             if response.status != 401 or renewals >= session.max_renewals:
                 return response
             renewals += 1
+
+    async def download_file(self, request: HttpRequest, store: StoreBody[Result]) -> Result:
+        """Send a request without signing in, and pass the body to `store` as it arrives.
+
+        Returns the result of `store`. Raises the error that any response but a success means.
+        """
+        results: list[Result] = []
+
+        async def read(response: "aiohttp.ClientResponse", sent: HttpRequest) -> bytes:
+            if not is_success(sent.method, response.status):
+                return await read_body(response, sent)
+            async with contextlib.aclosing(self._echoes.read_file_blocks(response, sent)) as blocks:
+                results.append(await store(response, blocks))
+            return b""
+
+        response = await self._echoes.mask_response(await self._send_throttled_request(request, read=read))
+        classify_response(response, (), self.context.clock())
+        return results[0]
 
     async def warm_up(self, url: URL | None) -> None:
         """Sign in. Unless the node has a proxy, also open a pooled connection to the server of `url`."""
@@ -93,15 +119,21 @@ class HttpClient:
             return response
         return await self._echoes.mask_response(response)
 
-    async def _send_throttled_request(self, request: HttpRequest, check: ResponseCheck | None = None) -> HttpResponse:
+    async def _send_throttled_request(
+        self, request: HttpRequest, check: ResponseCheck | None = None, *, read: ReadBody = read_body
+    ) -> HttpResponse:
         session = require_session(self.context)
         request = limit_response_size(request, self.context)
-        with contextlib.suppress(RateLimited):  # the caller raises it again, from the masked response
+        response = None
+        try:
             async with throttle_request(self.context) as report_status:
-                response = await fetch_response(session, request, self.context.secrets)
+                response = await fetch_response(session, request, self.context.secrets, read=read)
                 report_status(response.status)
                 if self.context.permit is not None:
                     self._raise_rate_limit(response, check)
+        except RateLimited:
+            if response is None:  # otherwise the caller raises it again, from the masked response
+                raise
         self.context.metrics.count("requests")
         self.server_time = _read_server_time(response)
         return response

@@ -10,9 +10,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any, Literal, NamedTuple
 
 from plugins.http.envelope import PAGING_OBJECT, Envelope, Hint, Kind, is_link, is_token_name, normalize_name
-from plugins.http.fetch import HttpRequest, HttpResponse
+from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import is_graphql_request
 from plugins.http.records import PageContent
+from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
 
 USUAL_PAGE_SIZES = frozenset(

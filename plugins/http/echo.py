@@ -10,15 +10,24 @@ must not see: secrets that are bound to hosts, and tokens that were obtained wit
 
 import dataclasses
 import functools
-from collections.abc import Iterable
+from collections.abc import AsyncGenerator, Iterable
+from typing import TYPE_CHECKING
 
 from multidict import CIMultiDict
 from yarl import URL
 
-from collect_node.plugin import PluginContext
+from collect_node.plugin import Permanent, PluginContext
 from plugins.http.fetch import HttpResponse
+from plugins.http.request import HttpRequest
 from plugins.shared.options.decoding import MASK
 from plugins.shared.options.masking import MIN_LENGTH, MIN_LENGTH_IN_DATA, mask_text, may_contain_secret
+
+if TYPE_CHECKING:
+    import aiohttp
+
+BLOCK_BYTES = 1 << 20
+OVERLAP_BYTES = 1 << 14
+"""Bytes of the previous block in which a secret may begin. Servers accept no longer headers."""
 
 _mask_header = functools.lru_cache(maxsize=128)(mask_text)
 """Most headers are the same in each response of a server."""
@@ -81,6 +90,22 @@ class EchoFilter:
                 "if the value is not a credential, write it into the task as plain text"
             )
         return masked
+
+    async def read_file_blocks(
+        self, response: "aiohttp.ClientResponse", request: HttpRequest
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the body of a download. Raises Permanent for a bound secret, because a mask would damage the file."""
+        recent = b""
+        async for block in response.content.iter_chunked(BLOCK_BYTES):
+            if self.bound_secrets:
+                recent = recent[-OVERLAP_BYTES:] + block
+                text = recent.decode(errors="replace") if may_contain_secret(recent, self.bound_secrets) else ""
+                if mask_text(text, self.bound_secrets) != text:
+                    raise Permanent(
+                        f"{request}: the response contains a secret that is bound to hosts; check the URL and headers",
+                        code="secret",
+                    )
+            yield block
 
 
 def _mask_body(body: bytes, values: frozenset[str]) -> bytes:

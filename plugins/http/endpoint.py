@@ -14,18 +14,20 @@ from yarl import URL
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.exact_json import to_text
-from plugins.http.answer import RATE_LIMIT_PATTERN, classify_response, find_matching_rule
+from plugins.http.answer import RATE_LIMIT_PATTERN, classify_response, find_matching_rule, refuse_error_message
 from plugins.http.cached import store_response
 from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
 from plugins.http.conventions import Convention
-from plugins.http.fetch import HttpRequest, HttpResponse, is_same_origin
+from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import find_graphql_errors
-from plugins.http.lists import choose_records
+from plugins.http.lists import choose_records, has_key
 from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.paging import PageState, Paginator
 from plugins.http.probing import Sample
 from plugins.http.records import PageContent, extract_content, split_items
+from plugins.http.redirects import is_same_origin
+from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
 from plugins.http.template import TemplateValues, render_params, render_template, render_url
@@ -39,6 +41,7 @@ MISSING_PAGE_STATUSES = frozenset({404, 416})
 MAX_PROBE_WAIT = 65.0
 """Seconds for which a trial request waits for a rate limit. Most limits count by the second or by the minute."""
 USUAL_COUNTERS = frozenset({"page", "page[number]", "offset", "page[offset]", "skip", "$skip"})
+_WHOLE_DOCUMENT = Selector("@")
 _COUNTER = re.compile(r"\{(page|offset)(:\d+)?\}")
 
 
@@ -82,6 +85,16 @@ class EndpointReader:
         # The POST of a parent may order a report. The POST for the records counts as a search.
         self._is_read_only = self.repeatable or (endpoint.method == "POST" and endpoint is options)
 
+        self._yields_rows = endpoint is options  # the records of a parent reach no sink
+        self._key: list[str] = []
+        """The fields of the sink's key that a response must supply."""
+        if self._yields_rows:
+            self._key = [name for name in client.context.task_key if name not in options.add_fields]
+
+        is_action = self._yields_rows and not self.repeatable and self.is_paging_unstated and not endpoint.records
+        self._is_callback = is_action and client.context.discards_records
+        """The request is sent only for its effect, so no body of a response is a reason to send it again."""
+
     async def read_page(
         self, state: PageState, values: TemplateValues, response: HttpResponse | None = None
     ) -> ApiPage:
@@ -100,12 +113,18 @@ class EndpointReader:
                 )
             return ApiPage(size=len(response.body))
 
+        if self._is_callback:
+            return ApiPage([{"status": response.status}], size=len(response.body))
+
         self._check_readable(response)
-        if not state:
-            if choices.has_no_rows(response):
-                return ApiPage(size=len(response.body))
+        if not state and choices.has_no_rows(response):
+            return ApiPage(size=len(response.body))
+
+        is_row = choices.accept_keyed_row(response, self._key)
+        if not state and not is_row:
             choices.choose_rows(response)
-        content = self._extract_content(response, first=not state)
+        self._refuse_error_message(response)
+        content = self._extract_content(response, first=not state, is_row=is_row)
         choices.check_page(response, content)
 
         second = None
@@ -150,7 +169,7 @@ class EndpointReader:
     def _check_rate_limit(self, response: HttpResponse, *, first: bool) -> None:
         """Raise RateLimited if reading this page will. See `ResponseCheck`."""
         rules = self._endpoint.response_actions
-        if classify_response(response, rules, self._client.context.clock()) == "ignore":
+        if classify_response(response, rules, self._client.context.clock()) == "ignore" or self._is_callback:
             return
 
         # Some APIs report a limit with status 200, in place of the records. Other pages need not be extracted twice.
@@ -158,11 +177,21 @@ class EndpointReader:
             path = Selector(self.choices.endpoint.records or choose_records(response).get("records", ""))
             accepted = find_matching_rule(response, rules) is not None
             extract_content(response, path, [], first=first, accepted=accepted)
+            self._refuse_error_message(response)
 
-    def _extract_content(self, response: HttpResponse, *, first: bool) -> PageContent:
+    def _refuse_error_message(self, response: HttpResponse) -> None:
+        """Raise the error in a document that would become one row. An entry of a list, as in a log, is always data."""
+        if not self._yields_rows or self.choices.path.path not in ("", "@") or find_graphql_errors(response):
+            return
+        is_accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
+        if not (is_accepted or self._client.context.expects_one_record or has_key(response.document, self._key)):
+            refuse_error_message(response)
+
+    def _extract_content(self, response: HttpResponse, *, first: bool, is_row: bool = False) -> PageContent:
         accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
         columns = self.choices.endpoint.columns
-        return extract_content(response, self.choices.path, columns, first=first, accepted=accepted)
+        path = _WHOLE_DOCUMENT if is_row else self.choices.path
+        return extract_content(response, path, columns, first=first, accepted=accepted)
 
     async def _probe(self, values: TemplateValues, convention: Convention, state: PageState) -> Sample | None:
         """Request a page in a way that the server may not know. Returns None if it refuses."""

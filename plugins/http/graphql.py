@@ -10,7 +10,8 @@ from collect_node.plugin import CollectError, Permanent
 from collect_node.plugin.exact_json import to_text
 from collect_node.plurals import format_count
 from plugins.http.answer import MAX_WAIT_SECONDS, RATE_LIMIT_PATTERN
-from plugins.http.fetch import EXCERPT_CHARS, HttpRequest, HttpResponse
+from plugins.http.fetch import EXCERPT_CHARS, HttpResponse
+from plugins.http.request import HttpRequest
 from plugins.http.session import RateLimited
 
 _RESPONSE_KEYS = frozenset({"data", "errors", "extensions"})

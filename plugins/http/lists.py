@@ -2,10 +2,11 @@
 
 The choice goes by names, never by lengths. So a list that is empty on a quiet night is chosen like a full one, and no
 earlier choice has to be stored. An object that merely contains a list, such as an order with its lines, is no envelope.
+The key of the sink, if there is one, shows which objects are rows; see `find_keyed_row`.
 """
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 from plugins.http.envelope import (
@@ -55,6 +56,84 @@ class _Candidate(NamedTuple):
         return normalize_name(self.keys[-1])
 
 
+class KeyedRow(NamedTuple):
+    """A document that is one row. `rival`: the path of a list in it that might hold the rows instead."""
+
+    rival: str = ""
+
+
+def has_key(value: Any, key: Sequence[str]) -> bool:
+    """Check whether a value is an object with a plain value in each field of a key."""
+    if not key or not isinstance(value, dict):
+        return False
+    return not any(isinstance(value.get(name), list | dict | None) for name in key)
+
+
+def find_keyed_row(response: HttpResponse, key: Sequence[str]) -> KeyedRow | None:
+    """Decide whether a document is one row because it has the sink's key. None: it lacks it, or is an envelope.
+
+    An envelope may have that key too, such as the `id` of a request. So may the parts of a row, such as its tags.
+    """
+    document = response.document
+    if not has_key(document, key):
+        return None
+
+    resource = _name_resource(response)
+    candidates = list(_find_candidates((), (document,), resource))
+    if not candidates:
+        return KeyedRow()
+    if _announces_pages(document):
+        return None
+
+    rivals = [candidate for candidate in candidates if _may_hold_rows(candidate, key, resource)]
+    if not rivals:
+        # A key such as `code` or `timestamp` proves nothing if a list is all that the response has beside it.
+        is_bare = all(_is_about_response(normalize_name(name)) for name in key) and not _has_own_fields(candidates, key)
+        return None if is_bare and choose_records(response) else KeyedRow()
+
+    has_result_list = any(rival.name in {*RESULT_LISTS, resource} for rival in rivals)
+    is_envelope = has_result_list or not _has_own_fields(rivals, key)
+    if choose_records(response) and (is_envelope or any(rival.rows for rival in rivals)):
+        return None
+    if is_envelope and not is_single_record(document):
+        return None  # the task must say where its rows are
+    return KeyedRow(join_path(rivals[0].keys))
+
+
+def _may_hold_rows(candidate: _Candidate, key: Sequence[str], resource: str) -> bool:
+    """Check whether the entries of a list have the key. If there are none, its name decides."""
+    holder = candidate.holders[-1]
+    if not candidate.rows:
+        return holder[candidate.keys[-1]] is not None and candidate.name in {*_USUAL_NAMES, resource}
+    if isinstance(candidate.rows[0], list):
+        return set(key) <= set(find_columns(holder))
+    objects = (row for row in candidate.rows if isinstance(row, dict))
+    return any(has_key(row, key) or has_key(row.get("node"), key) for row in objects)
+
+
+def _has_own_fields(lists: Sequence[_Candidate], key: Sequence[str]) -> bool:
+    """Check whether a document has any data beside its key and these lists."""
+    document = lists[0].holders[0]
+    others = document.keys() - set(key) - {candidate.keys[0] for candidate in lists}
+    names = map(normalize_name, others)
+    return not all(
+        _is_about_response(name) or PAGING_FIELD.fullmatch(name) or classify_name(name, "") for name in names
+    )
+
+
+def _announces_pages(holder: dict[str, Any]) -> bool:
+    """Check whether an object clearly describes a page. A thing may have `pages` or a `total` too."""
+    names = set(map(normalize_name, holder))
+    if names & {"paging", "pagination", "pageinfo", "pagesize", "perpage", "totalpages", "numberofelements", "jsonrpc"}:
+        return True
+    return not _find_certain_kinds(holder).isdisjoint({Kind.TOKEN, Kind.MORE})
+
+
+def _name_resource(response: HttpResponse) -> str:
+    """Return the last name in the URL."""
+    return normalize_name(response.request.url.path.rstrip("/").rpartition("/")[2].partition(".")[0])
+
+
 def choose_records(response: HttpResponse) -> dict[str, Any]:
     """Return the options `records` and `columns` for an envelope; nothing unless one list clearly holds its rows."""
     document = response.document
@@ -64,7 +143,7 @@ def choose_records(response: HttpResponse) -> dict[str, Any]:
     if response.format != "json" or not isinstance(document, dict) or _has_failure_status(document):
         return {}
 
-    resource = normalize_name(response.request.url.path.rstrip("/").rpartition("/")[2].partition(".")[0])
+    resource = _name_resource(response)
     candidates = list(_find_candidates((), (document,), resource))
     preferred = [candidate for candidate in candidates if candidate.name in {*_USUAL_NAMES, resource}]
     if len(preferred or candidates) != 1:
@@ -135,13 +214,9 @@ def _is_thing(holder: dict[str, Any], list_name: str) -> bool:
     if not has_field(holder, _IDENTITY_FIELD) and not has_field(holder, BUSINESS_FIELD):
         return False
 
-    names = set(map(normalize_name, holder))
-    if names & {"paging", "pagination", "pageinfo", "pagesize", "perpage", "totalpages", "numberofelements", "jsonrpc"}:
-        return False
     # A thing may have a `total` too, such as the price of an order.
-    kinds = _find_certain_kinds(holder)
-    is_counted_result = Kind.TOTAL in kinds and list_name in RESULT_LISTS
-    return not is_counted_result and kinds.isdisjoint({Kind.TOKEN, Kind.MORE})
+    is_counted_result = Kind.TOTAL in _find_certain_kinds(holder) and list_name in RESULT_LISTS
+    return not is_counted_result and not _announces_pages(holder)
 
 
 def _has_rival(candidate: _Candidate) -> bool:

@@ -233,7 +233,7 @@ def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> 
 
     only_message = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
     # On the first page, `_list_items` reports a missing path, and a whole document may be the wanted record.
-    # If the run replaces rows, `ErrorDocumentStage` still rejects a record that is only an error message.
+    # `refuse_error_message` then asks for clearer signs.
     return not first and only_message and (whole or records is None)
 
 

@@ -15,9 +15,6 @@ from plugins.shared.network.net import NetworkRules
 if TYPE_CHECKING:
     import aiohttp
 
-MAX_REDIRECTS = 5
-"""Redirects followed for each request. A session cannot store this limit, so plugins apply it."""
-
 MAX_CONNECTIONS = 256
 CONNECTIONS_PER_HOST = 16
 OVERLOAD_STATUSES = frozenset({408, 429, 502, 503, 504})

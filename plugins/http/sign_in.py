@@ -34,7 +34,8 @@ from collect_node.plugin.options import (
     report_ignored,
 )
 from plugins.http.answer import check_selector, classify_response
-from plugins.http.fetch import HttpRequest, HttpResponse
+from plugins.http.fetch import HttpResponse
+from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
 from plugins.shared.options.decoding import MASK
 

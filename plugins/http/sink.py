@@ -40,8 +40,8 @@ from collect_node.plugin.options import (
 )
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
-from plugins.http.fetch import HttpRequest
 from plugins.http.options import check_url_template, find_ignored_formats, report_ignored_placeholder
+from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Auth
 from plugins.http.template import find_misspelling, find_placeholders, render_template

@@ -13,7 +13,8 @@ from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.bucket import S3
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
-from plugins.http.fetch import HttpRequest, HttpResponse
+from plugins.http.fetch import HttpResponse
+from plugins.http.request import HttpRequest
 from plugins.http.sign_in import Credentials
 from plugins.iceberg.options import IcebergCatalog
 from plugins.shared.credentials.aws import sign_request

@@ -11,7 +11,7 @@ from collect_node.plugin import Permanent, PluginContext, Record, Schema
 from collect_node.plugin.options import InvalidOption, about, check_url, require_package
 from plugins.http.answer import classify_response
 from plugins.http.client import HttpClient
-from plugins.http.fetch import HttpRequest
+from plugins.http.request import HttpRequest
 from plugins.http.sign_in import Auth, Credentials
 from plugins.kafka.options import KafkaOptions
 from plugins.shared.records.avro import AvroSchema
@@ -146,9 +146,12 @@ class SchemaRegistry:
         document = response.document if isinstance(response.document, dict) else {}
         if response.status == 404 and document.get("error_code") in (40401, 40402, 40403):
             return None
-        if response.status in (401, 403):
-            raise Permanent(f"{response.summary}; check registry_auth", code="permission")
-        classify_response(response, (), self._client.context.clock())
+        try:
+            classify_response(response, (), self._client.context.clock())
+        except Permanent:
+            if response.status in (401, 403):
+                raise Permanent(f"{response.summary}; check registry_auth", code="permission") from None
+            raise
         if not isinstance(document.get("schema"), str):
             raise Permanent(f"{response.summary}: the response has no schema; check registry_url", code="format")
         return document

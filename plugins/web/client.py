@@ -1,10 +1,12 @@
 """Sends the requests of a crawl politely: obeys robots.txt, respects delays and limits, and keeps cookies.
 
-Pages, logins, downloads and the requests of the browser all go through here. It does not use `plugins.http.fetch`,
-because a caller must see the headers before it reads a body: a crawl finds links to videos and archives.
+Pages, logins, downloads and the requests of the browser all go through here. The rules for redirects and statuses are
+those of `plugins.http`. But a crawl sends each step of a redirect itself, because every server has its own robots.txt,
+delay and cookies.
 """
 
 import asyncio
+import contextlib
 import copy
 import ipaddress
 import time
@@ -19,20 +21,20 @@ from multidict import CIMultiDict
 from yarl import URL
 
 from collect_node.plugin import Permanent, PluginContext, Retryable
-from collect_node.plugin.hosts import is_allowed_host, normalize_host
-from plugins.http.answer import MAX_WAIT_SECONDS, parse_retry_after
+from plugins.http.answer import classify_response, is_success
 from plugins.http.client import HttpClient
 from plugins.http.echo import EchoFilter
-from plugins.http.fetch import (
-    REDIRECT_STATUSES,
-    HttpRequest,
+from plugins.http.fetch import HttpResponse, build_response, limit_response_size, read_body, translate_http_errors
+from plugins.http.redirects import (
+    MAX_BROWSER_REDIRECTS,
+    build_loop_error,
+    build_redirect,
+    has_foreign_secret,
+    is_redirect,
     is_same_origin,
-    limit_response_size,
-    read_body,
-    resolve_redirect,
-    translate_http_errors,
 )
-from plugins.http.session import RateLimited, require_session, throttle_request
+from plugins.http.request import HttpRequest
+from plugins.http.session import require_session, throttle_request
 from plugins.shared.options.masking import mask_text
 from plugins.web.options import CrawlOptions
 from plugins.web.urls import get_origin
@@ -47,8 +49,6 @@ MAX_SHORT_WAIT = 30.0
 """Seconds. If a server asks for a longer wait, the shard ends its attempt and frees its worker."""
 MAX_WAITS = 5
 """The most short waits for one request."""
-MAX_HOPS = 10
-"""The most redirects in a row. A login through another server takes more than an ordinary request."""
 FORBIDDEN_REASON = "robots.txt forbids it"
 
 Result = TypeVar("Result")
@@ -88,7 +88,7 @@ class SiteResponse(NamedTuple):
 
     @property
     def is_redirect(self) -> bool:
-        return self.status in REDIRECT_STATUSES and "Location" in self.headers
+        return is_redirect(self.status, self.headers)
 
 
 class _Server:
@@ -130,6 +130,7 @@ class SiteClient:
         self.trusted = set(map(get_origin, seeds))
         self._servers: defaultdict[str, _Server] = defaultdict(lambda: _Server(self.options))
         self.echoes = EchoFilter(context)
+        self._bindings = {secret: context.secrets[secret] for secret in self.echoes.bound_secrets}
         self.cookies = aiohttp.CookieJar(unsafe=True, quote_cookie=False)
         self.bytes = 0
         self.crawls = 1
@@ -175,12 +176,12 @@ class SiteClient:
         A body never goes to another origin. Neither do the headers of the request, or the credentials of one that a
         script has made, because the page would read the answer as its own.
         """
-        for _ in range(MAX_HOPS):
+        for _ in range(MAX_BROWSER_REDIRECTS + 1):
             response = await self.send_request(request, read or self.read_response, is_large=is_large)
             if not response.is_redirect:
                 return response
-            request = _redirect_request(request, response.status, self.read_location(response))
-        raise Permanent(f"{request.url.partition('?')[0]}: more than {MAX_HOPS} redirects", code="redirects")
+            request = self._redirect_request(request, response)
+        raise build_loop_error(request.url.partition("?")[0], MAX_BROWSER_REDIRECTS)
 
     async def read_response(self, request: HttpRequest, response: "aiohttp.ClientResponse") -> SiteResponse:
         """Read a whole response, up to the option `max_bytes`."""
@@ -230,7 +231,8 @@ class SiteClient:
                     report_status(response.status)
                     if "Set-Cookie" in response.headers and not request.is_anonymous:
                         cookies.update_cookies_from_headers(response.headers.getall("Set-Cookie"), built.url)
-                    self._check_status(built, response.status, response.headers)
+                    if not is_success(built.method, response.status):
+                        self._raise_temporary_error(await self.echoes.mask_response(build_response(response, built)))
                     return await read(built, response)
 
     def _build_request(self, request: SiteRequest) -> HttpRequest:
@@ -287,22 +289,37 @@ class SiteClient:
         """Raise Permanent if a secret would go to another host. A script or a form may pass on a typed password."""
         if not self.echoes.bound_secrets or get_origin(request.url) in self.trusted:
             return
-        host = normalize_host(URL(request.url, encoded=True).raw_host or "")
-        bindings = self.context.secrets
-        foreign = frozenset(
-            secret for secret in self.echoes.bound_secrets if not is_allowed_host(host, bindings[secret] or ())
-        )
-        text = "\n".join([request.url, *request.headers.values(), (request.body or b"").decode(errors="replace")])
-        if mask_text(text, foreign) != text:
-            raise Permanent(f"a request to {host} is refused: it has a secret that may not go there", code="secret")
+        url = URL(request.url, encoded=True)
+        content = "\n".join([*request.headers.values(), (request.body or b"").decode(errors="replace")])
+        if has_foreign_secret(url, content, self._bindings):
+            raise Permanent(f"a request to {url.host} is refused: it has a secret that may not go there", code="secret")
 
-    def _check_status(self, request: HttpRequest, status: int, headers: Mapping[str, str]) -> None:
-        """Raise Retryable if the server cannot answer now."""
-        if status >= 500 or status in (408, 429):
-            after = parse_retry_after(headers.get("Retry-After"), self.context.clock())
-            max_wait = MAX_WAIT_SECONDS if status == 429 or after is not None else None
-            error_type = RateLimited if status == 429 else Retryable
-            raise error_type(f"{request}: status {status}", after=after, give_up_after=max_wait, code=f"http-{status}")
+    def _redirect_request(self, request: SiteRequest, response: SiteResponse) -> SiteRequest:
+        """Return the request that follows a redirect. Raises Permanent if it must not be followed."""
+        old = HttpRequest(
+            method=request.method, url=URL(request.url, encoded=True), headers=request.headers, body=request.body
+        )
+        location = self.read_location(response)
+        new = build_redirect(old, response.status, location, secrets=self._bindings, as_browser=True)
+
+        url = URL(str(new.url))  # normalised, because a crawl compares addresses
+        return msgspec.structs.replace(
+            request,
+            url=f"{url.scheme}://{url.host_port_subcomponent}{url.raw_path_qs}",
+            method=new.method,
+            headers=new.headers,
+            body=new.body,
+            is_anonymous=request.is_anonymous or (request.is_scripted and not is_same_origin(old.url, url)),
+        )
+
+    def _raise_temporary_error(self, response: HttpResponse) -> None:
+        """Raise Retryable if the server cannot answer now. The caller reports the errors of a single page."""
+        # Web firewalls send their challenge for bots with 202. No wait turns that into the page.
+        may_be_challenge = response.status == 202 and "Retry-After" not in response.headers
+        if may_be_challenge or is_redirect(response.status, response.headers):
+            return
+        with contextlib.suppress(Permanent):
+            classify_response(response, (), self.context.clock())
 
     async def _load_robots_rules(self, server: _Server, origin: str) -> None:
         from protego import Protego
@@ -327,35 +344,7 @@ class SiteClient:
             if error.code == "redirects":
                 return b""
             raise
-        self._check_status(request, response.status, response.headers)
-        text = response.body[: 500 << 10] if response.status < 300 else b""
+        self._raise_temporary_error(response)
+        text = response.body[: 500 << 10] if is_success("GET", response.status) else b""
         await cache.put("robots", {key: text}, ttl=ROBOTS_TTL)
         return text
-
-
-def _redirect_request(request: SiteRequest, status: int, location: str) -> SiteRequest:
-    """Return the request that follows a redirect. Raises Permanent if it must not be followed."""
-    old = URL(request.url, encoded=True)
-    new = URL(str(resolve_redirect(old, location)))  # normalised, because a crawl compares addresses
-    if new.scheme not in ("http", "https"):
-        raise Permanent(f"{request.url.partition('?')[0]}: redirects to {new.scheme}:, which is not HTTP", code="url")
-    url = f"{new.scheme}://{new.host_port_subcomponent}{new.raw_path_qs}"
-
-    if status not in (307, 308):  # only these keep the method and the body
-        request = msgspec.structs.replace(
-            request,
-            method="GET",
-            body=None,
-            headers={name: value for name, value in request.headers.items() if name.lower() != "content-type"},
-        )
-    if is_same_origin(old, new):
-        return msgspec.structs.replace(request, url=url)
-
-    if request.body is not None:
-        raise Permanent(f"{old.origin()} redirects a form to {new.origin()}, which is refused", code="redirects")
-    return msgspec.structs.replace(
-        request,
-        url=url,
-        headers={},
-        is_anonymous=request.is_anonymous or request.is_scripted,
-    )

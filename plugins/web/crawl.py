@@ -45,7 +45,7 @@ from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import SET_KEY
 from plugins.files.stores.address import list_hosts, list_paths
 from plugins.http.cached import VALIDATOR_TTL
-from plugins.http.session import MAX_REDIRECTS
+from plugins.http.redirects import MAX_REDIRECTS
 from plugins.shared.concurrency import cancel_and_wait
 from plugins.web.extraction import Item
 from plugins.web.frontier import RECORDED_KINDS, CrawlResult, Frontier

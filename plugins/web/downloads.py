@@ -24,9 +24,8 @@ from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
 from plugins.http.cached import build_conditional_headers
-from plugins.http.fetch import HttpRequest
+from plugins.http.request import HttpRequest
 from plugins.shared.concurrency import cancel_and_wait
-from plugins.shared.options.masking import mask_text, may_contain_secret
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.login import LoginSession
 from plugins.web.options import Download
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
 
 PATH_SUFFIX = "_path"
 BLOCK_BYTES = 1 << 20
-OVERLAP_BYTES = 1 << 14
 RETRY_DELAY = 1.0
 """Seconds between a failed download and its retry."""
 _FILE_SUFFIX = re.compile(r"\.(pdf|zip|gz|csv|docx?|xlsx?|pptx?|jpe?g|png|gif|webp|svg|mp[34])$", re.IGNORECASE)
@@ -172,8 +170,11 @@ class Downloader:
         self, url: str, file: IO[bytes], stored: _FileVersion | None
     ) -> SiteResponse | CollectError:
         try:
-            with contextlib.suppress(Retryable):
+            try:
                 return await self._fetch_file(url, file, stored)
+            except Retryable as error:
+                if error.give_up_after is not None:  # the server has asked for a longer wait
+                    raise
             await asyncio.sleep(RETRY_DELAY)
             return await self._fetch_file(url, file, stored)
         except CollectError as error:
@@ -219,17 +220,12 @@ class Downloader:
         if response.status != 200:
             return SiteResponse(str(request.url), response.status, response.headers)
 
-        bound = self._client.echoes.bound_secrets
         limit = self._client.context.max_download
-        recent = b""
-        async for block in response.content.iter_chunked(BLOCK_BYTES):
-            if file.tell() + len(block) > limit:
-                raise Permanent(f"{request}: larger than [network] max_download, {limit:,} bytes", code="download")
-            recent = recent[-OVERLAP_BYTES:] + block
-            text = recent.decode(errors="replace") if bound and may_contain_secret(recent, bound) else ""
-            if mask_text(text, bound) != text:
-                raise Permanent(f"{request}: the file contains a secret that is bound to hosts", code="secret")
-            file.write(block)
+        async with contextlib.aclosing(self._client.echoes.read_file_blocks(response, request)) as blocks:
+            async for block in blocks:
+                if file.tell() + len(block) > limit:
+                    raise Permanent(f"{request}: larger than [network] max_download, {limit:,} bytes", code="download")
+                file.write(block)
         self._client.bytes += file.tell()
 
         file.seek(0)

@@ -25,8 +25,9 @@ from collect_node.plugin.types import build_schema
 from plugins.http.answer import classify_response
 from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
-from plugins.http.fetch import HttpRequest, HttpResponse
+from plugins.http.fetch import HttpResponse
 from plugins.http.options import MAX_RESPONSE_BYTES
+from plugins.http.request import HttpRequest
 from plugins.web.urls import check_web_url
 
 REMEMBERED_ENTRIES = 200

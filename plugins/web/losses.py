@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from plugins.http.session import MAX_REDIRECTS
+from plugins.http.redirects import MAX_REDIRECTS
 from plugins.web.frontier import RECORDED_KINDS, CrawlResult
 
 CrawlResults = Mapping[str, CrawlResult]

@@ -12,7 +12,8 @@ from collect_node.plugin import CollectError, Dropped, PluginContext, Record, Re
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from plugins.http.body import UnreadableBody
 from plugins.http.cached import build_conditional_headers
-from plugins.http.fetch import REDIRECT_STATUSES, HttpRequest
+from plugins.http.redirects import REDIRECT_STATUSES
+from plugins.http.request import HttpRequest
 from plugins.web.browser import Browser
 from plugins.web.client import FORBIDDEN_REASON, SiteClient, SiteRequest, SiteResponse
 from plugins.web.downloads import Downloader

@@ -216,7 +216,7 @@ SQL = "{host}/…: …; check the user and the password"
         "redis": "{host} refused the login of ann: check the user and the password",
         "s3": "bucket 'none' at http://{host}: access is refused…; check access_key and secret_key …",
         "api": "…: 401 Unauthorized…; check the credentials of the task",
-        "url": "…: the server answers 401 Unauthorized; if it wants a token, set the option headers",
+        "url": "GET …: 401 Unauthorized; check the credentials of the task",
     }
 )
 async def test_a_wrong_password_is_explained(
@@ -420,7 +420,7 @@ VALID_LOGINS: dict[str, dict[str, Any]] = {
         ),
         ("api", "source http", {}, "GET http://{host}/none: 404 Not Found; check the URL; if this means …"),
         ("api", "sink http", {}, "POST http://{host}/none: 404 Not Found; check the URL"),
-        ("url", "source csv", {}, "http://{host}/none: the server answers 404 Not Found; check the URL"),
+        ("url", "source csv", {}, "GET http://{host}/none: 404 Not Found; check the URL"),
         ("file", "source csv", {}, "path 'none.csv': no such file; check the path"),
         ("file", "source sql", {}, "none.db: no such file; check the path and the root"),
     ],

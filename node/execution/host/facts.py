@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform
+from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform, types
 from collect_node.plugin.context import NO_SCOPE, SITE, TARGET, Scope
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import Bookmark
@@ -33,6 +33,7 @@ from node.spec.tenant_grants import UPSTREAM
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.registry import PluginRegistry
 from plugins.shared.tables.scopes import add_scope_to_key, name_main_task
+from plugins.traits import is_download
 from state.facts import split_shard_key
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
@@ -134,7 +135,35 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Whether the pipeline applies the rate limit per record, because the source does not apply it itself."""
         if not self.job.rate or self.job.replay:
             return False
-        return not self.source_class.limits_own_rate
+        return not self.counts_requests
+
+    @property
+    def counts_requests(self) -> bool:
+        """Whether the source applies the rate to its requests. A download counts rows, unless it has a `rate_key`."""
+        return self.source_class.limits_own_rate or (bool(self.spec.limits.rate_key) and is_download(self.spec.source))
+
+    @property
+    def discards_records(self) -> bool:
+        """Whether nothing stores, transforms, counts or shows the records of the job."""
+        spec = self.spec
+        if spec.transform or spec.expect.records or spec.mode != "full" or self.job.key.kind not in ("solo", "shard"):
+            return False
+        return all(sink["plugin"] == "discard" for sink in spec.sink)
+
+    def trace_sink_key(self) -> Sequence[str]:
+        """Return the key of the sinks under the names that it has in the source; empty if they are unknown."""
+        key: Sequence[str] = next((sink["key"] for sink in self.spec.sink if sink.get("key")), ())
+        if not key:
+            return ()
+
+        for plugin, options in reversed(self.bind_transforms()):
+            if all(plugin.trace_key(options, self.stream, name, types.INT64) == name for name in key):
+                continue
+            try:
+                key = [plugin.source_field(options, name) for name in key]
+            except LookupError:
+                return ()
+        return key if all(key) else ()
 
     @property
     def can_discard_run(self) -> bool:

@@ -71,7 +71,7 @@ from plugins.capabilities import DisposableState, DisposesState
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
 from plugins.shared.options.decoding import decode_options
 from plugins.shared.tables.names import ALL_SCHEMAS
-from plugins.traits import TRAITS, get_traits
+from plugins.traits import TRAITS, get_traits, is_download
 from state.facts import Fields
 
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
@@ -247,6 +247,8 @@ class JobPlugins:
         context = self._build_context(plugin_class, self.facts.spec.source, _RESERVED_KEYS, self.budget)
         if "function" in self.facts.spec.source:
             context = msgspec.structs.replace(context, hides_values=hides_values(self.facts.task_spec))
+        if TRAITS[self.facts.source].is_api or is_download(self.facts.spec.source):
+            context = self._add_http_facts(context)
 
         limits = self.facts.spec.limits
         if limits.concurrency or CONCURRENCY_HINT in self.facts.job.hints:
@@ -264,6 +266,19 @@ class JobPlugins:
             http = functools.partial(get_session, per_host=0) if get_session else None
             context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
         return plugin_class, context
+
+    def _add_http_facts(self, context: PluginContext) -> PluginContext:
+        """Tell a source what it needs to know of the task to send requests and to understand the responses."""
+        facts = self.facts
+        load_ms = facts.job.load_ms
+        return msgspec.structs.replace(
+            context,
+            budget=context.budget if facts.counts_requests else _UNLIMITED,
+            task_key=facts.trace_sink_key(),
+            expects_one_record=facts.spec.expect.records == 1,
+            discards_records=facts.discards_records,
+            load_time=datetime.fromtimestamp(load_ms / 1000, UTC) if load_ms else None,
+        )
 
     def _add_concurrency(self, context: PluginContext) -> PluginContext:
         """Give a source its share of `limits.concurrency`, and enough connections. A bulk task has no hint."""

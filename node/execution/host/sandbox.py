@@ -12,7 +12,7 @@ from collect_node.schema.access import TenantPolicy
 from node.execution.host.roots import FolderRoots
 from node.spec.connections import Connection, list_endpoints, list_servers, list_sign_in_urls
 from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
-from plugins.http.fetch import is_same_origin
+from plugins.http.redirects import is_same_origin
 from plugins.http.session import SessionPool
 from plugins.shared.network.net import (
     METADATA_ADDRESS,

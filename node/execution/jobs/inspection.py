@@ -54,7 +54,7 @@ from node.spec.streams import fill_stream_name, has_placeholder
 from node.spec.write_modes import hash_filter
 from plugins.capabilities import ChecksFirstRequest, require_capability
 from plugins.files.stores.inputs import NoMatchingFile
-from plugins.traits import get_traits
+from plugins.traits import get_traits, is_download
 from state.facts import StreamPlan
 
 
@@ -273,8 +273,7 @@ class TaskInspector:
 
     async def _awaits_files(self, source: Source) -> bool:
         """Check the connection. Returns True if the streams are the sheets of files that have not arrived yet."""
-        is_download = str(self._facts.spec.source.get("path")).startswith(("http://", "https://"))
-        if is_download:  # the check would be a whole download
+        if is_download(self._facts.spec.source):  # the check would be a whole download
             return False
         if get_traits(self._facts.spec.source).is_api:  # its request depends on the cursor; see `first_request`
             return False

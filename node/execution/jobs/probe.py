@@ -212,7 +212,7 @@ async def _reach_web_server(context: PluginContext) -> None:
 async def _request_base_url(context: PluginContext) -> str:
     """Request the base URL. Many APIs have nothing there, so only a refusal or a fault of the server is an error."""
     from plugins.http.client import HttpClient
-    from plugins.http.fetch import HttpRequest
+    from plugins.http.request import HttpRequest
     from plugins.http.template import render_params, render_template
     from plugins.http.urls import parse_url, set_params
 

@@ -1,7 +1,7 @@
 """The stage that keeps an error page or an error message from replacing rows; see `checks.empty_input`."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -13,6 +13,7 @@ from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.facts import JobFacts
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadBatch, Stage
+from plugins.shared.records.error_messages import may_be_error_message
 
 _DOCUMENT_START = re.compile(
     r"\s*(<(!doctype|html|head|body|title|h1|\?xml|error)\b|[{\[]\s*$|(http\S* )?[45]\d\d[ :-]+"
@@ -20,18 +21,6 @@ _DOCUMENT_START = re.compile(
     re.IGNORECASE,
 )
 """Matches the name of a column if a web page, an XML or JSON document, or an HTTP status line was read as CSV."""
-_NOT_A_LETTER = re.compile(r"[^a-z]")
-_ERROR_KEYS = frozenset({"error", "errors", "errormessage", "errordescription", "exception", "fault"})
-_MESSAGE_KEYS = frozenset({"message", "msg", "detail", "details", "description", "reason", "title", "code", "status"})
-_ENVELOPE_KEYS = frozenset({
-    "data", "documentationurl", "errorcode", "hostid", "instance", "ok", "path", "requestid", "resource", "result",
-    "statuscode", "success", "timestamp", "traceid", "type",
-})  # fmt: skip
-_ERROR_TEXT = re.compile(
-    r"^[45]\d\d$|error|fail|denied|forbidden|unauthori[sz]ed|authenticat|credentials|not found|no ?such|invalid|expired"
-    r"|rate limit|too many|exceeded|unavailable|maintenance|timed? ?out|bad (request|gateway)|try again",
-    re.IGNORECASE,
-)
 
 
 class ErrorDocumentStage(Stage):
@@ -56,7 +45,7 @@ def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> 
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     # An error message is the only record of its input. With `expect.records = 1`, the user has declared that to be
     # data.
-    is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and _is_error_message(first)
+    is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and may_be_error_message(first)
     if column is None and not is_message:
         return batch
 
@@ -77,20 +66,3 @@ def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> 
 def _list_records(batch: Batch, limit: int) -> list[Record]:
     records: Sequence[Any] = list_first_records(batch.records, limit)
     return [msgspec.to_builtins(record) if isinstance(record, msgspec.Struct) else record for record in records]
-
-
-def _is_error_message(record: Mapping[str, Any]) -> bool:
-    """Recognise what a server sends in place of data, such as `{"code": 401, "message": "Session expired"}`."""
-    fields = {}
-    for name, value in record.items():
-        if value is not None:
-            key = _NOT_A_LETTER.sub("", str(name).lower())
-            if key not in _ERROR_KEYS | _MESSAGE_KEYS | _ENVELOPE_KEYS:
-                return False
-            fields[key] = value
-
-    if fields.get("data") or fields.get("result"):
-        return False
-    if not fields or any(map(fields.get, _ERROR_KEYS)) or any(fields.get(name) is False for name in ("ok", "success")):
-        return True
-    return any(_ERROR_TEXT.search(str(fields.get(name, ""))) for name in (*_MESSAGE_KEYS, "statuscode"))

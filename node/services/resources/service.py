@@ -15,6 +15,7 @@ from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
 from node.spec.effective import decode_spec
+from plugins.traits import is_download
 
 
 class ResourceService(Service):
@@ -40,7 +41,8 @@ class ResourceService(Service):
                 if self._permits.get_setting(name := qualify_rate_key(tenant, key)) is None:
                     self._rates.get_rate(name, spec.limits.rate)
                 source = spec.source["plugin"]
-                if not (self.host.registry.find_source(source) or Source).limits_own_rate:
+                source_class = self.host.registry.find_source(source) or Source
+                if not (source_class.limits_own_rate or is_download(spec.source)):
                     raise build_refusal(
                         422,
                         "invalid",

@@ -492,7 +492,8 @@ class FileSource(Source[FileOptionsT]):
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
-        self._location = self._exit_stack.enter_context(contextlib.closing(await open_location(context)))
+        location = await open_location(context, may_be_log=bool(self.log_modes))
+        self._location = self._exit_stack.enter_context(contextlib.closing(location))
         if is_manifest_path(self.options.path) and self.reads_manifests:
             if self.options.path.startswith(("http://", "https://")):
                 raise Permanent(
@@ -550,6 +551,7 @@ class FileSource(Source[FileOptionsT]):
         return []
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
+        await self._location.prepare_run(request, is_shard=False)
         return await asyncio.to_thread(self._plan_run, request)
 
     def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
@@ -560,6 +562,7 @@ class FileSource(Source[FileOptionsT]):
         return join_small_batches(batches, max_records=context.batch_records, max_bytes=context.batch_bytes)
 
     async def _read_segments(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
+        await self._location.prepare_run(context.request, is_shard=True)
         position = context.resume
         self._set_mode(context.request)
         is_bundle = isinstance(context.shard.end, list)  # the shard has several segments
@@ -772,6 +775,8 @@ class FileSource(Source[FileOptionsT]):
         wanted = request.hints.get("shards")
         self.planned_bytes = sum(input_file.size for input_file in inputs)
         size = self.planned_bytes / wanted if wanted else DEFAULT_SHARD_BYTES
+        if self.options.path.startswith(("http://", "https://")):  # each shard costs requests
+            size = max(size, request.hints.get("shard_bytes", 0))
 
         if request.mode == "full":
             return self._plan_full_run(request, inputs, size)

@@ -122,8 +122,11 @@ async def open_store(context: PluginContext, path: str) -> FileStore:
     return BucketStore(Bucket(path, access, await check_network(context, access), await find_role(context, access)))
 
 
-async def open_location(context: PluginContext) -> FileLocation:
-    """Open the place where a source has its files. Raises CollectError if the node may not connect to it."""
+async def open_location(context: PluginContext, *, may_be_log: bool = False) -> FileLocation:
+    """Open the place where a source has its files. Raises CollectError if the node may not connect to it.
+
+    `may_be_log`: see `WebFile`.
+    """
     options = context.options
     if isinstance(access := resolve_access(options), Sftp):
         return SftpFiles(await open_server(context, options.path, access), may_grow=options.min_age == 0)
@@ -132,5 +135,5 @@ async def open_location(context: PluginContext) -> FileLocation:
     if is_url(options.path):
         from plugins.files.stores.web import WebFile  # few workers need it, and it takes long to load
 
-        return WebFile(options.path, options.headers, options.params, context)
+        return WebFile(context, may_be_log=may_be_log)
     return LocalFiles(context.roots, options.path)

@@ -28,7 +28,7 @@ from typing import IO, Any, Protocol
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin import CollectError, CollectRequest, Permanent, Retryable
 from collect_node.plugin.context import Roots
 from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.remedies import Phrase
@@ -94,7 +94,11 @@ class NoMatchingFile(Permanent):
 
 
 class FileLocation(Protocol):
-    """Where the files of a source are. Both methods raise CollectError."""
+    """Where the files of a source are. The methods raise CollectError."""
+
+    async def prepare_run(self, request: CollectRequest, *, is_shard: bool) -> None:  # noqa: ARG002 -- for URLs
+        """Do what may take a long wait, before a thread plans the run or reads a shard. By default nothing."""
+        return
 
     def list_files(self) -> list[StoredFile]:
         """List the files that the source's path names. Raises Permanent if there are none."""

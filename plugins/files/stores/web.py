@@ -1,70 +1,125 @@
-"""Reads a source file from a URL.
+"""Reads a source file from a URL, under the rules of `plugins.http`.
 
-If the server supports range requests and reports a version, each shard reads only its part. Otherwise one shard
-downloads the file and reads the copy.
+The first request asks for the beginning of the file. If the server supports range requests and reports a version, each
+shard then reads only its part. Otherwise one shard downloads the file and reads the copy.
 
-The methods of `WebFile` run in threads. The requests run on the event loop that has the session of the process.
+A small file is kept in memory. The jobs of a full run share it if they are in one process, so it takes one request.
+It does not go into the cache of the mesh, which would write values to a disk before a transform has masked them.
+
+The methods without `async` run in threads. The requests run on the event loop that has the session of the process.
 """
 
 import asyncio
 import contextlib
-import functools
+import dataclasses
+import io
 import re
 import shutil
 import tempfile
 import time
-from collections.abc import AsyncIterator, Coroutine, Mapping
+from collections.abc import AsyncIterator, Coroutine, Hashable, Mapping
 from email.utils import parsedate_to_datetime
+from http import HTTPStatus
 from typing import IO, Any, TypeVar
 
 import aiohttp
+from msgspec.structs import replace
 from yarl import URL
 
-from collect_node.plugin import CollectError, Permanent, PluginContext, Retryable
-from collect_node.plugin.faults import Fault
-from collect_node.plugin.local_faults import may_refuse_address
+from collect_node.plugin import CollectRequest, Permanent, PluginContext, Retryable
 from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error
 from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
-from plugins.http.echo import EchoFilter
-from plugins.http.fetch import REDIRECT_STATUSES, resolve_redirect
-from plugins.http.session import MAX_REDIRECTS
+from plugins.http.answer import refuse_error_message
+from plugins.http.client import HttpClient, StoreBody
+from plugins.http.fetch import build_response
+from plugins.http.request import HttpRequest
 from plugins.http.urls import add_params, parse_url
-from plugins.shared.network.net import explain_connection_error
-from plugins.shared.options.masking import mask_text, may_contain_secret
 
 Result = TypeVar("Result")
 
 READ_TIMEOUT = 60.0
 """Seconds without a byte after which a request fails. A file that changed within this time has no version."""
-BLOCK_BYTES = 1 << 20
-OVERLAP = 1 << 14
-"""Bytes of the previous block in which a secret may begin. Servers accept no longer headers."""
+SMALL_FILE_BYTES = 1 << 20
+MAX_SHARED_FILES = 32
+SHARED_SECONDS = 30.0
+"""How many small files of a tenant a process keeps for the other jobs of their runs, and for how long."""
 DISK_RESERVE = 1 << 30
 """Bytes of the disk that a copy leaves free for the node's own data. A smaller copy leaves as much as its own size."""
-_SAFE_HEADERS = ("Accept-Encoding", "Range")
 _CONTENT_RANGE = re.compile(r"bytes 0-\d+/(\d+)")
 
 
+@dataclasses.dataclass
+class _FileInfo:
+    """What the server has told about the file. `size`: 0 if unknown. `is_complete`: `head` is the whole file."""
+
+    size: int
+    version: str
+    supports_ranges: bool
+    head: bytes
+    is_complete: bool
+
+
 class WebFile(FileLocation):
-    def __init__(
-        self, path: str, headers: Mapping[str, str], params: Mapping[str, str], context: PluginContext
-    ) -> None:
-        assert context.http is not None, "this host has no HTTP"
-        self._url = add_params(parse_url(path), params.items())
-        self._headers = {**headers, "Accept-Encoding": "identity"}
-        self._http = context.http
+    """The file at the `path` of a source. `may_be_log`: a single line that reports an error is data in its format."""
+
+    def __init__(self, context: PluginContext, *, may_be_log: bool) -> None:
+        options = context.options
+        self._context = context
+        self._may_be_log = may_be_log
+        self._client = HttpClient(context, None)
+        self._request = HttpRequest(
+            method="GET",
+            url=add_params(parse_url(options.path), options.params.items()),
+            headers={**options.headers, "Accept-Encoding": "identity"},
+            timeout=READ_TIMEOUT,
+            is_large=True,
+        )
+        self._name = str(URL(options.path).with_user(None).with_query(None).with_fragment(None))
         self._loop = asyncio.get_running_loop()
-        self._name = str(URL(path).with_user(None).with_query(None).with_fragment(None))
-        self._max_download = context.max_download
-        self._bound_secrets = EchoFilter(context).bound_secrets
-        self._file: StoredFile | None = None
+        self._info: _FileInfo | None = None
         self._copy: IO[bytes] | None = None
+        self._wait_error: Retryable | None = None
+
+    async def prepare_run(self, request: CollectRequest, *, is_shard: bool) -> None:
+        """Send the first request, unless this process has the file from another job of the run."""
+        shared = self._get_shared_files(request)
+        key = (request.task, self._context.load_time, self._request.url, *self._request.headers.items())
+        if self._info is None and is_shard:
+            self._info = shared.get(key)
+        if self._info is None:
+            self._info = await self._probe_server(keeps_copy=is_shard)
+
+        is_small = self._info.is_complete or 0 < self._info.size <= SMALL_FILE_BYTES
+        if is_small:
+            shared[key] = self._info
+            self._loop.call_later(SHARED_SECONDS, shared.pop, key, None)
+            if len(shared) > MAX_SHARED_FILES:
+                del shared[next(iter(shared))]
+
+    def _get_shared_files(self, request: CollectRequest) -> dict[Hashable, _FileInfo]:
+        context = self._context
+        # In other modes, the plan notes which content has been read, so a shard must never get an older copy.
+        if request.mode != "full" or context.shared is None or context.load_time is None:
+            return {}
+        files: dict[Hashable, _FileInfo] = context.shared.setdefault(WebFile, {})
+        return files
 
     def list_files(self) -> list[StoredFile]:
-        if self._file is None:
-            self._file = self._run_on_loop(self._probe_server())
-        return [self._file]
+        if self._info is None:
+            self._info = self._run_on_loop(self._probe_server(keeps_copy=False))
+        info = self._info
+        url = self._request.url
+        file = StoredFile(
+            name=self._name,
+            label=url.name or url.host or "",
+            size=info.size,
+            version=info.version,
+            head=info.head[:MIN_BLOCK_BYTES],
+            unsplittable=not info.supports_ranges,
+            open=lambda: self._open_file(info),
+        )
+        return [file]
 
     def find_file(self, name: str) -> StoredFile | None:  # noqa: ARG002 -- there is only one
         return self.list_files()[0]
@@ -76,123 +131,132 @@ class WebFile(FileLocation):
     def _run_on_loop(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
 
-    async def _probe_server(self) -> StoredFile:
-        """Request the first bytes. The response shows whether the server supports range requests."""
-        async with self._open_response({"Range": f"bytes=0-{MIN_BLOCK_BYTES - 1}"}) as response:
-            head = await response.content.read(MIN_BLOCK_BYTES)
-            size = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
-            version = _get_version(response)
-            length = int(size[1]) if size else response.content_length or 0
-        supports_ranges = size is not None and version != ""
-        return StoredFile(
-            name=self._name,
-            label=self._url.name or self._url.host or "",
-            size=length,
-            version=version,
-            head=head,
-            unsplittable=not supports_ranges,
-            open=functools.partial(self._open_range_reader, length, version)
-            if supports_ranges
-            else self._open_local_copy,
-        )
+    def _open_file(self, info: _FileInfo) -> IO[bytes]:
+        def read_range(start: int, end: int) -> bytes:
+            if end <= len(info.head):
+                return info.head[start:end]
+            return self._run_on_loop(self._fetch_range(start, end, info.version))
 
-    def _open_range_reader(self, size: int, version: str) -> IO[bytes]:
-        return open_range_reader(size, lambda start, end: self._run_on_loop(self._fetch_range(start, end, version)))
+        if info.is_complete:
+            return io.BytesIO(info.head)
+
+        if not info.supports_ranges:
+            copy = self._copy or self._run_on_loop(self._fetch({}, self._store_whole_file))
+            return open(copy.name, "rb")  # noqa: PTH123 -- the caller closes it
+
+        if len(info.head) < info.size <= SMALL_FILE_BYTES:  # a plan opens the file many times
+            info.head = read_range(0, info.size)
+        return open_range_reader(info.size, read_range)
+
+    async def _probe_server(self, *, keeps_copy: bool) -> _FileInfo:
+        """Request the first bytes. `keeps_copy`: if the server sends a whole large file instead, store it."""
+
+        async def read_info(response: aiohttp.ClientResponse, blocks: AsyncIterator[bytes]) -> _FileInfo:
+            total = _CONTENT_RANGE.fullmatch(response.headers.get("Content-Range", ""))
+            size = int(total[1]) if total else response.content_length or 0
+            version = _get_version(response)
+            limit = min(SMALL_FILE_BYTES, self._context.max_download)
+            head = await _read_beyond(blocks, limit)
+
+            if response.status == HTTPStatus.PARTIAL_CONTENT:
+                is_complete = total is not None and len(head) == size
+            else:
+                is_complete = len(head) <= limit
+                if keeps_copy and not is_complete:
+                    await self._store_whole_file(response, blocks, head)
+
+            if is_complete:
+                self._refuse_error_message(response, head)
+            return _FileInfo(size, version, total is not None and version != "", head, is_complete)
+
+        try:
+            return await self._fetch({"Range": f"bytes=0-{MIN_BLOCK_BYTES - 1}"}, read_info)
+        except Permanent as error:
+            if error.code != "http-416":  # an empty file has no first byte
+                raise
+        return await self._fetch({}, read_info)
+
+    def _refuse_error_message(self, response: aiohttp.ClientResponse, body: bytes) -> None:
+        may_be_message = len(body) < MIN_BLOCK_BYTES and body.lstrip().startswith(b"{")
+        if may_be_message and not (self._may_be_log or self._context.expects_one_record):
+            refuse_error_message(build_response(response, replace(self._request, format="json"), body))
 
     async def _fetch_range(self, start: int, end: int, version: str) -> bytes:
-        async with self._open_response({"Range": f"bytes={start}-{end - 1}"}) as response:
-            if response.status != 206 or _get_version(response) != version:
+        async def read_part(response: aiohttp.ClientResponse, blocks: AsyncIterator[bytes]) -> bytes:
+            if response.status != HTTPStatus.PARTIAL_CONTENT or _get_version(response) != version:
                 raise build_file_changed_error(self._name, "the file has changed")
-            blocks = self._read_blocks(response, end - start, "more than was asked for")
-            return b"".join([block async for block in blocks])
+            part = await _read_beyond(blocks, end - start)
+            if len(part) > end - start:
+                raise Permanent(f"{self._name}: the server sends more than was asked for", code="download-size")
+            return part
 
-    def _open_local_copy(self) -> IO[bytes]:
-        if self._copy is None:
-            with contextlib.ExitStack() as failed:
-                copy = failed.enter_context(tempfile.NamedTemporaryFile())
-                self._run_on_loop(self._download_to_file(copy))
-                failed.pop_all()
-            self._copy = copy
-        return open(self._copy.name, "rb")  # noqa: PTH123 -- the caller closes it
+        return await self._fetch({"Range": f"bytes={start}-{end - 1}"}, read_part)
 
-    async def _download_to_file(self, file: IO[bytes]) -> None:
-        excess = (
-            f"more than {self._max_download:,} bytes and no parts of the file, so it is too large to copy; put the "
-            "file into a folder or a bucket, or ask an admin to raise [network] max_download and the quotas storage "
-            "and bytes_per_day of the tenant"
-        )
-        async with self._open_response({}) as response:
-            async for block in self._read_blocks(response, self._max_download, excess):
-                if shutil.disk_usage(file.name).free < min(file.tell(), DISK_RESERVE):
-                    raise Retryable(
-                        f"{self._name}: the temporary folder of {Phrase('node', 'the node')} has no room for a copy; "
-                        f"free some space, or set TMPDIR{Phrase('node-only', ' for the node')}",
-                        code="disk",
-                    )
-                file.write(block)
-        file.flush()
+    async def _store_whole_file(
+        self, response: aiohttp.ClientResponse, blocks: AsyncIterator[bytes], head: bytes = b""
+    ) -> IO[bytes]:
+        """Copy the body into a temporary file. `head`: what has been taken from `blocks` already."""
+        with contextlib.ExitStack() as on_failure:
+            copy = on_failure.enter_context(tempfile.NamedTemporaryFile())
+            self._write_block(copy, head)
+            async for block in blocks:
+                self._write_block(copy, block)
+            copy.flush()
 
-    async def _read_blocks(self, response: aiohttp.ClientResponse, limit: int, excess: str) -> AsyncIterator[bytes]:
-        """Yield the body, counted after decompression. `excess`: what the server sends beyond `limit`."""
-        size = 0
-        previous = b""
-        async for block in response.content.iter_chunked(BLOCK_BYTES):
-            size += len(block)
-            if size > limit:
-                raise Permanent(f"{self._name}: the server sends {excess}", code="download-size")
-            if self._bound_secrets:
-                previous = previous[-OVERLAP:] + block
-                self._refuse_secrets(previous)
-            yield block
+            is_whole = response.headers.get("Content-Range", "").endswith(f"/{copy.tell()}")
+            if response.status == HTTPStatus.PARTIAL_CONTENT and not is_whole:
+                raise Permanent(
+                    f"{self._name}: the server sends only a part of the file; put it into a folder or a bucket",
+                    code="download-size",
+                )
+            on_failure.pop_all()
+        self._copy = copy
+        return copy
 
-    def _refuse_secrets(self, data: bytes) -> None:
-        """Raise Permanent for a secret. Positions count bytes, so it cannot be masked as in an API's response."""
-        text = data.decode("utf-8", "replace") if may_contain_secret(data, self._bound_secrets) else ""
-        if mask_text(text, self._bound_secrets) != text:
+    def _write_block(self, copy: IO[bytes], block: bytes) -> None:
+        limit = self._context.max_download
+        if copy.tell() + len(block) > limit:
             raise Permanent(
-                f"{self._name}: the response contains a secret that is bound to hosts; check the URL and headers",
-                code="secret",
+                f"{self._name}: the server sends more than {limit:,} bytes and no parts of the file, so it is too "
+                "large to copy; put the file into a folder or a bucket, or ask an admin to raise [network] "
+                "max_download and the quotas storage and bytes_per_day of the tenant",
+                code="download-size",
             )
+        if shutil.disk_usage(copy.name).free < min(copy.tell(), DISK_RESERVE):
+            raise Retryable(
+                f"{self._name}: the temporary folder of {Phrase('node', 'the node')} has no room for a copy; "
+                f"free some space, or set TMPDIR{Phrase('node-only', ' for the node')}",
+                code="disk",
+            )
+        copy.write(block)
 
-    @contextlib.asynccontextmanager
-    async def _open_response(self, headers: Mapping[str, str]) -> AsyncIterator[aiohttp.ClientResponse]:
+    async def _fetch(self, headers: Mapping[str, str], store: StoreBody[Result]) -> Result:
+        # Some callers answer an error by listing the files again. That must not cut a wait short.
+        if self._wait_error is not None:
+            raise self._wait_error
+
+        request = replace(self._request, headers={**self._request.headers, **headers})
         try:
-            async with await self._follow_redirects({**self._headers, **headers}) as response:
-                if response.status >= 400:
-                    raise self._build_status_error(response.status, response.reason or "")
-                yield response
-        except TimeoutError:
-            raise Retryable(f"{self._name}: no answer within {READ_TIMEOUT:g} s", code="timeout") from None
-        except (aiohttp.ClientError, OSError) as error:
-            raise explain_connection_error(self._name, error) from None
+            return await self._client.download_file(request, store)
+        except Retryable as error:
+            if error.give_up_after is not None:
+                self._wait_error = error
+            raise
+        except Permanent as error:
+            if error.code != "http-403" or self._context.options.headers:
+                raise
+            remedy = Phrase("http-login", "if it wants a token, set the option headers")
+            raise Permanent(f"{error}; {remedy}", code=error.code, fault=error.fault) from None
 
-    async def _follow_redirects(self, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
-        """Send a GET and follow redirects. Another host gets no headers, because they may contain a secret."""
-        url = self._url
-        limits = aiohttp.ClientTimeout(total=None, sock_connect=READ_TIMEOUT, sock_read=READ_TIMEOUT)
-        for _ in range(MAX_REDIRECTS):
-            same_origin = url.origin() == self._url.origin()
-            sent = {name: value for name, value in headers.items() if same_origin or name in _SAFE_HEADERS}
-            response: aiohttp.ClientResponse = await self._http().get(
-                url, headers=sent, timeout=limits, allow_redirects=False
-            )
-            if response.status not in REDIRECT_STATUSES or "Location" not in response.headers:
-                return response
-            response.release()
-            url = resolve_redirect(url, response.headers["Location"])
-        raise Permanent(f"{self._name}: more than {MAX_REDIRECTS} redirects; check the URL", code="redirects")
 
-    def _build_status_error(self, status: int, reason: str) -> CollectError:
-        message = f"{self._name}: the server answers {status} {reason}".rstrip()
-        if status == 429 or status >= 500:
-            return Retryable(message, code=f"http-{status}")
-        if status in (401, 403):
-            return Permanent(
-                f"{message}; {Phrase('http-login', 'if it wants a token, set the option headers')}",
-                code="access",
-                fault=Fault(may_be_local=may_refuse_address(status)),
-            )
-        return Permanent(f"{message}; check the URL", code="source-missing")
+async def _read_beyond(blocks: AsyncIterator[bytes], limit: int) -> bytes:
+    """Read until the body ends, or until there are more than `limit` bytes."""
+    data = bytearray()
+    async for block in blocks:
+        data += block
+        if len(data) > limit:
+            break
+    return bytes(data)
 
 
 def _get_version(response: aiohttp.ClientResponse) -> str:

@@ -322,9 +322,9 @@ async def test_headers_stay_at_their_host(site: FakeApi) -> None:
 @pytest.mark.parametrize(
     ("status", "kind", "message"),
     [
-        (404, Permanent, "answers 404 Not Found; check the URL"),
-        (403, Permanent, "answers 403 Forbidden; if it wants a token, set the option headers"),
-        (503, Retryable, "answers 503 Service Unavailable"),
+        (404, Permanent, "/items: 404 Not Found; check the URL"),
+        (403, Permanent, "/items: 403 Forbidden; if it wants a token, set the option headers"),
+        (503, Retryable, "/items: 503 Service Unavailable"),
     ],
 )
 async def test_http_errors_of_a_url_are_explained(

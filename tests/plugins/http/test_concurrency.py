@@ -11,7 +11,8 @@ from yarl import URL
 
 from collect_node import AsyncClient
 from collect_node.plugin import Retryable
-from plugins.http.fetch import HttpRequest, fetch_response
+from plugins.http.fetch import fetch_response
+from plugins.http.request import HttpRequest
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.http_server import serve_api
 from tests.support.waiting import NEVER, wait_until

@@ -10,7 +10,8 @@ from yarl import URL
 
 from collect_node.plugin import Permanent
 from plugins.http.body import UnreadableBody, decompress_body, detect_format, parse_body
-from plugins.http.fetch import HttpRequest, HttpResponse
+from plugins.http.fetch import HttpResponse
+from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.template import find_misspelling, render_template, render_url
 
