@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Source, Transform
+from collect_node.plugin import Batch, Columns, Dropped, Permanent, Schema, Source, Transform, types
 from collect_node.plugin.changes import (
     CHANGE,
     CHANGE_FIELDS,
@@ -149,6 +149,7 @@ class TaskNames:
         hides: A transform masks or drops a field.
         needs_sample: A transform does that, or names a field of the source.
         is_needed: The task has a transform, or names a field elsewhere.
+        source_key: The key of the sinks, under the names that it has in the source; empty if they are unknown.
 
     """
 
@@ -156,12 +157,27 @@ class TaskNames:
         self.source = registry.get_source(spec.source["plugin"])
         self.describe_stream = functools.lru_cache(MAX_KEPT_STREAMS)(functools.partial(StreamNames, spec, registry))
 
-        self.transforms = [_describe_step(registry, table).names for table in streams.list_all_transforms(spec)]
+        steps = [_describe_step(registry, table) for table in streams.list_all_transforms(spec)]
+        self.transforms = [step.names for step in steps]
         self.hides = any(names.hides for names in self.transforms)
         self.needs_sample = self.hides or any(names.uses for names in self.transforms)
         has_keys = any(rule.key for rule in spec.streams.values())
         has_sink_names = any(any(list_needed_fields(sink)) for sink in spec.sink)
         self.is_needed = bool(self.transforms or has_keys or has_sink_names)
+
+        key = next((sink["key"] for sink in spec.sink if sink.get("key")), ())
+        self.source_key = _trace_key_to_source(key, steps[: len(spec.transform)])
+
+
+def _trace_key_to_source(key: Sequence[str], steps: Sequence[_Step]) -> Sequence[str]:
+    for step in reversed(steps):
+        if all(step.plugin.trace_key(step.options, "", name, types.INT64) == name for name in key):
+            continue
+        try:
+            key = [step.plugin.source_field(step.options, name) for name in key]
+        except LookupError:
+            return ()
+    return key if all(key) else ()
 
 
 def _describe_step(registry: PluginRegistry, table: PluginTable) -> _Step:

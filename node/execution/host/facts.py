@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform, types
+from collect_node.plugin import Permanent, RunSummary, SinkContext, SinkTraits, Source, Transform
 from collect_node.plugin.context import NO_SCOPE, SITE, TARGET, Scope
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import Bookmark
@@ -149,21 +149,6 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if spec.transform or spec.expect.records or spec.mode != "full" or self.job.key.kind not in ("solo", "shard"):
             return False
         return all(sink["plugin"] == "discard" for sink in spec.sink)
-
-    def trace_sink_key(self) -> Sequence[str]:
-        """Return the key of the sinks under the names that it has in the source; empty if they are unknown."""
-        key: Sequence[str] = next((sink["key"] for sink in self.spec.sink if sink.get("key")), ())
-        if not key:
-            return ()
-
-        for plugin, options in reversed(self.bind_transforms()):
-            if all(plugin.trace_key(options, self.stream, name, types.INT64) == name for name in key):
-                continue
-            try:
-                key = [plugin.source_field(options, name) for name in key]
-            except LookupError:
-                return ()
-        return key if all(key) else ()
 
     @property
     def can_discard_run(self) -> bool:

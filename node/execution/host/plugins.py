@@ -274,7 +274,7 @@ class JobPlugins:
         return msgspec.structs.replace(
             context,
             budget=context.budget if facts.counts_requests else _UNLIMITED,
-            task_key=facts.trace_sink_key(),
+            task_key=self._get_names(facts.spec).source_key,
             expects_one_record=facts.spec.expect.records == 1,
             discards_records=facts.discards_records,
             load_time=datetime.fromtimestamp(load_ms / 1000, UTC) if load_ms else None,
