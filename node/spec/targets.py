@@ -87,11 +87,9 @@ class ListBuilder:
             raise Permanent(f"the list of targets has more than {limit}; split it among tasks", code="targets")
 
     def finish_list(self) -> list[Target]:
-        """Return the targets. Raises Permanent if none of them is valid."""
+        """Return the targets. Raises Permanent if the list has rows, but none of them is valid."""
         targets = [*self._targets.values(), *self._errors]
-        if not targets:
-            raise Permanent("the list of targets is empty; check [targets]", code="targets")
-        if all(target.error for target in targets):
+        if targets and all(target.error for target in targets):
             first = targets[0]
             raise Permanent(f"the list has no valid target; {first.id}: {first.error}", code="targets")
         return targets

@@ -16,7 +16,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.inspection import InspectedStream, describe_sink_content
 from node.spec.streams import merge_stream_rules
 from node.spec.targets import Target
-from node.targets.lists import find_target, read_targets
+from node.targets.lists import can_use_previous_list, find_target, read_run_targets, read_targets
 from node.targets.planning import hash_list
 from node.targets.scope import enter_scope
 from node.targets.states import decode_stored_state
@@ -88,11 +88,11 @@ async def _list_leftovers(plugins: JobPlugins, stored: set[str]) -> list[str]:
 
 
 async def _choose_targets(plugins: JobPlugins, names: Sequence[str], previous: list[Target]) -> set[str]:
-    """Return the ids of the targets that a run would read. Like a run, fall back on the `previous` list."""
+    """Return the ids of the targets that a run would read. They may be those of the `previous` list."""
     try:
-        targets = await read_targets(plugins)
+        targets = await read_run_targets(plugins, previous)
     except CollectError:
-        if not previous:
+        if not can_use_previous_list(plugins, previous):
             raise
         targets = previous
     return {find_target(targets, name).id for name in names} or {target.id for target in targets}

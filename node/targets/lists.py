@@ -43,6 +43,24 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
     return builder.finish_list()
 
 
+async def read_run_targets(plugins: JobPlugins, previous: list[Target]) -> list[Target]:
+    """Read the list for a run. An empty list is an error only if it would stop cursors or change capture."""
+    targets = await read_targets(plugins)
+    if plugins.facts.captures_changes or can_use_previous_list(plugins, previous):
+        require_targets(targets)
+    return targets
+
+
+def can_use_previous_list(plugins: JobPlugins, previous: list[Target]) -> bool:
+    """Check whether a run falls back on the `previous` list. Without a cursor, it would repeat requests and rows."""
+    return bool(previous) and (plugins.facts.task_spec.mode == "incremental" or plugins.facts.captures_changes)
+
+
+def require_targets(targets: list[Target]) -> None:
+    if not targets:
+        raise Permanent("the list of targets is empty; check [targets]", code="targets")
+
+
 def _derive_list_plugins(plugins: JobPlugins) -> JobPlugins:
     """The job has nothing of the task's runs, such as a cursor or a rate. As a trial, it leaves no snapshot open."""
     job = plugins.facts.job
@@ -59,6 +77,7 @@ def _derive_list_plugins(plugins: JobPlugins) -> JobPlugins:
 
 def find_target(targets: list[Target], wanted: str) -> Target:
     """Return the target with this id. Raises Permanent."""
+    require_targets(targets)
     by_id = {target.id: target for target in targets}
     if wanted not in by_id:
         remedy = suggest_closest_word(wanted, list(by_id)[:10_000], f"its first is {targets[0].id!r}")

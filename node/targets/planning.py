@@ -15,7 +15,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import build_failure_report
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.targets import ROW_LABEL, Target, require_few_logs
-from node.targets.lists import find_target, read_targets
+from node.targets.lists import can_use_previous_list, find_target, read_run_targets
 from node.targets.model import ListedTarget
 from node.targets.moves import count_allowed_moves
 from node.targets.replication_slots import require_free_replication_slots
@@ -36,17 +36,18 @@ _SAME_DIGEST = "its id has the same digest as that of another target; give it an
 async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str, Fault | None]:
     """Return the targets, and the error for which they are those of the previous list.
 
-    Raises that error if there is no previous list, or if the plan should be tried on another host.
+    Raises that error if the run cannot use a previous list, or if the plan should be tried on another host.
     """
     store = TargetStore(plugins)
     stored = {listed.target.id: listed for listed, _ in await store.read_targets()}
+    previous = [listed.target for listed in stored.values() if not listed.is_missing]
     try:
         async with asyncio.timeout(LIST_TIMEOUT):
-            targets = await read_targets(plugins)
+            targets = await read_run_targets(plugins, previous)
         if plugins.facts.captures_changes:
             require_few_logs(targets)
     except Exception as error:
-        if not (previous := [listed.target for listed in stored.values() if not listed.is_missing]):
+        if not can_use_previous_list(plugins, previous):
             raise
         failure = build_failure_report(error, "", plugins)
         job = plugins.facts.job
@@ -127,6 +128,9 @@ def _count_shards(facts: JobFacts) -> int:
 
 def cut_shards(digests: Sequence[str], count: int) -> list[ShardPlan]:
     """Cut all possible digests into ranges that have equally many of these sorted ones. A key is "LOW-HIGH"."""
+    if not digests:  # the shard only counts the targets that have left the list
+        return [ShardPlan(key="0-g")]
+
     count = min(count, len(digests))
     offsets = [len(digests) * number // count for number in range(count + 1)]
     bounds = ["0", *digests[1:], "g"]

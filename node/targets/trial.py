@@ -5,7 +5,7 @@ from collect_node.plugin import (
 )
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.trial import MAX_REASONS, Sample
-from node.targets.lists import find_target, read_targets, render_spec
+from node.targets.lists import find_target, read_targets, render_spec, require_targets
 
 MAX_CHECKED_TARGETS = 1000
 
@@ -13,6 +13,7 @@ MAX_CHECKED_TARGETS = 1000
 async def narrow_to_target(result: Sample, plugins: JobPlugins, wanted: str) -> JobPlugins:
     """Read the list, warn of its invalid entries, and return the plugins of one target."""
     targets = await read_targets(plugins)
+    require_targets(targets)
     errors = {}
     for target in targets[:MAX_CHECKED_TARGETS]:
         try:

@@ -299,3 +299,30 @@ def test_targets_that_commit_together_each_replace_their_rows_in_a_prepared_tabl
     for _ in range(2):
         read_result(SHOPS, copy, *LIST, "--set", "limits.shards=1")
         assert run_psql(copy, "SELECT _target FROM t ORDER BY 1") == list(shops)
+
+
+@pytest.mark.core("*append")
+@pytest.mark.parametrize(
+    ("file", "full", "empty", "mode"),
+    [
+        ("list.csv", "id\na\n", "id\n", "append"),
+        ("list.csv", "id\na\n", "", "replace"),
+        ("list.json", '[{"id": "a"}]', "[]", "upsert"),
+        ("list.jsonl", '{"id": "a"}', "", "replace"),
+    ],
+    ids=["header-append", "csv-replace", "json-upsert", "jsonl-replace"],
+)
+def test_an_empty_list_is_nothing_to_do(file: str, full: str, empty: str, mode: str) -> None:
+    arguments = (SHOPS, "all.db", "-t", "t", "--targets", file, "--write-mode", mode)
+    for text in (empty, full):
+        Path(file).write_text(text)
+        read_result(*arguments)
+    add_row("a", 6)
+    Path(file).write_text("broken\n{")
+    read_error(*arguments, code=1)
+
+    Path(file).write_text(empty)
+    result = read_result(*arguments)
+    assert (result.rows, result.targets, result.warnings) == (0, 0, [])
+    assert copy(SHOPS, "all.db", table="t", targets=[], write_mode="replace").rows == 0
+    assert read_rows() == ["a5"]

@@ -87,7 +87,7 @@ def render_hostile_values(source: dict[str, Any], count: int = 1500) -> dict[str
         (API, {"targets": None}, "/source/url: .* no list of targets"),
         (API, {"targets": {}}, "either source or values"),
         (API, {"targets": {"value": []}}, "^/targets/value: unknown key 'value'$"),
-        (API, {"targets": {"values": []}}, "is empty"),
+        (API, {"targets": {"values": [{"name": "a"}]}}, "no valid target"),
         (API, {"targets": {"values": [{"ID": 1}]}}, "no value in the field 'id'"),
         (API, {"targets": {"source": SHOP}}, "several tables"),
         (API, {"targets": {"source": API}}, "/targets/source/url: .* only in"),

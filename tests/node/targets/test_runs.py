@@ -219,6 +219,7 @@ async def test_a_table_fails_alone(shops: Shops) -> None:
 
 @pytest.mark.costly
 async def test_an_unusable_list_gives_way_to_the_previous_one(shops: Shops) -> None:
+    shops.spec |= INCREMENTAL
     await shops.run()
     shops.write_list()
     shops.add_rows("b", 2)

@@ -120,7 +120,7 @@ def test_failed_targets_come_first_and_share_an_alert(chain: Chain, mesh: Runnin
 
 
 def test_an_unusable_list_raises_an_alert(chain: Chain, mesh: RunningNode) -> None:
-    chain.start(TO_TABLES)
+    chain.start(INCREMENTAL + TO_TABLES)
     (chain.folder / "list.csv").unlink()
     assert "list.csv" in chain.collect("run NAME --wait", PARTLY)
     assert "list.csv" in chain.collect("show NAME")
@@ -198,3 +198,30 @@ def test_an_erasure_takes_the_dead_letters_of_its_target(chain: Chain) -> None:
     chain.collect("task erase NAME --target birch --yes")
     assert json.loads(chain.collect("task errors NAME --dead-letters"))["shard"] == "acme"
     assert chain.read_orders() == [("acme", 1)]
+
+
+@pytest.mark.core
+@pytest.mark.parametrize(
+    "task",
+    [
+        TO_FOLDER,
+        "expect.records = 1\n" + TO_TABLES,
+        "expect.records = 0\n" + TO_TABLES.replace('"}\n', '", mode = "append"}\n'),
+        TO_TABLES.replace('"}\n', '", mode = "upsert", key = ["id"], on_delete = "delete"}\n'),
+    ],
+    ids=["folder", "replace", "append", "upsert"],
+)
+def test_without_a_cursor_the_previous_list_is_not_used(chain: Chain, task: str) -> None:
+    chain.start(task)
+    rows = chain.read_orders()
+    chain.execute("UPDATE orders SET id = id + 10", "acme.db")
+    (chain.folder / "list.csv").unlink()
+    assert "list.csv" in chain.collect("run NAME --wait", FAILED)
+
+    chain.list_shops()
+    assert "warning" not in chain.collect("run NAME --wait")
+    chain.collect("run NAME --full-refresh --yes --wait")
+    assert chain.read_orders() == rows
+    assert {target["state"] for target in chain.read_targets().values()} == {"missing"}
+    assert json.loads(chain.collect("show NAME -o json"))["status"] == "healthy"
+    assert "is empty" in chain.collect("run NAME --target acme --wait", FAILED)
