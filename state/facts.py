@@ -472,7 +472,8 @@ class StreamPlan(Fact, frozen=True, array_like=True):
     """How a run collects one stream. name: "" if the task has only one.
 
     label: stands for `{stream}` if the name cannot.
-    status: "" if the run collects the stream; otherwise skipped, missing, or failed with `error`.
+    status: "" if the run collects the stream; otherwise skipped, missing, or failed with `error`. In a retry also
+    succeeded: the retried run has appended it.
     cursor: the cursor before the run. since: where the run starts reading, as (value, inclusive).
     generation: the one that its sinks see. task_generation, rules_hash, reset: the stream starts over if one of them
     changes. They are the task's generation, a hash of its `[streams]` settings, and the revision of its last refresh.

@@ -13,7 +13,7 @@ from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.runs import build_superseded_error
-from node.core.protocol.jobs import ACCEPT_NEW_HINT, FixedPlan, Job
+from node.core.protocol.jobs import ACCEPT_NEW_HINT, RETRIED_RUN_HINT, FixedPlan, Job
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.shared_names import bind_sampled_names
 from node.execution.host.facts import JobFacts
@@ -88,6 +88,7 @@ class TablePlanner(planning.RunPlanner):
         assert task.job.past is not None
         self._past = task.job.past
         self._run = f"{task.job.sink_run} {self._past.created_ms[0]}"
+        self._retried_run: str = task.job.hints.get(RETRIED_RUN_HINT, "")
         self._template = hash_source(task)
         self._address = hash_source(plugins.facts, template=task)
         self._spec = task.task_spec
@@ -210,6 +211,10 @@ class TablePlanner(planning.RunPlanner):
             is_listed = stream.name in self._known
             known = KnownTable(plugins=self._plugins, before=state, now=now, identity=identity, is_listed=is_listed)
             stream = known.plan_start()
+            if self._is_appended_already(stream, state.stream):
+                await self._repeat_publication(state.stream)
+                self.finished.append(state)
+                return
 
         job = self._narrow_job(stream, has_positions=not (source.sharded or stream.cursor_field))
         plugins = self._plugins.derive_plugins(job)
@@ -239,6 +244,14 @@ class TablePlanner(planning.RunPlanner):
         self.tables.append(
             PlannedTable(plugins=plugins, plan=plan, state=state, is_hidden=is_hidden, rejected=rejected)
         )
+
+    def _is_appended_already(self, stream: StreamPlan, before: StreamState) -> bool:
+        """Check whether this is a retry, and the retried run or a later one has appended the table."""
+        if not self._retried_run or stream.generation != before.plan.generation:
+            return False
+        run, _, created_ms = before.run.partition(" ")
+        is_own_task = created_ms == str(self._past.created_ms[0])
+        return is_own_task and run >= self._retried_run and planning.appends_all_rows(self._facts, stream)
 
     def _hash_rules(self, name: str) -> str:
         """Leave out the values of the target. A change of the list is no edit of the task, and must drop no rows."""

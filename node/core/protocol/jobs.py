@@ -45,6 +45,10 @@ CONCURRENCY_HINT = "concurrency"
 """In `Job.hints` of a task with `limits.concurrency`: the shard's share of that limit."""
 ACCEPT_NEW_HINT = "accept_new"
 """In `Job.hints` of a command with targets: ignore the columns that the sink knows as accepted."""
+PUBLISHED_STREAMS_HINT = "published_streams"
+"""In `Job.hints` of a retry that plans again: each stream that the retried runs have published -> its generation."""
+RETRIED_RUN_HINT = "retried_run"
+"""In `Job.hints` of a retry with targets: the first of the retried runs."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
     "backlog", "list-targets", "erase-target", "target-slots", "inspect-targets", "take-over", "roll-back", "discard",

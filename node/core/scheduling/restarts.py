@@ -29,6 +29,11 @@ def _split_run_id(run: str) -> tuple[str, int]:
     return first, int(number[0]) if number else 0
 
 
+def get_requested_run(run: str) -> str:
+    """Return the id under which a run was requested, before any restart."""
+    return _split_run_id(run)[0]
+
+
 def count_restarts(run: str) -> int:
     """Count the runs whose place the run with this id has taken."""
     return _split_run_id(run)[1]

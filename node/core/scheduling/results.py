@@ -555,7 +555,7 @@ class ResultRecorder:
         error = stream_runs.describe_failures()
         run.published = bool(stream_runs.list_published_streams())
         run.sink_generation = None  # each stream has its own generations
-        failure_state = "partial" if run.published else "failed"
+        failure_state = "partial" if run.published or stream_runs.has_earlier_streams else "failed"
         self.finish_run(task, run, failure_state if error else _pick_success_state(task, run), error=error)
 
     def _finish_targets(self, task: LiveTask, run: LiveRun, targets: model.TargetTotals) -> None:

@@ -9,7 +9,16 @@ from msgspec import json, structs
 from collect_node.plugin import Range, ShardPlan, ordering
 from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
-from node.core.protocol.jobs import CONCURRENCY_HINT, Job, Replay, ShardResults, StepsInput, hash_position
+from node.core.protocol.jobs import (
+    CONCURRENCY_HINT,
+    PUBLISHED_STREAMS_HINT,
+    RETRIED_RUN_HINT,
+    Job,
+    Replay,
+    ShardResults,
+    StepsInput,
+    hash_position,
+)
 from node.core.protocol.run_notes import EMPTY, FILLED
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
@@ -29,6 +38,7 @@ from node.core.scheduling.past import (
     summarize_earlier_runs,
 )
 from node.core.scheduling.quarantine import get_inherited_crashes
+from node.core.scheduling.restarts import get_requested_run
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard, ShardSet
 from node.core.scheduling.state import SchedulerState
@@ -422,6 +432,9 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         jobs = (structs.replace(job, key=run.make_job_key(str(task.id), other)) for other in related)
         return narrow(job).with_related(map(narrow, jobs))
 
+    # Each call of `collect copy` is meant to append its rows, even if it takes the place of a failed one.
+    if run.request.kind == "retry" and not is_command:
+        job = structs.replace(job, hints={**job.hints, **_build_retry_hints(task, run)})
     if run.effective.spec.targets:
         return _build_targets_job(task, run, job, nodes=nodes, mesh_id=mesh_id)
     if job.key.kind == "plan":
@@ -432,6 +445,35 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
     if run.resumes_by_position and (resets := collect_stream_resets(task)):
         job = structs.replace(job, stream_resets=resets)
     return job if run.only_stream is None else structs.replace(job, stream=run.only_stream)
+
+
+def _build_retry_hints(task: LiveTask, run: LiveRun) -> dict[str, Any]:
+    """Tell a retry what is published already. It may not be able to continue the failed run, as after an edit."""
+    retried = _list_retried_runs(task, run.name)
+    if retried and run.effective.spec.targets:
+        return {RETRIED_RUN_HINT: retried[0]}
+
+    published = {}
+    for name in retried:
+        facts = task.facts.runs.get(name)
+        plan = merge.pick_plan(facts) if facts else None
+        if facts is None or plan is None:
+            continue
+        for stream in plan.streams:
+            ended = facts.ended.get(make_publish_key(stream.name))
+            # The job that plans also publishes small streams.
+            if stream.status == "succeeded" or stream.copied is not None or (ended and ended.state == "succeeded"):
+                published[stream.name] = stream.generation
+    return {PUBLISHED_STREAMS_HINT: published} if published else {}
+
+
+def _list_retried_runs(task: LiveTask, name: str) -> list[str]:
+    """List the failed run and its earlier retries that have led to the retry `name`, oldest first."""
+    origins = {request.run: request.origin for request in task.desired.requests}
+    retried = []
+    while name := origins.pop(get_requested_run(name), ""):
+        retried.append(name)
+    return retried[::-1]
 
 
 def _find_last_reload(task: LiveTask, run: LiveRun) -> int:

@@ -45,7 +45,9 @@ class RunStreams:
         self.plans = {plan.name: plan for plan in plans}
         self.states: dict[str, StreamState] | None = None
         self._shards = shards
-        self._min_records = min_records
+        self.has_earlier_streams = any(plan.status == "succeeded" for plan in plans)
+        """The run is a retry, and leaves out streams that are published already. So `min_records` was reached."""
+        self._min_records = 0 if self.has_earlier_streams else min_records
 
         self._readers: dict[str, list[LiveShard]] = {plan.name: [] for plan in plans if not plan.status}
         for key, shard in shards.items():

@@ -26,7 +26,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import Phrase
-from node.core.protocol.jobs import FixedPlan
+from node.core.protocol.jobs import PUBLISHED_STREAMS_HINT, FixedPlan
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.checklist import BEFORE_RUN
 from node.execution.checks.cursor_gaps import mark_new_columns
@@ -152,6 +152,7 @@ class RunPlanner:
         if chosen is None:
             raise PlanInterrupted
 
+        chosen = [self._skip_appended_stream(stream) for stream in chosen]
         await self._report_mixed_folders()
         self._hints = {
             **self._hints,
@@ -181,6 +182,14 @@ class RunPlanner:
         if self._temporary and not shards:
             raise self._temporary[0]
         return FixedPlan(tuple(shards), streams=tuple(order_by_references(planned, self._references)))
+
+    def _skip_appended_stream(self, stream: StreamPlan) -> StreamPlan:
+        """In a retry, leave out a stream that the retried run has appended, unless it has started over since."""
+        job = self._facts.job
+        is_published = job.hints.get(PUBLISHED_STREAMS_HINT, {}).get(stream.name) == stream.generation
+        if is_published and not stream.status and appends_all_rows(self._facts, stream):
+            return replace(_recall_stream(stream.name, job.stream_states.get(stream.name)), status="succeeded")
+        return stream
 
     async def _copy_small_streams(self, source: Source, chosen: Sequence[StreamPlan]) -> Mapping[str, FixedPlan]:
         """Copy the streams that need no shards, and return their plans. Raises PlanInterrupted."""
@@ -459,6 +468,18 @@ def narrow_to_stream(plugins: JobPlugins, stream: StreamPlan) -> JobPlugins:
     state = plugins.facts.job.stream_states.get(stream.name)
     notes = state.source_state if state and continues_stream(stream, state) else {}
     return plugins.derive_plugins(replace(narrow_job(plugins.facts.job, stream, state), notes=notes))
+
+
+def appends_all_rows(facts: JobFacts, stream: StreamPlan) -> bool:
+    """Check whether each run adds all rows of the stream to a sink again."""
+    if stream.mode != "full":
+        return False
+    for table in streams.narrow_spec(facts.spec, stream, facts.registry).sink:
+        traits = facts.registry.get_sink_traits(table)
+        default_mode = "replace" if "replace" in traits.modes else "append"
+        if traits.is_log or (table.get("mode") or default_mode) == "append":
+            return True
+    return False
 
 
 def continues_stream(stream: StreamPlan, state: StreamState) -> bool:
