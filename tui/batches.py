@@ -54,8 +54,10 @@ def build_batch_row(batch: BatchStatus, snapshot: Snapshot) -> BatchRow:
 
 
 def count_failed_tasks(batch: BatchStatus) -> int:
-    """Count the tasks that a retry of the batch takes."""
-    return batch.tasks.get("failed", 0) + batch.tasks.get("partial", 0)
+    """Count the tasks that a retry of the batch takes. A partial task counts only if it has an error."""
+    failed = batch.tasks.get("failed", 0)
+    with_error = sum(failure.tasks for failure in batch.failures)  # rare causes are not listed
+    return max(failed, min(with_error, failed + batch.tasks.get("partial", 0)))
 
 
 def format_batch_states(batch: BatchStatus) -> str:

@@ -159,6 +159,8 @@ def _request_batch_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         "delete": batch.total,
     }
     if batch.complete and not counts[action]:
+        if action == "retry" and batch.tasks.get("partial"):
+            return replace(ui, message=f"only rejected rows: collect task retry --dead-letters --batch {batch.name}")
         return replace(ui, message=f"{batch.name} has no task to {action}")
     return replace(ui, unconfirmed=BatchCommand(action, ref, counts[action]))
 

@@ -8,11 +8,14 @@ from msgspec import Meta
 
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.notices import Notice
+from collect_node.plurals import format_count
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import is_instant
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
 TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
+ONLY_REJECTED_ROWS = "only-rejected-rows"
+"""The code with which a retry is refused if the task has dead letters, but no failed run."""
 NO_NODE = "no node can run it"
 """How the `reason` of a task begins while every node lacks something that the task needs."""
 QUARANTINED = "quarantined"
@@ -398,6 +401,14 @@ def is_selected(task: Task, action: str, states: Collection[str]) -> bool:
     if action == "prioritize":
         return is_priority_settable(task.state)
     return action not in ("cancel", "delete") or not states or task.state in states
+
+
+def explain_skipped_retries(tasks: int) -> str:
+    """Say why a retry of many tasks has left some of them alone."""
+    return (
+        f"skipped {format_count(tasks, 'task')} with rejected rows but no failed run; "
+        "`collect task retry --dead-letters` with the same filter replays these rows"
+    )
 
 
 def is_priority_settable(state: str) -> bool:

@@ -148,6 +148,11 @@ class TaskDriver:
     def discard_dead_letters(self) -> None:
         self._collector.discard_dead_letters(self._id, yes=True)
 
+    def retry(self) -> None:
+        """Retry the last run. Raises ProblemError if there is nothing to retry."""
+        self._collector.control_task(self._id, "retry")
+        self.wait_for_run()
+
     def replay(self, price: int, *, yes: bool) -> None:
         """Correct all dead letters as they are shown, and replay them. Raises Unconfirmed if the node asks."""
         shown = self.list_dead_letters()

@@ -414,7 +414,11 @@ class History:
         assert self._run(), "the table stays stopped"
 
     def add_bad_input(self) -> None:
+        """The user first retries the partial run, which must not change the sink, and then corrects the source."""
         self._add_bad_rows()
+        with contextlib.suppress(ProblemError):
+            self._task.retry()
+        self._wait_for_outcome(self._model.read_copy())
         self._correct_bad_rows(7)
         self._run()
         self._task.discard_dead_letters()

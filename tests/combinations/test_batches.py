@@ -97,6 +97,10 @@ class Backlog:
         assert letter.record["price"] == BAD_PRICE
         assert self._case.transform != "mask" or SECRET not in str(letter)
 
+        retried = self._client.control_tasks("retry", batch=batch)
+        self._check_batch(batch, succeeded=PAGES - 1, partial=1, failed=1)
+        assert retried == 1, "only the failed task runs again"
+
     def _follow_batch(self) -> None:
         """One task of a batch starts at a stated time. A task with `after_batch` updates its row, and must win."""
         self._model.change_source(f"DELETE FROM {TABLE} WHERE price = '{BAD_PRICE}'")

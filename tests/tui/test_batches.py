@@ -220,3 +220,13 @@ async def test_a_node_without_batches_is_no_trouble() -> None:
         watcher = MeshWatcher(client, lambda: 100.0)
         await watcher.refresh_snapshot(UiState(), rows=24)
     assert (watcher.snapshot.trouble, len(watcher.snapshot.tasks)) == (None, 1)
+
+
+def test_a_retry_does_not_count_tasks_with_only_rejected_rows() -> None:
+    mixed = make_batch(tasks={"failed": 38, "partial": 9})
+    ui, _ = handle_key(ON_BATCHES, "r", make_snapshot(batches=[mixed]))
+    assert ui.unconfirmed == BatchCommand("retry", IMPORT, 40)
+
+    ui, _ = handle_key(ON_BATCHES, "r", make_snapshot(batches=[make_batch(tasks={"partial": 9}, failures=[])]))
+    assert ui.unconfirmed is None
+    assert "--dead-letters" in ui.message

@@ -239,7 +239,7 @@ def retry_tasks(
 ) -> int:
     """Run failed tasks again from where they stopped, or replay dead letters.
 
-    A task with dead letters stays `partial` until all of them are delivered. For example:
+    A task that is `partial` only because of rejected rows needs --dead-letters. For example:
 
         collect task retry weather --wait
         collect task retry weather --dead-letters --file edited.jsonl
@@ -491,6 +491,8 @@ def _control_by_filter(request: ControlRequest) -> int:
         more = "more than " if page.next else ""
         ends_schedules = action == "cancel" and any(map(explain_ended_schedule, page.items))
         effect = " and end their schedules" if ends_schedules else ""
+        if action == "retry" and not request.arguments and any(task.dead_letters for task in page.items):
+            effect = ", except any with only rejected rows"
         ask_confirmation(f"{action} {more}{format_count(len(page.items), 'task')}{effect}?")
 
     async def apply_to_matches(client: AsyncClient) -> int:

@@ -9,7 +9,15 @@ from aiohttp import web
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import MatchCount
 from collect_node.schema.losses import Loss
-from collect_node.schema.tasks import Task, TaskPage, choose_states, explain_ended_schedule, is_selected
+from collect_node.schema.tasks import (
+    ONLY_REJECTED_ROWS,
+    Task,
+    TaskPage,
+    choose_states,
+    explain_ended_schedule,
+    explain_skipped_retries,
+    is_selected,
+)
 from node.api.context import Caller, record_change
 from node.api.request import Confirmed, IdempotencyKey, NameParam, Nothing, PriorityBody, RetryBody, RunBody
 from node.api.response import Reply
@@ -161,15 +169,19 @@ class BulkControls:
             pages = self._list_tasks(selection)
 
         ended_schedules = 0
+        skipped_retries = 0
         async for page in pages:
             if page.partial and page.explain_missing() not in result.warnings:
                 result.warnings.append(page.explain_missing())
             tasks = [task for task in page.items if is_selected(task, action, selection.state)]
-            changed = await self._change_each_task(tasks, action, options, key, result.warnings)
+            changed, refusals = await self._change_each_task(tasks, action, options, key, result.warnings)
             result.told += len(changed)
+            skipped_retries += refusals.count(ONLY_REJECTED_ROWS)
             if action == "cancel":
                 ended_schedules += sum(bool(explain_ended_schedule(task)) for task in changed)
 
+        if skipped_retries:
+            result.warnings.append(explain_skipped_retries(skipped_retries))
         if ended_schedules:
             count = format_count(ended_schedules, "task")
             result.warnings.append(f"the cancel has ended the schedule of {count}; `collect run` starts it again")
@@ -179,8 +191,11 @@ class BulkControls:
 
     async def _change_each_task(
         self, tasks: list[Task], action: str, options: ControlOptions, key: str, warnings: list[str]
-    ) -> list[Task]:
-        """Change the tasks with one call each, and return those that have changed. Adds to `warnings`."""
+    ) -> tuple[list[Task], list[str]]:
+        """Change the tasks with one call each. Adds to `warnings`.
+
+        Returns the tasks that have changed, and the codes with which the others have refused because of their state.
+        """
         single_action = "patch" if action == "prioritize" else action
 
         async def change_task(task: Task) -> Task:
@@ -191,14 +206,15 @@ class BulkControls:
             return after
 
         changed = []
+        refusals = []
         for outcome in await asyncio.gather(*map(change_task, tasks), return_exceptions=True):
             if isinstance(outcome, Task):
                 changed.append(outcome)
-                continue
-            is_forbidden_by_state = isinstance(outcome, Refused) and outcome.problem.status == 409
-            if not is_forbidden_by_state:
+            elif isinstance(outcome, Refused) and outcome.problem.status == 409:
+                refusals.append(outcome.problem.type.rpartition(":")[2])
+            else:
                 raise outcome
-        return changed
+        return changed, refusals
 
     async def _list_tasks(self, selection: TaskSelector) -> AsyncIterator[TaskPage]:
         page = await self._lists.fetch_page(selection, limit=PAGE_SIZE)

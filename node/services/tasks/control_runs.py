@@ -8,15 +8,17 @@ import msgspec
 from collect_node.plugin import Source
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
-from collect_node.schema.tasks import TERMINAL
+from collect_node.schema.tasks import ONLY_REJECTED_ROWS, TERMINAL
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
 from node.core.task_view import TaskReader
-from node.problems import build_refusal, require_confirmation
+from node.error_summary import describe_dead_letters
+from node.problems import Refused, build_refusal, require_confirmation
 from node.services.tasks.backfill import choose_backfill_range
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.losses import TaskLosses
+from node.services.tasks.read import format_task_ref
 from node.services.tasks.store import name_run
 from node.spec.connections import rebind_spec
 from node.spec.effective import decode_spec
@@ -24,6 +26,7 @@ from node.spec.kept_history import dismiss_history
 from node.spec.stream_sources import has_endpoints
 from plugins.registry import Registry
 from plugins.shared.tables.names import list_matching_patterns, matches_name
+from state import merge
 from state.commands import (
     AbandonRun,
     ChangeRetryPolicy,
@@ -35,6 +38,7 @@ from state.commands import (
     RetryRun,
     StartRun,
 )
+from state.facts import Totals
 
 
 def start_run(
@@ -144,23 +148,18 @@ def start_backfill(reader: TaskReader, options: ControlOptions, run_key: str) ->
 
 
 def retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list[Command]:
-    """Change the retry policy if one is given, and retry the last run that did not succeed."""
+    """Change the retry policy if one is given, and continue the run that has left work undone."""
     policy = extract_retry_policy(options)
     commands: list[Command] = [ChangeRetryPolicy(policy)] if policy else []
 
     state = reader.get_state()[0]
-    runs = [run for run in reader.list_runs() if run.state in ("failed", "cancelled", "partial")]
-    can_retry = state == "cancelled" or (state in ("failed", "scheduled", "partial") and bool(runs))
-    if not can_retry:
+    is_idle = state in TERMINAL or state == "scheduled"
+    origin = _find_run_to_retry(reader) if is_idle else ""
+    has_never_run = state == "cancelled" and reader.get_last_run_state() is None
+    if not (origin or has_never_run):
         if not policy:
-            raise build_refusal(409, "not-failed", f"the task is {state}; only failed or cancelled runs are retried")
+            raise _build_retry_refusal(reader, is_idle=is_idle)
         return commands
-
-    # `origin` is the run whose positions the retry continues from.
-    # A partial run is continued only if it has an error, which means that one of its streams has failed.
-    origin = ""
-    if runs and (runs[-1].state != "partial" or runs[-1].error):
-        origin = runs[-1].id
 
     for request in reader.desired.requests:
         is_replay = request.kind == "letters" and request.run == origin
@@ -169,6 +168,42 @@ def retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list
             return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
     targets = next((request.targets for request in reader.desired.requests if request.run == origin), ())
     return [*commands, RetryRun(name_run("retry", reader, run_key), origin, targets)]
+
+
+def _find_run_to_retry(reader: TaskReader) -> str:
+    """Return the last run, or else the last run over the whole source, if it has left work undone. "": neither has.
+
+    Rejected rows are no reason for a retry, and nor is a failure that a later run has made up for. The other rows are
+    stored, so a sink that appends would get them twice.
+    """
+    target_runs = {request.run for request in reader.desired.requests if request.targets}
+    runs = [run for run in reader.list_runs() if run.state in TERMINAL]
+    for run in reversed(runs):
+        fact = merge.find_run_fact(reader.facts, run.id)
+        totals = fact.totals if fact else Totals()
+        has_used_old_list = bool(totals.targets and totals.targets.list_error)
+        is_unfinished = run.state in ("failed", "cancelled") or bool(run.error) or has_used_old_list
+        # A replay, or a run of some targets, does not make up for the failures of the run before it.
+        is_limited = run.id in reader.live_task.replay_runs or (run.id in target_runs and totals.lacks_targets)
+        if not is_limited:
+            return run.id if is_unfinished else ""
+        if is_unfinished and run is runs[-1]:
+            return run.id
+    return ""
+
+
+def _build_retry_refusal(reader: TaskReader, *, is_idle: bool) -> Refused:
+    task = reader.describe_task()
+    ref = format_task_ref(task)
+    if is_idle and task.dead_letters:
+        letters = describe_dead_letters(
+            task.dead_letters, ref, captures_changes=bool(task.changes), has_targets=bool(task.targets)
+        )
+        return build_refusal(409, ONLY_REJECTED_ROWS, f"there is no failed run to retry, only {letters}")
+
+    remedy = f"; `collect run {ref}` starts a new run" if is_idle else ""
+    detail = f"the task is {task.state}; only failed or cancelled runs are retried{remedy}"
+    return build_refusal(409, "not-failed", detail)
 
 
 def _has_loaded(reader: TaskReader, run: str) -> bool:

@@ -17,7 +17,7 @@ def list_state_commands(
         case "pause" | "cancel" if state in TERMINAL:
             raise build_refusal(409, "over", f"the task is {state}; there is nothing to {action}")
         case "resume" if state in TERMINAL and not reader.desired.has_own_pause:
-            remedy = "`collect task retry` runs it again"
+            remedy = "`collect task retry` continues a failed or cancelled run, and `collect run` starts a new one"
             raise build_refusal(409, "over", f"the task is {state}; there is nothing to resume; {remedy}")
         case "resume":  # in any other state too: the pause may not have arrived here yet
             return [Resume(), *_restart_corrected_run(reader, run_key)]

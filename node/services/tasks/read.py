@@ -398,7 +398,7 @@ def explain_task(placement: TaskPlacement) -> TaskExplanation:
     if task.dead_letters:
         text = describe_dead_letters(
             task.dead_letters,
-            _format_task_ref(task),
+            format_task_ref(task),
             captures_changes=bool(task.changes),
             has_targets=bool(task.targets),
         )
@@ -422,7 +422,7 @@ def _explain_state(task: Task) -> list[str]:
         reasons = (NO_STEWARD if task.steward is None else None, reason, next_run)
         return [*filter(None, reasons), *_suggest_retry(task)]
     if state == "paused":
-        return [f"it is {reason or 'paused'}; `collect task resume {_format_task_ref(task)}` continues it"]
+        return [f"it is {reason or 'paused'}; `collect task resume {format_task_ref(task)}` continues it"]
     if state in TERMINAL:
         return [f"it has ended: {state}" + (f" ({reason})" if reason else ""), *_suggest_retry(task)]
     if task.steward is None:
@@ -452,16 +452,16 @@ def _name_connections(task: Task, errors: list[ErrorEntry]) -> list[str]:
 def _suggest_retry(task: Task) -> list[str]:
     """Say how to get the task going again after its last run did not succeed."""
     if task.state == "cancelled" and (ended := explain_ended_schedule(task)):
-        return [ended]  # a retry would run it only once
+        return [ended]  # a retry would not resume the schedule
 
-    ref = _format_task_ref(task)
+    ref = format_task_ref(task)
     state = task.run.state if task.run else task.state
     if state == "failed":
         return [f"`collect task retry {ref}` continues where it stopped, when you have removed the cause"]
     return [f"`collect task retry {ref}` runs it again"] if task.state == "cancelled" else []
 
 
-def _format_task_ref(task: Task) -> str:
+def format_task_ref(task: Task) -> str:
     """Return what to call the task in a command."""
     return (task.tenant == "default" and task.name) or task.id
 

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Source
 from collect_node.schema.sites import Assignment, TaskReport
 from collect_node.schema.spec import PlacementSpec
-from collect_node.schema.tasks import ErrorEntry, Task
+from collect_node.schema.tasks import ONLY_REJECTED_ROWS, ErrorEntry, Task
 from node.calls import ChangeAssignedTask, CreateAssignedTask, ListAssignedTasks
 from node.clock import read_boottime
 from node.core.user_facts import split_submit
@@ -41,7 +41,7 @@ log = get_logger(__name__)
 RELEASE_INTERVAL = 30.0
 RELEASE_PATIENCE = 30 * 86_400.0
 """Seconds between two attempts to drop a replication slot, and until the last one."""
-_NOTHING_TO_DO = ("over", "not-failed", "no-letters", "no-stream")
+_NOTHING_TO_DO = ("over", "not-failed", ONLY_REJECTED_ROWS, "no-letters", "no-stream")
 """The refusals of a command that does not apply to this site."""
 _ALERTED = (
     "the task has raised an alert, for example about rows or tables that its source no longer has; the message may "

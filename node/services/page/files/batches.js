@@ -17,7 +17,13 @@ const PAGE_SIZE = 50;
 const countInStates = (batch, states) => states.reduce((sum, word) => sum + (batch.tasks[word] ?? 0), 0);
 const countEnded = (batch) => countInStates(batch, ENDED_STATES);
 const isActive = (batch) => ['pending', 'running'].includes(batch.state);
-const countFailed = (batch) => countInStates(batch, ['failed', 'partial']);
+const countIncomplete = (batch) => countInStates(batch, ['failed', 'partial']);
+
+/** Count the tasks that a retry takes. A partial task counts only if it has an error. */
+const countFailed = (batch) => {
+  const withError = batch.failures.reduce((sum, { tasks }) => sum + tasks, 0); // rare causes are not listed
+  return Math.max(countInStates(batch, ['failed']), Math.min(withError, countIncomplete(batch)));
+};
 
 const formatEnded = (batch) =>
   `${number(countEnded(batch))} of ${batch.complete ? '' : 'at least '}${number(batch.total)}`;
@@ -30,7 +36,7 @@ const renderEnd = ({ finished_at: finishedAt, eta_s: eta }) => {
 
 const renderState = (batch) => {
   if (batch.state !== 'finished') return state(batch.state);
-  return state(countFailed(batch) ? 'warning' : 'good', 'finished');
+  return state(countIncomplete(batch) ? 'warning' : 'good', 'finished');
 };
 
 /** The bar is full only if the batch is finished: incomplete counts may lack its open tasks. */
