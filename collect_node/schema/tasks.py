@@ -8,7 +8,6 @@ from msgspec import Meta
 
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.notices import Notice
-from collect_node.plurals import format_count
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import is_instant
 
@@ -401,14 +400,6 @@ def is_selected(task: Task, action: str, states: Collection[str]) -> bool:
     if action == "prioritize":
         return is_priority_settable(task.state)
     return action not in ("cancel", "delete") or not states or task.state in states
-
-
-def explain_skipped_retries(tasks: int) -> str:
-    """Say why a retry of many tasks has left some of them alone."""
-    return (
-        f"skipped {format_count(tasks, 'task')} with rejected rows but no failed run; "
-        "`collect task retry --dead-letters` with the same filter replays these rows"
-    )
 
 
 def is_priority_settable(state: str) -> bool:

@@ -433,7 +433,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         return narrow(job).with_related(map(narrow, jobs))
 
     # Each call of `collect copy` is meant to append its rows, even if it takes the place of a failed one.
-    if run.request.kind == "retry" and not is_command:
+    if run.request.kind == "retry" and not job.run_policy.keeps_state_in_sink:
         job = structs.replace(job, hints={**job.hints, **_build_retry_hints(task, run)})
     if run.effective.spec.targets:
         return _build_targets_job(task, run, job, nodes=nodes, mesh_id=mesh_id)

@@ -15,7 +15,6 @@ from collect_node.schema.tasks import (
     TaskPage,
     choose_states,
     explain_ended_schedule,
-    explain_skipped_retries,
     is_selected,
 )
 from node.api.context import Caller, record_change
@@ -181,7 +180,10 @@ class BulkControls:
                 ended_schedules += sum(bool(explain_ended_schedule(task)) for task in changed)
 
         if skipped_retries:
-            result.warnings.append(explain_skipped_retries(skipped_retries))
+            result.warnings.append(
+                f"skipped {format_count(skipped_retries, 'task')} with rejected rows but no failed run; "
+                "`collect task retry --dead-letters` with the same filter replays these rows"
+            )
         if ended_schedules:
             count = format_count(ended_schedules, "task")
             result.warnings.append(f"the cancel has ended the schedule of {count}; `collect run` starts it again")

@@ -282,9 +282,10 @@ def test_the_folders_of_targets_are_read_back_as_one_table(tables: list[str]) ->
 def test_a_problem_is_printed_once() -> None:
     query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD email TEXT")
     Path("list.csv").write_text("id\na\n")
-    arguments = (SHOPS, "all.db", *LIST, "--set", 'transform=[{"plugin": "fields", "drop": ["email"]}]')
+    drop = 'transform=[{"plugin": "fields", "drop": ["email"]}]'
+    arguments = (SHOPS, "all.db", *LIST, "--incremental", "id", "--set", drop)
     read_result(*arguments)
-    query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD note TEXT")
+    query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD note TEXT; UPDATE t SET id = 6")
     Path("list.csv").write_text("id\n")
     output = run_copy(*arguments).stderr
     assert (output.count("held back"), output.count("previous list")) == (1, 1), output
