@@ -282,9 +282,10 @@ def test_the_folders_of_targets_are_read_back_as_one_table(tables: list[str]) ->
 def test_a_problem_is_printed_once() -> None:
     query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD email TEXT")
     Path("list.csv").write_text("id\na\n")
-    arguments = (SHOPS, "all.db", *LIST, "--set", 'transform=[{"plugin": "fields", "drop": ["email"]}]')
+    drop = 'transform=[{"plugin": "fields", "drop": ["email"]}]'
+    arguments = (SHOPS, "all.db", *LIST, "--incremental", "id", "--set", drop)
     read_result(*arguments)
-    query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD note TEXT")
+    query_sqlite(Path("shops/a.db"), "ALTER TABLE t ADD note TEXT; UPDATE t SET id = 6")
     Path("list.csv").write_text("id\n")
     output = run_copy(*arguments).stderr
     assert (output.count("held back"), output.count("previous list")) == (1, 1), output
@@ -299,3 +300,30 @@ def test_targets_that_commit_together_each_replace_their_rows_in_a_prepared_tabl
     for _ in range(2):
         read_result(SHOPS, copy, *LIST, "--set", "limits.shards=1")
         assert run_psql(copy, "SELECT _target FROM t ORDER BY 1") == list(shops)
+
+
+@pytest.mark.core("*append")
+@pytest.mark.parametrize(
+    ("file", "full", "empty", "mode"),
+    [
+        ("list.csv", "id\na\n", "id\n", "append"),
+        ("list.csv", "id\na\n", "", "replace"),
+        ("list.json", '[{"id": "a"}]', "[]", "upsert"),
+        ("list.jsonl", '{"id": "a"}', "", "replace"),
+    ],
+    ids=["header-append", "csv-replace", "json-upsert", "jsonl-replace"],
+)
+def test_an_empty_list_is_nothing_to_do(file: str, full: str, empty: str, mode: str) -> None:
+    arguments = (SHOPS, "all.db", "-t", "t", "--targets", file, "--write-mode", mode)
+    for text in (empty, full):
+        Path(file).write_text(text)
+        read_result(*arguments)
+    add_row("a", 6)
+    Path(file).write_text("broken\n{")
+    read_error(*arguments, code=1)
+
+    Path(file).write_text(empty)
+    result = read_result(*arguments)
+    assert (result.rows, result.targets, result.warnings) == (0, 0, [])
+    assert copy(SHOPS, "all.db", table="t", targets=[], write_mode="replace").rows == 0
+    assert read_rows() == ["a5"]
