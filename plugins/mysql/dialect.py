@@ -246,6 +246,10 @@ _SPECIAL_TIME = re.compile(r"\d{4}-\d\d-\d\d.*|-?\d+:.*")
 """A zero date, or a time that is negative or longer than a day."""
 _COLLATION_EXISTS = f"SELECT 1 FROM information_schema.collations WHERE collation_name = {PLACEHOLDER}"
 _GENERATED = re.compile(r"(VIRTUAL|STORED) GENERATED")
+_LOCAL_CLOCK = re.compile(
+    r"(datetime|date|time)\b(?!.*convert_tz).*\b(current_timestamp|now|sysdate|curdate|curtime)\b", re.IGNORECASE
+)
+"""The type, the default and the ON UPDATE of a column that gets the time in the zone of the session."""
 _ALL_TRIGGERS = f"""
 SELECT {{}} FROM information_schema.triggers
 WHERE event_object_schema = coalesce({PLACEHOLDER}, DATABASE()) AND event_object_table = {PLACEHOLDER}"""
@@ -858,8 +862,15 @@ class MysqlCatalog(DatabaseCatalog[Mysql]):
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         source = self._db.quote_table(schema, name)
         columns = [
-            (column, null == "NO", default is not None or "auto_increment" in extra, _GENERATED.search(extra), False)
-            for column, _, null, _, default, extra in await self._db.fetch_rows(f"SHOW COLUMNS FROM {source}")
+            (
+                column,
+                null == "NO",
+                default is not None or "auto_increment" in extra,
+                _GENERATED.search(extra),
+                False,
+                _LOCAL_CLOCK.match(f"{kind} {default} {extra}"),
+            )
+            for column, kind, null, _, default, extra in await self._db.fetch_rows(f"SHOW COLUMNS FROM {source}")
         ]
         unique = {row[2] for row in await self._db.fetch_rows(f"SHOW INDEX FROM {source}") if not row[1]}
         return WriteRules.from_rows(columns, len(unique), await self._db.fetch_rows(_TRIGGERS, schema, name))

@@ -1269,7 +1269,11 @@ after the server has parsed it keeps its lock too, which blocks each later ALTER
 """
 _WRITE_RULES = StableStatement(f"""
 SELECT to_json(ARRAY(
-    SELECT json_build_array(attname, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a')
+    SELECT json_build_array(attname, attnotnull, atthasdef OR attidentity <> '', attgenerated <> '', attidentity = 'a',
+      atttypid IN ('timestamp'::regtype, 'date'::regtype, 'time'::regtype) AND EXISTS (
+        SELECT FROM pg_attrdef, pg_get_expr(adbin, adrelid) AS code
+        WHERE adrelid = own AND adnum = attnum AND code !~* 'at time zone|timezone[(]'
+          AND code ~* '(now|_timestamp)[(][)]|current_(time|date)|localtime'))
     FROM pg_attribute WHERE attrelid = own AND attnum > 0 AND NOT attisdropped))::text,
   (SELECT count(*) FROM pg_index WHERE indrelid = own AND (indisunique OR indisexclusion)),
   ARRAY(SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = own AND tgtype & 7 = 7)

@@ -249,12 +249,14 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     database computes the value, and refuses any other. `frozen`: an UPDATE cannot set it. `unique_indexes`: how many
     unique and exclusion constraints the table has, including those on expressions. `has_triggers`: a trigger may change
     or refuse a new row. `assigned`: the code of such a trigger appears to set it; these names are in lower case.
+    `local_clocks`: it has no time zone, and its default is the time in the zone of the session.
     """
 
     not_null: frozenset[str] = frozenset()
     defaulted: frozenset[str] = frozenset()
     generated: frozenset[str] = frozenset()
     frozen: frozenset[str] = frozenset()
+    local_clocks: frozenset[str] = frozenset()
     unique_indexes: int = 0
     has_triggers: bool = False
     assigned: frozenset[str] = frozenset()
@@ -263,12 +265,14 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     def from_rows(cls, rows: Sequence[Row], unique_indexes: int, triggers: Sequence[Row]) -> Self:
         """Build the rules from the code of each trigger, and from one row for each column.
 
-        A row has the column's name, and whether it is not null, defaulted, generated and frozen.
+        A row has the column's name, and whether it is not null, defaulted, generated and frozen. A server with a
+        time zone adds whether it is a local clock.
         """
         fields = ("not_null", "defaulted", "generated", "frozen")
         sets = {field: frozenset(row[0] for row in rows if row[n]) for n, field in enumerate(fields, 1)}
         return cls(
             **sets,
+            local_clocks=frozenset(row[0] for row in rows if any(row[len(fields) + 1 :])),
             unique_indexes=unique_indexes,
             has_triggers=bool(triggers),
             assigned=frozenset(find_assigned_columns("\n".join(code or "" for (code,) in triggers))),

@@ -13,6 +13,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from collect_node.plugin import Field, Permanent, SinkHistory
 from collect_node.plugin.evolution import build_twin_error
 from collect_node.plugin.tables import DELETED_AT, STREAM_PLACEHOLDER, check_added_values
+from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import INTEGER_RANGES
 from plugins.shared.tables.scopes import name_shared_owner
 from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, StableStatement, TableSchema
@@ -55,6 +56,8 @@ class TableClaim(enum.StrEnum):
     """It records the keys that it writes, for `on_delete`. Other tasks mark those that they overwrite."""
     ALWAYS_TRACKS = "always-tracks"
     """It also records them in its runs without `on_delete`, such as the nights between two weekly runs."""
+    UTC_DEFAULT = "utc-default"
+    """It has told the user that the default of a column gives the time in UTC."""
     STANDALONE = "standalone"
     """One of its staging tables may take the place of the table; see `swap`. It ends with that table."""
 
@@ -289,6 +292,20 @@ class TableOwnership(SinkPart):
             await self._protect_added_values(name, fields, appends=appends)
 
         await self.store_claims(name, {TableClaim.CREATED: missing, TableClaim.WROTE: fields})
+
+    async def note_utc_defaults(self, name: str, columns: Collection[str]) -> None:
+        """Say once that these columns get UTC from our session, while the server's other clients store local times."""
+        noted = self.get_claimed_columns(name, TableClaim.UTC_DEFAULT)
+        new = sorted(column for column in columns if self.db.fold_case(column) not in noted)
+        if not new or self.db.server_zone == UTC:
+            return
+
+        await self.store_claims(name, {TableClaim.UTC_DEFAULT: new})
+        for column in new:
+            self.schemas.context.note(
+                f"the default of {name}.{column} gives the time in UTC, not in the server's zone "
+                f"{self.db.server_zone}; give the column a type with a time zone, or name the zone in its default"
+            )
 
     def _select_new_fields(self, name: str, fields: Iterable[str]) -> set[str]:
         """Return the fields that the task has not written. A column that the scopes created may be new to this one."""

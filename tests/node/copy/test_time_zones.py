@@ -1,6 +1,7 @@
 """Copies from and to servers outside UTC. The judge is a plain client, whose session has the zone of its server."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -312,6 +313,45 @@ def test_a_start_without_an_offset_is_noted_once(postgresql: str) -> None:
     run_psql(shop, "CREATE TABLE later AS TABLE orders; ALTER TABLE later ADD PRIMARY KEY (id)")
     notes = read_result(shop, "all.db", "--incremental", "at", "--set", 'incremental.start="2024-10-27"').notes
     assert note in notes
+
+
+def list_noted_defaults(*arguments: str) -> list[str]:
+    result = read_result(*arguments)
+    assert not result.warnings
+    return sorted(re.findall(rf"default of t\.(\w+) gives the time in UTC, [^;]* {BERLIN}", str(result.notes)))
+
+
+@pytest.mark.parametrize(("mode", "rows"), [("append", 2), ("upsert", 2), ("replace", 30_000)])
+def test_a_default_that_gives_utc_is_noted_once(postgresql: str, mode: str, rows: int) -> None:
+    table = """CREATE TABLE t (
+        id int PRIMARY KEY, given timestamp DEFAULT now(), empty timestamp NOT NULL DEFAULT LOCALTIMESTAMP,
+        loaded timestamp(3) DEFAULT CURRENT_TIMESTAMP, zoned timestamptz DEFAULT now(),
+        stated timestamp DEFAULT (now() AT TIME ZONE 'UTC'), fixed timestamp DEFAULT '2020-01-01')"""
+    values = f"SELECT generate_series(1, {rows}) AS id, LOCALTIMESTAMP AS given"
+    shop = create_database(postgresql, f"CREATE TABLE t AS {values}; ALTER TABLE t ADD PRIMARY KEY (id)")
+    copy = create_zoned_database(postgresql, BERLIN, table)
+
+    assert list_noted_defaults(shop, copy, "--write-mode", mode) == ["empty", "loaded"]
+    assert not run_psql(copy, "SELECT id FROM t WHERE loaded <> stated::timestamp(3)")
+    run_psql(shop, "UPDATE t SET id = -id")
+    assert list_noted_defaults(shop, copy, "--write-mode", mode) == []
+    assert "UTC" not in run_copy(shop, create_database(postgresql, table), "--write-mode", mode).stderr
+
+
+def test_a_default_for_a_missing_field_is_noted(postgresql: str) -> None:
+    copy = create_zoned_database(postgresql, BERLIN, "CREATE TABLE t (id int, at timestamp NOT NULL DEFAULT now())")
+    Path("t.jsonl").write_text('{"id": 1, "at": "2024-01-01T10:00:00"}\n{"id": 2}\n')
+    assert list_noted_defaults("t.jsonl", copy) == ["at"]
+
+
+def test_a_mysql_default_that_gives_utc_is_noted_once(berlin_mysql: str) -> None:
+    copy = ScratchDatabase(berlin_mysql)
+    copy.run("""CREATE TABLE t (
+        id int PRIMARY KEY, loaded datetime(3) DEFAULT now(3), changed datetime ON UPDATE CURRENT_TIMESTAMP,
+        zoned timestamp DEFAULT CURRENT_TIMESTAMP, stated datetime DEFAULT (utc_timestamp()))""")
+    for number, expected in enumerate([["changed", "loaded"], []]):
+        Path("t.csv").write_text(f"id\n{number}\n")
+        assert list_noted_defaults("t.csv", copy.url, "--key", "id") == expected
 
 
 def test_a_followed_copy_prints_each_note_once(postgresql_logical: str) -> None:
