@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from collect_node.plugin.data import SinkHistory
 
 UTC = "UTC"
+ZONE_FORMS = 'an IANA name such as "Europe/Berlin", "UTC", or an offset such as "+08:00"'
 OFFSET = re.compile(r"([+-])(0\d|1[0-4]):([0-5]\d)", re.ASCII)
 _UTC_NAMES = re.compile(r"(etc/)?(utc|uct|gmt|zulu|universal|greenwich)([+-]?0)?|[+-]00:00", re.IGNORECASE)
 _SECOND = 10**9

@@ -23,6 +23,9 @@ def migrate_database(
     advance_sequence: Annotated[
         RepeatedOption, Parameter(help="Set a sequence that only the sink has past all loaded ids. Wildcards work.")
     ] = (),
+    data_timezone: Annotated[
+        str | None, Parameter(help="The zone in which times gain or lose a zone, such as Europe/Berlin. Default: UTC.")
+    ] = None,
     dry_run: Annotated[Flag, Parameter(help="Show the plan, and change nothing.")] = False,
     script: Annotated[Path | None, Parameter(help="With --dry-run: write the statements to this file.")] = None,
     give_up: Annotated[Flag, Parameter(help="End an unfinished migration, and remove what it has created.")] = False,
@@ -61,5 +64,18 @@ def migrate_database(
     arguments = MigrationArguments(
         source=source, sink=sink, follow=follow, cut_over=cut_over, exclude=exclude, accept=accept, dry_run=dry_run,
         script=script, give_up=give_up, publication=publication, yes=yes, advance_sequence=advance_sequence,
+        data_timezone="" if data_timezone is None else _parse_zone(data_timezone),
     )  # fmt: skip
     return run_migration(arguments, output)
+
+
+def _parse_zone(name: str) -> str:
+    from collect_node.plugin import Permanent
+    from collect_node.plugin.time_zones import ZONE_FORMS, load_zone, normalize_zone
+
+    zone = normalize_zone(name)
+    try:
+        load_zone(zone)
+    except Permanent:
+        raise UsageError(f"--data-timezone {name!r} is not a time zone; give {ZONE_FORMS}") from None
+    return zone

@@ -6,6 +6,7 @@ It has no data path of its own. `collect copy` loads and follows the rows, the c
 session     one call: chooses between beginning, continuing, asking for the cut-over and giving up
 endpoints   the two databases, as connections and as the arguments of a copy
 planning    makes the plan, and asks before anything is replaced
+time_zones  finds the times that gain or lose a zone, and gives them that of the migration
 migrator    the steps, from the preparation of the sink to the verdict
 engine      runs the copies, and reads how far they are
 comparison  compares tables, or some of their rows

@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, CollectError, PluginContext, Retryable
+from collect_node.plugin.time_zones import UTC
 from node.copy.arguments import CopyArguments, build_task, resolve_address
 from node.copy.files import detect_database_format
 from node.copy.job import CopyJob, prepare_jobs
@@ -53,6 +54,7 @@ class MigrationArguments:
     exclude: tuple[str, ...] = ()
     accept: tuple[str, ...] = ()
     advance_sequence: tuple[str, ...] = ()
+    data_timezone: str = ""
     dry_run: bool = False
     script: Path | None = None
     give_up: bool = False
@@ -203,8 +205,10 @@ class Endpoints:
     def _list_table_settings(
         self, record: MigrationRecord, tables: Collection[str], upserted: Collection[str] = ()
     ) -> dict[str, Any]:
-        """Return the settings for the sink's schema, and for the mode and the transforms of each table."""
+        """Return the settings for the time zone, the sink's schema, and the mode and the transforms of each table."""
         settings: dict[str, Any] = {}
+        if record.time_zone:  # the conversions apply any other zone; see `node.migrate.time_zones`
+            settings["data_timezone"] = UTC
         if schema := self.choose_sink_schema(record):
             settings["sink.schema"] = schema
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.changes import CHANGE_FIELDS
+from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.losses import Loss
 from node.migrate.databases.cleanup import list_drop_statements, list_state_tables
@@ -20,6 +21,7 @@ from node.migrate.structure.inventory import choose_schema, quote_table
 from node.migrate.structure.plan import LEAVE_OUT, Finding, TablePair
 from node.migrate.structure.planning import plan_structure
 from node.migrate.structure.sink_sequences import advance_sink_sequences
+from node.migrate.time_zones import plan_time_zone
 from node.terminal.failures import CommandError
 from plugins.postgresql.catalog import read_tables
 from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX
@@ -50,6 +52,7 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
         source=source.label,
         follow=arguments.follow,
         publication=arguments.publication,
+        time_zone=arguments.data_timezone or UTC,
         exclude=list(arguments.exclude),
         accept=list(arguments.accept),
         plan=await plan_structure(source, sink, exclude=arguments.exclude, accept=arguments.accept),
@@ -60,6 +63,7 @@ async def plan_migration(endpoints: Endpoints, arguments: MigrationArguments) ->
     advance_sink_sequences(sink, record.plan, arguments.advance_sequence)
     record.plan.findings += await _find_columnless_rows(source, record.plan.tables)
     record.plan.tables = [table for table in record.plan.tables if table.columns]
+    await plan_time_zone(endpoints, record.plan, record.time_zone)
     if record.follow:
         record.plan.tables = [await _note_log_gap(source, table) for table in record.plan.tables]
     followed = record.followed_tables

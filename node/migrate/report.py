@@ -13,7 +13,7 @@ from collect_node.platform.terminal import discard_keys, has_keyboard
 from collect_node.plurals import abbreviate_names, format_count
 from node.copy.files import shorten_paths
 from node.migrate.databases.record import MigrationRecord, MigrationReport
-from node.migrate.structure.plan import SINK_SEQUENCE, Finding
+from node.migrate.structure.plan import SINK_SEQUENCE, TIME_ZONE, Finding
 from node.terminal.failures import sanitize_text
 from node.terminal.status_line import STATUS_SECONDS, overwrite_status, print_event
 
@@ -144,6 +144,7 @@ def _describe_proof(report: MigrationReport) -> Iterator[str]:
 
 def _describe_limits(report: MigrationReport) -> Iterator[str]:
     """Say what the comparison has not proved."""
+    yield from _format_findings("Time zones", [note for note in report.notes if note.kind == TIME_ZONE])
     if losses := [*report.excluded, *(finding.name for finding in report.accepted)]:
         yield f"Left out or changed, as you have accepted: {abbreviate_names(losses)}."
     if advanced := [note.subject for note in report.notes if note.kind == SINK_SEQUENCE]:

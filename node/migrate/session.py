@@ -11,6 +11,7 @@ import msgspec
 from collect_node.platform.loops import run_standard_loop
 from collect_node.plugin import CollectError, Retryable
 from collect_node.plugin.remedies import use_wording
+from collect_node.plugin.time_zones import UTC
 from collect_node.schema.losses import Loss
 from node.copy.messages import ARGUMENT_WORDING, CopyFailed, format_message
 from node.copy.session import run_until_signal
@@ -23,7 +24,9 @@ from node.migrate.engine import POLL_SECONDS, CopyEngine
 from node.migrate.migrator import Migrator, validates_later
 from node.migrate.planning import list_replaced_rows, plan_migration, save_omitted_objects, save_text
 from node.migrate.report import print_plan, print_verdict
+from node.migrate.structure.plan import Finding
 from node.migrate.structure.sink_sequences import advance_sink_sequences
+from node.migrate.time_zones import adopt_time_zone, describe_used_zones
 from node.terminal.failures import FAILED, INTERRUPTED, OK, CommandError, UsageError
 from node.terminal.inputs import confirm_losses
 from node.terminal.output import print_result
@@ -83,6 +86,8 @@ class MigrationSession:
         """The migration that stays in the sink if this call ends now."""
         self._retry_seconds = 0.0
         """The last wait before connecting again."""
+        self._zone_notes: list[Finding] = []
+        """Complete a verdict that an earlier version gives, which does not name its time zones."""
         self.report = MigrationReport()
 
     def run(self) -> None:
@@ -153,6 +158,14 @@ class MigrationSession:
             raise CommandError("another `collect migrate` has ended the migration meanwhile; see its output")
         if record is not None and record.source != self._endpoints.source.label:
             raise UsageError(f"the sink has an unfinished migration from {record.source}; name that as the source")
+
+        stated = self._arguments.data_timezone
+        recorded = record.time_zone if record else ""
+        if stated and recorded and stated != recorded and not self._arguments.give_up:
+            raise UsageError(
+                f"--data-timezone is {stated}, but the unfinished migration converts times in {recorded}; "
+                "leave the option out, or end the migration with --give-up and begin again"
+            )
         return record
 
     async def _lock_sink(self) -> bool:
@@ -161,6 +174,9 @@ class MigrationSession:
         deadline = time.monotonic() + LOCK_SECONDS
         record = await self._read_record()
         earlier = record.report if record else None
+        if record is not None and not record.time_zone and (self._arguments.cut_over or record.step == "clean up"):
+            self._zone_notes = await describe_used_zones(self._endpoints, record)
+
         has_asked = False
         while True:
             is_locked = await self._lock.try_lock()
@@ -190,6 +206,7 @@ class MigrationSession:
             return False
 
         is_validating = record.step == "clean up" and validates_later(record) and record.validation is None
+        record.report.notes += self._zone_notes
         if self.report != record.report:
             self.report = record.report
             self._print_verdict()
@@ -207,6 +224,8 @@ class MigrationSession:
         if record is not None:
             print_event(f"This is the plan of an unfinished migration, whose next step is: {record.step}.")
             record.accept += self._arguments.accept
+            if record.step != "clean up":
+                await self._ensure_time_zone(record)
         record = record or await plan_migration(self._endpoints, self._arguments)
         self._report_plan(record)
         if (file := self._arguments.script) is not None:
@@ -261,6 +280,7 @@ class MigrationSession:
         """Print the verdict that an earlier call has stored, unless the source has changed since."""
         assert record.report is not None
         self.report = msgspec.structs.replace(record.report, verdict="failed")
+        self.report.notes = [*self.report.notes, *self._zone_notes]
         migrator = Migrator(self._endpoints, self._records, record, engine, self.report)
         self.report.problems = await migrator.find_writes_since_verdict()
         self.report.verdict = "not safe to switch" if self.report.problems else record.best_verdict
@@ -293,6 +313,7 @@ class MigrationSession:
 
         record.accept = list(dict.fromkeys([*record.accept, *arguments.accept]))
         advance_sink_sequences(self._records.db, record.plan, arguments.advance_sequence)
+        await self._ensure_time_zone(record)
         if record.stale:
             self._plan_reload(record)
         record.report = None
@@ -307,6 +328,20 @@ class MigrationSession:
         else:
             await self._hand_over_verdict()
             self._explain_next_steps()
+
+    async def _ensure_time_zone(self, record: MigrationRecord) -> None:
+        """Give a zone to the migration of an earlier version. The tables that may have another one become stale."""
+        if record.time_zone:
+            return
+        zone = self._arguments.data_timezone or UTC
+        tables = await adopt_time_zone(self._endpoints, record, zone)
+        if tables and record.step != "prepare":
+            print_event(
+                f"An earlier version began this migration, and may have converted times in another zone than {zone}. "
+                f"These tables must be loaded again, in {zone}: {', '.join(tables)}. --data-timezone states the zone."
+            )
+            record.stale = sorted({*record.stale, *record.unloaded, *tables})
+            record.upserted = []
 
     def _plan_reload(self, record: MigrationRecord) -> None:
         """Let the migration load its stale tables again.

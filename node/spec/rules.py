@@ -11,7 +11,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.spelling import has_time_of_day
-from collect_node.plugin.time_zones import load_zone
+from collect_node.plugin.time_zones import ZONE_FORMS, load_zone
 from collect_node.schema.spec import (
     MANUAL,
     DiffSpec,
@@ -235,8 +235,7 @@ def _check_data_timezone(name: str, context: SpecContext, problems: SpecProblems
     try:
         load_zone(name)
     except Permanent:
-        allowed = 'an IANA name such as "Europe/Berlin", "UTC", or an offset such as "+08:00"'
-        problems.add("/data_timezone", "is not a time zone", value=name, allowed=allowed)
+        problems.add("/data_timezone", "is not a time zone", value=name, allowed=ZONE_FORMS)
 
 
 def _check_new_schedule(schedule: str) -> None:

@@ -15,7 +15,8 @@ from node.migrate.structure.plan import Finding, StructurePlan
 from plugins.sql.database import PLACEHOLDER, Database
 
 RECORD_TABLE = "_collect_migration"
-RECORD_FORMAT = 1
+RECORD_FORMAT = 2
+"""Format 1 lacks `time_zone`. The versions that write it would ignore the zone, and so must not continue format 2."""
 _LOCK_KEY = 0x636F6C6C6D696772
 _MYSQL_LOCK = "concat('collect-migrate-', md5(database()))"
 
@@ -98,6 +99,7 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
         id: Random. It is part of the names of the replication slot and of the local state.
         source: The address of the source, without credentials.
         publication: The one that the user has named; "" if the migration creates its own.
+        time_zone: The zone in which times gain or lose a zone. Versions up to 3.3.0 do not store it.
         definitions: A line for each part of the source's structure, as it was before the plan.
         existing: The statements that would drop the objects which the sink had before the migration.
         created: The same for the objects that the step "prepare" has created.
@@ -117,6 +119,7 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
     source: str
     follow: bool
     publication: str = ""
+    time_zone: str = ""
     exclude: list[str]
     accept: list[str]
     plan: StructurePlan
@@ -197,7 +200,7 @@ class RecordTable:
         """Return the record; None if there is none. Raises Permanent if another version has written it."""
         if (text := await self._read_row("record")) is None:
             return None
-        if msgspec.json.decode(text).get("format") != RECORD_FORMAT:
+        if msgspec.json.decode(text).get("format") not in (1, RECORD_FORMAT):
             raise Permanent(
                 f"{self.db.label}: another version of collect-node has begun a migration here; "
                 "finish it or give it up with that version",

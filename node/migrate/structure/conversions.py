@@ -1,7 +1,8 @@
 """Gives a value the form in which the sink's column holds it. The plan, the load and the comparison all call this.
 
     bytes                              text, in UTF-8, and back
-    14 digits, or a count since 1970   a time in UTC, and back
+    14 digits, or a count since 1970   a time, and back
+    a local time                       an instant, and back; see `node.migrate.time_zones`
     a count                            an interval
     16 bytes                           a UUID
     a time or a fraction               rounded to the digits that the column keeps
@@ -25,6 +26,8 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Field, PluginOptions, Record, Rejected, Transform, Type, times, types
 from collect_node.plugin.data import TransformNames
+from collect_node.plugin.text_times import has_zone
+from collect_node.plugin.time_zones import UTC, find_clock_change, to_instant, to_local_time
 from collect_node.plugin.values import (
     EXACT_CONTEXT,
     ZERO_DATE,
@@ -67,6 +70,12 @@ _PACKED_UUID = ValueFinding(
     "if the application swaps them, as .NET and UUID_TO_BIN(..., 1) do, store the UUIDs as text in the source",
 )
 _ROUNDED = ValueFinding("loss", "rounding", "a value that is rounded, because the sink's column keeps fewer digits")
+CLOCK_CHANGE = ValueFinding(
+    "loss",
+    "clock-change",
+    "a time in an hour that the zone of --data-timezone repeats or skips, so two different times can become equal",
+    "check that the application uses this zone, or give the sink's column the type of the source's",
+)
 
 
 def count_time_digits(field: Field) -> int:
@@ -133,6 +142,7 @@ class ValueConverter:
     def __init__(self, conversion: Conversion, given: Field) -> None:
         self._conversion = conversion
         self._given = given
+        self._zone = conversion.zone or UTC
         self._target = types.parse_type(conversion.target)
         self._convert_exactly = build_converter(self._target)
         self._findings = dict[str, ValueFinding]()
@@ -140,6 +150,19 @@ class ValueConverter:
         self.field = Field(given.name, self._target, given.nullable)
         if self._target.kind not in (*TIME_KINDS, *_NUMBER_KINDS, "time", "binary"):  # the sink converts the text
             self.field = replace(given if given.inferred else self.field, type=types.TEXT)
+
+    @property
+    def stores_times(self) -> bool:
+        """Whether the results are points in time, in any form."""
+        encodes_texts = self._target.kind in _NUMBER_KINDS and bool(self._conversion.unit)
+        return self._given.type.kind in TIME_KINDS or self._target.kind in TIME_KINDS or encodes_texts
+
+    @property
+    def stores_instants(self) -> bool:
+        """Whether the resulting times have a zone. A count since 1970 has one, and 14 digits have none."""
+        if self._target.kind in TIME_KINDS:
+            return self._target.kind == "timestamp"
+        return (self._conversion.unit or self._default_unit) != DIGITS
 
     def convert_values(self, values: Iterable[Any]) -> ConvertedValues:
         result = ConvertedValues([], {}, defaultdict(list))
@@ -273,8 +296,26 @@ class ValueConverter:
 
         if self._target.kind == "datetime" and TIME_OFFSET.changes(value):
             self._report(TIME_OFFSET.finding)
-        nanoseconds = value if isinstance(value, int) else _count_nanoseconds(value)
+        nanoseconds = self._apply_zone(value)
         return build_instant(self._target.kind, self._round_time(nanoseconds, self._conversion.time_digits))
+
+    def _apply_zone(self, value: Any) -> int:
+        """Return the nanoseconds of a time, after it has gained or lost its zone. An integer counts them since 1970."""
+        is_count = isinstance(value, int)
+        nanoseconds: int = value if is_count else _count_nanoseconds(value)
+        if self._zone == UTC or (is_count or has_zone(value)) == self.stores_instants:
+            return nanoseconds
+
+        given = times.format_instant(nanoseconds)
+        if self.stores_instants:
+            converted = to_instant(given, self._zone)
+            is_lossy = find_clock_change(given, self._zone) == "skipped"
+        else:
+            converted = to_local_time(given, self._zone)
+            is_lossy = find_clock_change(converted, self._zone) == "repeated"
+        if is_lossy:
+            self._report(CLOCK_CHANGE)
+        return _count_nanoseconds(converted)
 
     def _decode_interval(self, count: Any) -> str:
         unit = self._conversion.unit if self._conversion.unit in _NANOSECONDS else _INTERVAL_UNIT
@@ -310,7 +351,7 @@ class ValueConverter:
         is_certain = unit == self._default_unit and (target.kind in ("int32", "uint32") or target.length == 14)
         self._report(_describe_unit(unit, "a time that arrives as {}", is_certain=is_certain))
 
-        nanoseconds = _count_nanoseconds(value)
+        nanoseconds = self._apply_zone(value)
         if unit == DIGITS:
             nanoseconds = self._round_time(nanoseconds, 0)
             if nanoseconds not in _POSSIBLE_TIMES:

@@ -25,6 +25,8 @@ LEAVE_OUT = "leave the table out with --exclude"
 """The remedy that every finding about one table has."""
 SINK_SEQUENCE = "sink-sequence"
 """The kind of the findings that `--advance-sequence` answers."""
+TIME_ZONE = "time-zone"
+"""The kind of the notes that name the columns whose times gain or lose a zone."""
 
 
 def format_exclusion(table: str) -> str:
@@ -84,6 +86,7 @@ class Conversion(msgspec.Struct, frozen=True, kw_only=True):
 
     `unit`: that of the numbers which stand for times; "" if the plan has seen none. `time_digits`: the fractional
     digits that the sink keeps; -1 for a date. `padded_length`: the source pads bytes to this length with zeros.
+    `zone`: times gain or lose their zone in it. UTC is left unset, since any new option starts an unfinished copy over.
     """
 
     column: str
@@ -91,6 +94,7 @@ class Conversion(msgspec.Struct, frozen=True, kw_only=True):
     unit: str = ""
     time_digits: int = 0
     padded_length: int = 0
+    zone: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class CatalogEntry(msgspec.Struct, frozen=True):

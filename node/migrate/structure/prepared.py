@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
+from collect_node.plugin.time_zones import UTC
 from node.migrate.structure.catalog import read_catalog
 from node.migrate.structure.inventory import Inventory, choose_schema, quote_table
 from node.migrate.structure.plan import Finding, SequencePair, StructurePlan, TablePair, format_exclusion
@@ -110,6 +111,9 @@ async def _pair_table(
                     "the column stays NULL until you fill it as that trigger would"
                 )
                 plan.findings.append(replace(finding, severity="loss", message=message))
+            elif column in rules.local_clocks and sink.server_zone != UTC:
+                message = f"{finding.message}, so its default gives it the time in UTC, not in {sink.server_zone}"
+                plan.findings.append(replace(finding, message=message))
             else:
                 plan.findings.append(replace(finding, message=f"{finding.message}, so it gets its default"))
 

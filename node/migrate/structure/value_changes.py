@@ -53,7 +53,7 @@ TIME_OFFSET = ValueChange(
     ValueFinding(
         "loss",
         "time-offset",
-        "a time with an offset, which would arrive in UTC in a column without a time zone",
+        "a time with an offset, which a column without a time zone stores in UTC, or in that of --data-timezone",
         "correct the rows in the source, or give the sink's column a time zone",
     ),
     _OFFSET.search,
