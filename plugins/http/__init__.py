@@ -23,6 +23,7 @@ If the task does not say where the rows and the next page are:
     conventions lists the usual ways of paging that fit a response
     probing     tests them with a few requests
     advice      writes the options that the user must set
+    page_tasks  recognises tasks that differ only in their page or offset
 
 Below them:
 

@@ -126,8 +126,13 @@ def looks_full(response: HttpResponse, content: PageContent, envelope: Envelope)
 def asks_for_one_page(response: HttpResponse) -> bool:
     """Check whether the request names its page or offset."""
     query = response.request.url.query
-    names = [normalize_name(name) for name, value in query.items() if re.fullmatch(r"\d{1,7}", value)]  # not a time
-    return any(_PAGE_NAME.fullmatch(name) or _OFFSET_NAME.fullmatch(name) for name in names)
+    names = [name for name, value in query.items() if re.fullmatch(r"\d{1,7}", value)]  # not a time
+    return any(map(is_page_or_offset, names))
+
+
+def is_page_or_offset(parameter: str) -> bool:
+    name = normalize_name(parameter)
+    return bool(_PAGE_NAME.fullmatch(name) or _OFFSET_NAME.fullmatch(name))
 
 
 def asks_for_count(response: HttpResponse, count: int) -> bool:

@@ -113,6 +113,20 @@ def print_task_changes(before: Task, after: Task) -> None:
     print_task_warnings(after)
 
 
+def warn_of_page_tasks(tasks: list[Task]) -> None:
+    """Warn of tasks that differ only in their page. They were sent one by one, so no node has seen them together."""
+    sources = [task.spec["source"] for task in tasks if "url" in task.spec.get("source", {})]
+    if len(sources) < 2:
+        return
+    from plugins.http.page_tasks import PageTaskDetector
+
+    detector = PageTaskDetector()
+    for source in sources:
+        detector.add_source(source)
+    if detector.warning:
+        print_warning(detector.warning)
+
+
 def print_task_warnings(task: Task) -> None:
     for warning in task.warnings:
         print_warning(f"{task.name or task.id}: {warning}")

@@ -34,7 +34,7 @@ from node.cli.session import (
     send_confirmed,
 )
 from node.cli.tasks.batches import follow_batch, judge_batch
-from node.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec
+from node.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec, warn_of_page_tasks
 from node.cli.tasks.code import pin_code, send_bundles
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
@@ -185,6 +185,7 @@ def _print_submitted_tasks(tasks: list[Task], output: Output, endpoint: Endpoint
     if tasks and (output == "table" or not wait):
         print_tasks(tasks, output)
 
+    warn_of_page_tasks(tasks)
     for task in tasks:
         print_task_warnings(task)
         if wait and task.state == "scheduled" and not task.started_run:

@@ -40,6 +40,7 @@ from node.spec.effective import get_placement
 from node.spec.problems import InvalidSpec
 from node.spec.rules import LEAVE_BATCH_REMEDY, NEVER_ENDS, find_recurring_key
 from node.spec.templates import TemplateChecker
+from plugins.http.page_tasks import PageTaskDetector
 
 GROUP_SIZE = 500
 """Lines: the unit in which the mesh packs and places a bulk submit."""
@@ -104,6 +105,7 @@ class BulkSubmit:
         self._ids: list[str | None] = []
         self._rejected: list[RejectedLine] = []
         self._warnings: set[str] = set()
+        self._page_tasks = PageTaskDetector()
         self._destinations: set[Destination] = set()
         self._achieved: list[int] = []
         self._refused: Refused | None = None
@@ -121,16 +123,17 @@ class BulkSubmit:
             if index % LINES_PER_CLOCK_READ == 0 and time.monotonic() >= yield_at:
                 await asyncio.sleep(0)  # yield to other work, however fast the body arrives
                 yield_at = time.monotonic() + TURN_SECONDS
-            if (spec := self._checker.check_by_template(line)) is not None:
-                checked.append((index, spec))
-            elif line.strip():
+            spec = self._checker.check_by_template(line)
+            if spec is None and line.strip():
                 try:
                     spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, line))
                     self._warn_of_unshared_rate(spec)  # the other lines of its template have the same limits
-                    checked.append((index, spec))
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
                 await asyncio.sleep(0)  # the full check takes as long as many lines of a template
+            if spec is not None:
+                checked.append((index, spec))
+                self._page_tasks.add_source(spec.spec.source)
 
         for batch, members in self._split_by_batch(checked).items():
             batch_suffix = "" if batch == self._batch else f"/in-{batch}"
@@ -180,6 +183,8 @@ class BulkSubmit:
             raise Refused(details, retry_after=self._refused.retry_after)
 
         self._warnings.update(await self._tasks.addresses.check_destinations(list(self._destinations)))
+        if self._page_tasks.warning:
+            self._warnings.add(self._page_tasks.warning)
         names = set[str]().union(*self._batches.values())
         return BulkSubmitResult(
             accepted=accepted,
