@@ -1,8 +1,10 @@
 """Puts the progress of batches, their failures and the backlogs of rate keys into words. Pure."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import chain, zip_longest
 from typing import NamedTuple
 
+from collect_node.grouping import group_by
 from collect_node.plugin.faults import put_reason_first
 from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchFailure, BatchStatus
@@ -31,6 +33,13 @@ class CauseRow(NamedTuple):
 
     cause: str | None
     tasks: int
+    text: str
+
+
+class WarningRow(NamedTuple):
+    """One cause of rejected rows or of warnings. `label`: how many rows or tasks it concerns."""
+
+    label: str
     text: str
 
 
@@ -84,6 +93,21 @@ def sum_causes(batches: Iterable[BatchStatus]) -> list[CauseRow]:
             row = rows.get(failure.cause, CauseRow(failure.cause, 0, _describe_failure(failure)))
             rows[failure.cause] = row._replace(tasks=row.tasks + failure.tasks)
     return sorted(rows.values(), key=lambda row: -row.tasks)
+
+
+def build_warning_rows(batches: Sequence[BatchStatus]) -> list[WarningRow]:
+    """Return the causes of rejected rows and of warnings. The two kinds alternate, so a small screen shows both."""
+    rejections = group_by((each for batch in batches for each in batch.rejections), lambda each: each.cause)
+    rejected = [
+        WarningRow(f"{format_count(sum(each.rows for each in group), 'row')} rejected", group[0].summary)
+        for group in rejections.values()
+    ]
+    warnings = group_by((each for batch in batches for each in batch.warnings), lambda each: each.cause)
+    warned = [
+        WarningRow(format_count(sum(each.tasks for each in group), "warning"), group[0].summary)
+        for group in warnings.values()
+    ]
+    return [row for row in chain.from_iterable(zip_longest(rejected, warned)) if row is not None]
 
 
 def _describe_failure(failure: BatchFailure) -> str:

@@ -34,6 +34,7 @@ from tui.panels import (
     render_streams,
     render_tabs,
     render_tasks,
+    render_warning_lines,
 )
 from tui.view import Snapshot, Tab, UiState
 
@@ -108,7 +109,7 @@ def _render_cluster(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterabl
 
 
 def _render_backlog(snapshot: Snapshot, ui: UiState, room: int) -> tuple[list[RenderableType], int]:
-    """Render the batches, the rate keys and the causes of failures in about `room` lines. Also returns the lines."""
+    """Render the batches, rate keys, failures and warnings in about `room` lines. Also returns the lines."""
     share = max(2, room // 5)
     has_list = bool(snapshot.batches) and room >= BORDER_LINES  # if need be, it takes a row from the tasks
     if has_list:
@@ -116,7 +117,13 @@ def _render_backlog(snapshot: Snapshot, ui: UiState, room: int) -> tuple[list[Re
 
     # Each part gets one line before another part gets more.
     causes = batches.sum_causes(snapshot.batches)
-    wanted = {"keys": len(snapshot.rate_keys), "causes": len(causes), "batches": len(snapshot.batches) - 1}
+    warnings = batches.build_warning_rows(snapshot.batches)
+    wanted = {
+        "keys": len(snapshot.rate_keys),
+        "causes": len(causes),
+        "warnings": len(warnings),
+        "batches": len(snapshot.batches) - 1,
+    }
     heights = dict.fromkeys(wanted, 0)
     for _ in range(share):
         for part, count in wanted.items():
@@ -127,6 +134,7 @@ def _render_backlog(snapshot: Snapshot, ui: UiState, room: int) -> tuple[list[Re
     lines: list[RenderableType] = [
         *render_rate_key_lines(snapshot.rate_keys, height=heights["keys"]),
         *render_cause_lines(causes, height=heights["causes"]),
+        *render_warning_lines(warnings, height=heights["warnings"]),
     ]
     if not has_list:
         return lines, len(lines)
@@ -140,7 +148,7 @@ def _render_batches(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterabl
 
 
 def _render_batch(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
-    """Draw the screen of one batch: its counts, its failures by cause, and its tasks."""
+    """Draw the screen of one batch: its counts, its failures and warnings by cause, and its tasks."""
     batch = batches.get_open_batch(snapshot, ui)
     if batch is None:
         yield Text("asking…", style="bright_black")
@@ -158,6 +166,11 @@ def _render_batch(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[
 
     causes = batches.build_cause_rows(batch)
     room = lines_left - BORDER_LINES - MIN_TASK_ROWS
+    warnings = render_warning_lines(batches.build_warning_rows([batch]), height=room // 3)
+    yield from warnings
+    room -= len(warnings)
+    lines_left -= len(warnings)
+
     cause_rows = min(len(causes), max(3, lines_left // 3), room - BORDER_LINES)
     if cause_rows > 0:
         room -= cause_rows + BORDER_LINES

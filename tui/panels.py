@@ -23,7 +23,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import ResourceUse
 from collect_node.schema.sites import Site
 from collect_node.site_status import CRITICAL, PROBLEM_RULES, format_summary, summarize_sites
-from tui.batches import INCOMPLETE, BatchRow, CauseRow, describe_rate_key
+from tui.batches import INCOMPLETE, BatchRow, CauseRow, WarningRow, describe_rate_key
 from tui.keys import HELP, SITES_HELP
 from tui.view import (
     BatchCommand,
@@ -390,19 +390,24 @@ def render_causes(rows: Sequence[CauseRow], *, height: int, cursor: int | None) 
 
 def render_cause_lines(rows: Sequence[CauseRow], *, height: int) -> list[Text]:
     lines = [Text.assemble((f"{row.tasks:,} failed", "red"), "  ", render_plain(row.text)) for row in rows]
-    return _limit_lines(lines, height, "failures")
+    return _limit_lines(lines, height, ":failures")
+
+
+def render_warning_lines(rows: Sequence[WarningRow], *, height: int) -> list[Text]:
+    lines = [Text.assemble((row.label, "yellow"), "  ", render_plain(row.text)) for row in rows]
+    return _limit_lines(lines, height, "`task batch`")
 
 
 def render_rate_key_lines(uses: Sequence[ResourceUse], *, height: int) -> list[Text]:
     lines = [Text.assemble(("rate key ", "cyan"), render_plain(describe_rate_key(use))) for use in uses]
-    return _limit_lines(lines, height, "rates")
+    return _limit_lines(lines, height, ":rates")
 
 
-def _limit_lines(lines: list[Text], height: int, view: str) -> list[Text]:
-    """Keep the first `height` lines, and count the others. `view`: the one that lists them all."""
+def _limit_lines(lines: list[Text], height: int, place: str) -> list[Text]:
+    """Keep the first `height` lines, and count the others. `place`: the view or command that lists them all."""
     shown = lines[: max(0, height)]
     if shown and len(lines) > len(shown):
-        shown[-1] = Text.assemble((f"(+{len(lines) - len(shown)} in :{view}) ", "bright_black"), shown[-1])
+        shown[-1] = Text.assemble((f"(+{len(lines) - len(shown)} in {place}) ", "bright_black"), shown[-1])
     return [Text.assemble(" ", line, no_wrap=True, overflow="ellipsis") for line in shown]
 
 

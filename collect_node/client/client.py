@@ -428,7 +428,7 @@ class AsyncClient(Connection):
         return await self._get(BatchList, "batches", tenant=tenant, limit=limit)
 
     async def get_batch(self, name: str, *, tenant: str | None = None) -> BatchStatus:
-        """Return the progress of a batch: its tasks by state, its expected end, and its failures by cause."""
+        """Return the progress of a batch, with its failures, rejected rows and warnings by cause."""
         return await self._get(BatchStatus, "batches", name, tenant=tenant)
 
     async def wait_for_batch(

@@ -32,6 +32,31 @@ class BatchFailure(msgspec.Struct, kw_only=True):
     summary: str = ""
 
 
+class BatchWarning(msgspec.Struct, kw_only=True):
+    """The `tasks` of a batch that have ended with a warning of one `cause`.
+
+    `example` is the id of one of them, and `summary` is its warning.
+    """
+
+    cause: str
+    tasks: int
+    example: str
+    summary: str
+
+
+class BatchRejection(msgspec.Struct, kw_only=True):
+    """The `rows` that `tasks` of a batch have rejected for one `cause`, and still keep as dead letters.
+
+    `example` is the id of one of these tasks, and `summary` is the reason for one of its rows.
+    """
+
+    cause: str
+    rows: int
+    tasks: int
+    example: str
+    summary: str
+
+
 class BatchStatus(msgspec.Struct, kw_only=True):
     """How far a batch is.
 
@@ -42,7 +67,7 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     - `records`: the rows that its ended tasks have written.
     - `rate`: the tasks that have recently ended per second, and `eta_s` the seconds that the rest needs at that rate.
     - `cancelled_at`: when the whole batch was last cancelled or deleted. Cancelling some of its tasks does not count.
-    - `failures`: the most common causes first.
+    - `failures`, `rejections`, `warnings`: the most common causes first.
     """
 
     name: str
@@ -58,6 +83,8 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     finished_at: str | None = None
     cancelled_at: str | None = None
     failures: list[BatchFailure] = []
+    rejections: list[BatchRejection] = []
+    warnings: list[BatchWarning] = []
 
 
 class BatchList(msgspec.Struct, kw_only=True):

@@ -226,7 +226,7 @@ def _add_warnings(result: CopyResult, task: Task, only_table: str) -> None:
 
 def describe_rejections(letters: Sequence[DeadLetterItem], *, names_tables: bool) -> list[str]:
     """Return one line for each of the most common causes, and one for all others."""
-    from node.services.tasks.letter_causes import explain_letters, group_letters
+    from node.core.letter_causes import explain_letters, group_letters
 
     groups = group_letters(explain_letters(letters))[:MAX_REASONS]
     lines = []

@@ -15,27 +15,31 @@ import functools
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from collect_node.schema.batches import BatchFailure, BatchState, BatchStatus
+from collect_node.schema.batches import BatchFailure, BatchRejection, BatchState, BatchStatus, BatchWarning
 from gossip.identity import NodeId
 from gossip.member import MemberState
+from node.core.letter_causes import explain_letters, group_letters
 from node.core.machine import Core
-from node.core.task_view import format_timestamp
+from node.core.task_view import TaskReader, format_timestamp
 from node.error_summary import normalize_error
 from state.merge import TERMINAL
 
 RATE_WINDOW = 30
 """Seconds over which the rate is measured. Tasks that have ended so recently are usually still in memory."""
 MAX_CAUSES = 20
-"""Causes of failures in the status of a batch."""
+"""Causes of each kind in the status of a batch."""
+MAX_REPORTED_CAUSES = 50
+"""Causes of rejections, and of warnings, in the report of one node."""
 MAX_SUMMARY_LENGTH = 500
 NEVER = 1 << 62
 
 BatchKey = tuple[str, str]
 """Tenant and name."""
+Cause = TypeVar("Cause", BatchFailure, BatchRejection, BatchWarning)
 
 
 class Tally(msgspec.Struct):
@@ -49,8 +53,8 @@ class Tally(msgspec.Struct):
         ended_ms: When a task has last ended.
         cancelled_ms: When the whole batch was last cancelled, or 0.
         recent_ends: Unix second -> tasks that have ended in it. Those before `RATE_WINDOW` may be missing.
-        failures: By cause.
-        failed_rows: (submission, ended_ms) of archived submissions whose failed tasks are not in `failures` yet.
+        failures: By cause, as are `rejections` and `warnings`.
+        unread_rows: (submission, ended_ms) of archived submissions whose causes are not counted yet.
         awaited: The batches that its waiting tasks name in `after_batch`.
 
     """
@@ -65,7 +69,9 @@ class Tally(msgspec.Struct):
     states: dict[str, int] = {}
     recent_ends: dict[int, int] = {}
     failures: dict[str, BatchFailure] = {}
-    failed_rows: tuple[tuple[str, int], ...] = ()
+    rejections: dict[str, BatchRejection] = {}
+    warnings: dict[str, BatchWarning] = {}
+    unread_rows: tuple[tuple[str, int], ...] = ()
     awaited: frozenset[str] = frozenset()
 
     @property
@@ -84,7 +90,7 @@ class Tally(msgspec.Struct):
             self.recent_ends[second] = self.recent_ends.get(second, 0) + tasks
 
     def add_failure(self, task: str, error: str) -> None:
-        self._add_failures(BatchFailure(cause=_find_cause(error), tasks=1, example=task, summary=error))
+        _add_causes(self.failures, [BatchFailure(cause=_find_cause(error), tasks=1, example=task, summary=error)])
 
     def add(self, other: "Tally") -> None:
         self.submissions += other.submissions
@@ -94,22 +100,75 @@ class Tally(msgspec.Struct):
         self.ended_ms = max(self.ended_ms, other.ended_ms)
         self.cancelled_ms = max(self.cancelled_ms, other.cancelled_ms)
         self.records += other.records
-        self.failed_rows += other.failed_rows
+        self.unread_rows += other.unread_rows
         self.awaited |= other.awaited
 
         for state, count in other.states.items():
             self.states[state] = self.states.get(state, 0) + count
         for second, count in other.recent_ends.items():
             self.recent_ends[second] = self.recent_ends.get(second, 0) + count
-        for failure in other.failures.values():
-            self._add_failures(failure)
+        _add_causes(self.failures, other.failures.values())
+        _add_causes(self.rejections, other.rejections.values())
+        _add_causes(self.warnings, other.warnings.values())
 
-    def _add_failures(self, failure: BatchFailure) -> None:
-        """Tallies share these structs, so none is changed. The example is the same in whatever order they are added."""
-        if (known := self.failures.get(failure.cause)) is not None:
-            example = known if known.example < failure.example else failure
-            failure = msgspec.structs.replace(example, tasks=known.tasks + failure.tasks)
-        self.failures[failure.cause] = failure
+    def drop_rare_causes(self) -> None:
+        """Limit the size of a report. If a reason has a value without quotes, each row may be a cause of its own."""
+        self.rejections = {each.cause: each for each in _rank_causes(self.rejections, MAX_REPORTED_CAUSES)}
+        self.warnings = {each.cause: each for each in _rank_causes(self.warnings, MAX_REPORTED_CAUSES)}
+
+
+class TaskCauses:
+    """The error, the dead letters and the warnings of a task that has ended. Its job has already masked their texts."""
+
+    def __init__(self, reader: TaskReader, state: str, reason: str | None) -> None:
+        self._task = str(reader.id)
+        self._error = (reason or "") if state == "failed" else None
+        self._letters = reader.list_dead_letters()
+        self._warnings = reader.list_run_warnings()
+
+    @property
+    def is_empty(self) -> bool:
+        return self._error is None and not self._letters and not self._warnings
+
+    @functools.cached_property
+    def tally(self) -> Tally:
+        """Their causes. Grouping many dead letters is slow, so callers let other work run after each task."""
+        tally = Tally()
+        if self._error is not None:
+            tally.add_failure(self._task, self._error)
+        for text in self._warnings:
+            cause = _find_cause(text)
+            tally.warnings[cause] = BatchWarning(cause=cause, tasks=1, example=self._task, summary=text)
+        for group in group_letters(explain_letters(self._letters))[:MAX_CAUSES]:
+            tally.rejections[group.cause] = BatchRejection(
+                cause=group.cause, rows=group.count, tasks=1, example=self._task, summary=group.reason
+            )
+        self._letters = []  # frees their records
+        return tally
+
+
+def _add_causes(causes: dict[str, Cause], added: Iterable[Cause]) -> None:
+    """Tallies share these structs, so none is changed. The example is the same in whatever order they are added."""
+    for new in added:
+        known = causes.get(new.cause)
+        if known is None:
+            causes[new.cause] = new
+            continue
+        example = known if known.example < new.example else new
+        merged = msgspec.structs.replace(example, tasks=known.tasks + new.tasks)
+        if isinstance(merged, BatchRejection):
+            merged.rows = _get_size(known) + _get_size(new)
+        causes[new.cause] = merged
+
+
+def _get_size(cause: BatchFailure | BatchRejection | BatchWarning) -> int:
+    return cause.rows if isinstance(cause, BatchRejection) else cause.tasks
+
+
+def _rank_causes(causes: dict[str, Cause], limit: int = MAX_CAUSES) -> list[Cause]:
+    """Return the most common causes, with shortened summaries."""
+    ranked = sorted(causes.values(), key=lambda each: (-_get_size(each), each.cause))[:limit]
+    return [msgspec.structs.replace(each, summary=each.summary[:MAX_SUMMARY_LENGTH]) for each in ranked]
 
 
 _find_cause = functools.lru_cache(maxsize=1024)(normalize_error)
@@ -214,7 +273,6 @@ def merge_reports(
 
     rate = _measure_rate(tally, now_ms) if state == "running" else None
     waiting = sum(open_states.values())
-    failures = sorted(tally.failures.values(), key=lambda failure: (-failure.tasks, failure.cause))[:MAX_CAUSES]
     tenant, name = key
     return BatchStatus(
         name=name,
@@ -229,7 +287,9 @@ def merge_reports(
         created_at=format_timestamp(tally.created_ms if tally.states else now_ms),
         finished_at=format_timestamp(max(tally.ended_ms, tally.created_ms)) if state == "finished" else None,
         cancelled_at=format_timestamp(tally.cancelled_ms) if tally.cancelled_ms else None,
-        failures=[msgspec.structs.replace(each, summary=each.summary[:MAX_SUMMARY_LENGTH]) for each in failures],
+        failures=_rank_causes(tally.failures),
+        rejections=_rank_causes(tally.rejections),
+        warnings=_rank_causes(tally.warnings),
     )
 
 

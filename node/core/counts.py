@@ -19,6 +19,11 @@ from state.facts import FIRST_RUN
 MIN_TASKS_FOR_SHARE = 100
 MAX_TOLERATED_SHARE = 0.1
 """Among at least `MIN_TASKS_FOR_SHARE` tasks, this share may fail before the failures count as an outage."""
+WARNED = "warned"
+"""A key of `SubmissionEnd.states`, always with 0, that marks a submission of a batch whose tasks have warnings.
+
+It is not a field of the archive's row, because a new field would change the checksums of existing rows.
+"""
 
 
 def are_failures_rare(tasks: Mapping[str, int]) -> bool:
@@ -128,8 +133,15 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
         has_undeleted_task = True
         if submission.batch:
             records += find_last_end(submission, index)[1]
-        if merge.collect_letter_ids(reader.facts):
-            states.setdefault("partial", 0)
+        _mark_letters_and_warnings(states, reader)
 
     lasting = submission.name is not None and (has_undeleted_task or bool(bulk))
     return SubmissionEnd(max(ended), lasting, states, records)
+
+
+def _mark_letters_and_warnings(states: dict[str, int], reader: TaskReader) -> None:
+    """Add the keys by which a reader of the archive knows that the submission is worth opening."""
+    if merge.collect_letter_ids(reader.facts):
+        states.setdefault("partial", 0)
+    if reader.submission.batch and reader.list_run_warnings():
+        states[WARNED] = 0

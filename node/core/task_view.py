@@ -307,6 +307,19 @@ class TaskReader:
             return "no reason is known"
         return error
 
+    def list_run_warnings(self) -> list[str]:
+        """Return the warnings and the changed values of the last run that has ended.
+
+        A replay of dead letters is skipped. It does not read the source, so the earlier warnings still apply.
+        """
+        replays = self.live_task.replay_runs
+        ended = (name for name in self._iter_run_names() if name not in replays and self._get_run_outcome(name))
+        name = next(ended, None)
+        if name is None:
+            return []
+        totals = self._open_shards(name).sum_totals()
+        return [*totals.warnings, *(f"values changed in {reason}" for reason in totals.changed)]
+
     def find_last_fault(self) -> Fault | None:
         ended = self._find_last_outcome()
         return ended[2] if ended else None

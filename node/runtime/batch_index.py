@@ -2,7 +2,7 @@
 
 Nothing of it is stored. The first reading counts everything. A later one counts only the submissions that have changed
 or have leased jobs, and of those only the tasks that have changed. An archived submission is counted by the header of
-its row, and is opened only for the errors of its failed tasks.
+its row, and is opened only if its tasks have errors, dead letters or warnings.
 
 Counting yields wherever other work may run. Run only one of these generators at a time.
 """
@@ -23,10 +23,11 @@ from node.core.batches import (
     BatchReport,
     SlotMark,
     Tally,
+    TaskCauses,
     encode_marks,
     hash_submission_id,
 )
-from node.core.counts import find_last_end, iter_bulk_ends, split_bulk_tasks
+from node.core.counts import WARNED, find_last_end, iter_bulk_ends, split_bulk_tasks
 from node.core.machine import Core
 from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask
@@ -62,16 +63,20 @@ class _TaskResult(NamedTuple):
     state: str
     ended_ms: int = 0
     records: int = 0
-    error: str = ""
+    causes: TaskCauses | None = None
     after_batch: str | None = None
 
 
 class _CountedSubmission(NamedTuple):
-    """A submission in memory. `tasks`: those that were read one by one; None for a deleted one."""
+    """A submission in memory. `tasks`: those that were read one by one; None for a deleted one.
+
+    `uncounted`: the causes that are not in `tally` yet.
+    """
 
     key: BatchKey
     tally: Tally
     tasks: dict[int, _TaskResult | None]
+    uncounted: list[TaskCauses]
 
 
 @dataclass(slots=True)
@@ -80,12 +85,19 @@ class _SlotCounts:
 
     submissions: dict[str, _CountedSubmission] = field(default_factory=dict)
     archived: dict[BatchKey, Tally] = field(default_factory=dict)
-    failures: dict[tuple[str, int], Tally] = field(default_factory=dict)
-    """One of `Tally.failed_rows` -> its failures."""
+    causes: dict[tuple[str, int], Tally] = field(default_factory=dict)
+    """One of `Tally.unread_rows` -> its failures, rejections and warnings."""
+    outdated_causes: dict[str, BatchKey] = field(default_factory=dict)
+    """Submissions with new facts. After a discard of dead letters, one is archived again with the same header."""
     oldest_end_ms: float = math.inf
     """Of the rows that can expire."""
     changed_batches: set[BatchKey] = field(default_factory=set)
     """Those whose tally of this slot is out of date."""
+
+    def forget_outdated_causes(self) -> None:
+        self.causes = {row: tally for row, tally in self.causes.items() if row[0] not in self.outdated_causes}
+        self.changed_batches.update(self.outdated_causes.values())
+        self.outdated_causes.clear()
 
 
 class BatchIndex:
@@ -127,7 +139,10 @@ class BatchIndex:
                 continue
             is_about_runs = key[0] in _TASK_FACT_KINDS or isinstance(fact, Outcomes)
             self._mark_changed(slot, name, list_affected_indexes(key, fact) if is_about_runs else None)
-            self.on_change((submissions[name].tenant, submissions[name].batch))
+            batch = submissions[name].tenant, submissions[name].batch
+            if slot in self._slots and batch in self._slots[slot].archived:
+                self._slots[slot].outdated_causes[name] = batch
+            self.on_change(batch)
 
     def _on_tenants_paused(self, tenants: set[str]) -> None:
         for slot, counts in self._slots.items():
@@ -216,9 +231,15 @@ class BatchIndex:
                     self._stale_archives.add(slot)
             yield
 
+        for counted in counts.submissions.values():
+            while counted.uncounted:
+                counted.tally.add(counted.uncounted.pop().tally)
+                yield
+
         if slot in self._stale_archives:
             counts.changed_batches |= self._count_archive(slot, counts)
             self._stale_archives.remove(slot)
+        counts.forget_outdated_causes()
         self._update_tallies(slot, counts)
         if not self._changed.get(slot):
             self._changed.pop(slot, None)
@@ -257,7 +278,7 @@ class BatchIndex:
             if command.bits.intersect(states["cancelled"]):  # they have not run, so they say nothing of the rate
                 tally.add_ends(command.fact.at_ms, 0, 0, is_recent=False)
 
-        for index, result in tasks.items():
+        for result in tasks.values():
             if result is None:
                 continue
             tally.add_tasks(result.state, 1)
@@ -265,15 +286,14 @@ class BatchIndex:
                 tally.add_ends(result.ended_ms, 1, result.records, is_recent=result.ended_ms > recent_ms)
             if result.after_batch is not None:
                 tally.awaited |= {result.after_batch}
-            if result.state == "failed":
-                tally.add_failure(str(TaskId(slot, name, index)), result.error)
         if tally.states:
             tally.created_ms = submission.created_ms
 
         # Without a further fact, a lease can end, and the steward takes up a submission once it is on its disk.
         if unsettled or (slot, name) in scheduler.unsaved:
             self._mark_changed(slot, name, ())
-        return _CountedSubmission((submission.tenant, submission.batch), tally, tasks)
+        causes = [result.causes for result in tasks.values() if result and result.causes]
+        return _CountedSubmission((submission.tenant, submission.batch), tally, tasks, causes)
 
     def _read_task(self, slot: int, name: str, index: int) -> _TaskResult | None:
         core = self._core
@@ -290,7 +310,8 @@ class BatchIndex:
         if state not in TERMINAL:
             return _TaskResult(state, after_batch=reader.live_task.effective.spec.after_batch)
         ended_ms, records = find_last_end(reader.submission, index)
-        return _TaskResult(state, ended_ms or reader.desired.updated_ms, records, reason or "")
+        causes = TaskCauses(reader, state, reason)
+        return _TaskResult(state, ended_ms or reader.desired.updated_ms, records, None if causes.is_empty else causes)
 
     def _count_archive(self, slot: int, counts: _SlotCounts) -> set[BatchKey]:
         """Count the rows of a slot anew, in place of the submissions that have left memory. Returns their batches."""
@@ -303,8 +324,8 @@ class BatchIndex:
         for row in rows:
             if row.submission not in counts.submissions:
                 counts.archived.setdefault((row.tenant, row.batch), Tally()).add(_count_row(row))
-        failed = {row for tally in counts.archived.values() for row in tally.failed_rows}
-        counts.failures = {row: failures for row, failures in counts.failures.items() if row in failed}
+        kept = {row for tally in counts.archived.values() for row in tally.unread_rows}
+        counts.causes = {row: causes for row, causes in counts.causes.items() if row in kept}
         counts.oldest_end_ms = min((row.ended_ms for row in rows if not row.lasting), default=math.inf)
         self._oldest_end_ms = min(self._oldest_end_ms, counts.oldest_end_ms)
         return keys | {key for key in (*before, *counts.archived) if before.get(key) != counts.archived.get(key)}
@@ -398,11 +419,11 @@ class BatchIndex:
             report.newest_ms = max(report.newest_ms, tally.newest_ms)
             if is_stewarded:
                 report.tally.add(tally)
-                for row in tally.failed_rows:
-                    report.tally.add(self._read_archived_failures(slot, row))
-                    yield
+                for row in tally.unread_rows:
+                    yield from self._add_archived_causes(slot, row, report.tally)
             yield
-        report.tally.failed_rows = ()
+        report.tally.unread_rows = ()
+        report.tally.drop_rare_causes()
         report.marks = encode_marks(marks)
 
     def _count_earlier_submissions(self, slot: int, key: BatchKey, before_ms: int) -> Tally:
@@ -418,21 +439,32 @@ class BatchIndex:
                 earlier.add(tally)
         return earlier
 
-    def _read_archived_failures(self, slot: int, row: tuple[str, int]) -> Tally:
-        """Return a tally that has only the `failures` of an archived submission."""
-        known = self._slots[slot].failures
+    def _add_archived_causes(self, slot: int, row: tuple[str, int], into: Tally) -> Iterator[None]:
+        """Add the failures, rejections and warnings of an archived submission to a tally."""
+        known = self._slots[slot].causes
         if row not in known:
             name, _ = row
-            failures = Tally()
-            ledger = self._archive.read_archived(slot, name) or self._core.replicator.ledgers[slot]
-            if (submission := ledger.submissions.get(name)) is not None:
-                for index in BitMap(submission.tasks) & submission.present:
-                    reader = TaskReader(self._core, TaskId(slot, name, index), self._core.scheduler.wall_ms, ledger)
-                    state, reason, _ = reader.get_state()
-                    if state == "failed" and not reader.desired.deleted:
-                        failures.add_failure(str(reader.id), reason or "")
-            known[row] = failures
-        return known[row]
+            tally = Tally()
+            for causes in self._read_archived_causes(slot, name):
+                tally.add(causes.tally)
+                yield
+            known[row] = tally
+        into.add(known[row])
+        yield
+
+    def _read_archived_causes(self, slot: int, name: str) -> list[TaskCauses]:
+        ledger = self._archive.read_archived(slot, name) or self._core.replicator.ledgers[slot]
+        submission = ledger.submissions.get(name)
+        if submission is None:
+            return []
+
+        causes = []
+        for index in BitMap(submission.tasks) & submission.present:
+            reader = TaskReader(self._core, TaskId(slot, name, index), self._core.scheduler.wall_ms, ledger)
+            if not reader.desired.deleted:
+                state, reason, _ = reader.get_state()
+                causes.append(TaskCauses(reader, state, reason))
+        return causes
 
 
 def _count_row(row: ArchiveRow) -> Tally:
@@ -443,6 +475,6 @@ def _count_row(row: ArchiveRow) -> Tally:
     if tally.states:
         tally.created_ms = row.created_ms
         tally.add_ends(row.ended_ms, 0, row.records, is_recent=False)
-    if "failed" in tally.states:
-        tally.failed_rows = ((row.submission, row.ended_ms),)
+    if not row.states.keys().isdisjoint({"failed", "partial", WARNED}):  # see `SubmissionEnd`
+        tally.unread_rows = ((row.submission, row.ended_ms),)
     return tally

@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.integration.test_batch_warnings import open_tenant
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 from tests.tui.test_batches import open_shop
 
@@ -39,4 +40,19 @@ async def test_a_batch_is_watched_paused_and_retried_by_cause(tmp_path: Path) ->
         await tab.click("Retry 2")
         await tab.wait_for_text("2 tasks retried.")
         assert (await shop.client.wait_for_batch("items")).tasks == {"succeeded": 3, "failed": 1}
+        assert tab.complaints == []
+
+
+@NEEDS_BROWSER
+async def test_a_batch_shows_rejected_rows_and_warnings(tmp_path: Path, postgresql: str) -> None:
+    async with open_tenant(tmp_path, postgresql) as tenant, launch_chromium() as browser, new_tab(browser) as tab:
+        await tenant.run_batch("items", [{"url": "bad/1"}, {"url": "plain?page=1"}])
+        await tab.sign_in(tenant.apps[0].url, tenant.client)
+        await tab.wait_for_text("2 rows rejected (and 2 other causes)")
+
+        await tab.click("items")
+        for text in ("Rejected rows and warnings by cause", "1 row rejected", "1 warning", "rows may be missing"):
+            await tab.wait_for_text(text)
+        await tab.check_accessibility()
+        await tab.check_phone_width()
         assert tab.complaints == []

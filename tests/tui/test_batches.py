@@ -12,7 +12,7 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from collect_node import AsyncClient
-from collect_node.schema.batches import BatchFailure, BatchStatus
+from collect_node.schema.batches import BatchFailure, BatchRejection, BatchStatus, BatchWarning
 from collect_node.schema.cluster import ResourceUse
 from tests.node.running import RunningNode, wait_until_ready
 from tests.node.services.tenants.conftest import create_tenant
@@ -220,3 +220,17 @@ async def test_a_node_without_batches_is_no_trouble() -> None:
         watcher = MeshWatcher(client, lambda: 100.0)
         await watcher.refresh_snapshot(UiState(), rows=24)
     assert (watcher.snapshot.trouble, len(watcher.snapshot.tasks)) == (None, 1)
+
+
+def test_rejected_rows_and_warnings_are_shown_beside_failures() -> None:
+    batch = make_batch(
+        rejections=[BatchRejection(cause=str(n), rows=12, tasks=3, example="a", summary="too long") for n in range(20)],
+        warnings=[BatchWarning(cause="more", tasks=5, example="a", summary="the API has more")],
+    )
+    snapshot = replace(SNAPSHOT, batches=(batch,))
+    for ui in (UiState(), type_keys(ON_BATCHES, "enter", state=snapshot)):
+        text = render_small(snapshot, ui)
+        assert "12 rows rejected too long" in text
+        assert "5 warnings the API has more" in text
+        assert "timed out" in text
+        assert len(text.splitlines()) <= 24

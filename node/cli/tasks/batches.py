@@ -33,7 +33,7 @@ def show_batches(
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
 ) -> int:
-    """List batches, or show one with its progress and its failures by cause.
+    """List batches, or show one with its progress, and its failures, rejected rows and warnings by cause.
 
     For example:
 
@@ -62,7 +62,7 @@ def show_batches(
         print_item(status, _build_row, output)
     elif not wait:
         print(_describe_batch(status))
-        _print_failures(status)
+        _print_causes(status)
     if not status.complete:
         print_warning(INCOMPLETE_WARNING)
     return judge_batch(status) if wait else OK
@@ -81,7 +81,7 @@ def _list_batches(tenant: str | None, limit: int, output: OutputFormat, endpoint
 def follow_batch(
     endpoint: Endpoint, name: str, tenant: str | None, output: OutputFormat, *, timeout: float
 ) -> BatchStatus:
-    """Show the progress of a batch until it has ended or the time is up, and then its failures.
+    """Show the progress of a batch until it has ended or the time is up, and then what went wrong.
 
     If `output` is for a program, all of this goes to stderr.
     """
@@ -96,7 +96,7 @@ def follow_batch(
                 endpoint,
                 lambda client: client.wait_for_batch(name, timeout=timeout, tenant=tenant, on_progress=show_progress),
             )
-        _print_failures(status)
+        _print_causes(status)
     return status
 
 
@@ -133,6 +133,8 @@ def _build_row(status: BatchStatus) -> dict[str, Any]:
         "failed": status.tasks.get("failed", 0),
         "records": status.records,
         "eta": _format_eta(status),
+        "rejected": sum(each.rows for each in status.rejections),
+        "warnings": sum(each.tasks for each in status.warnings),
     }
 
 
@@ -151,10 +153,16 @@ def _describe_batch(status: BatchStatus) -> str:
     return format_pairs({key: value for key, value in facts.items() if value})
 
 
-def _print_failures(status: BatchStatus) -> None:
-    rows = [{"failed": each.tasks, "example": each.example, "error": each.summary} for each in status.failures]
-    if rows:
-        print(f"\n{format_table(rows)}")
+def _print_causes(status: BatchStatus) -> None:
+    failures = [{"failed": each.tasks, "example": each.example, "error": each.summary} for each in status.failures]
+    rejections = [
+        {"rejected rows": each.rows, "tasks": each.tasks, "example": each.example, "reason": each.summary}
+        for each in status.rejections
+    ]
+    warnings = [{"tasks": each.tasks, "example": each.example, "warning": each.summary} for each in status.warnings]
+    for rows in (failures, rejections, warnings):
+        if rows:
+            print(f"\n{format_table(rows)}")
 
 
 def _format_progress(status: BatchStatus) -> str:

@@ -38,7 +38,6 @@ transfer.py      exports and imports tasks with their runs, for a move or a rest
 takeover.py      lets a new task continue a `collect copy`
 inheritance.py   gives a renamed task the cursors of its predecessor
 dead_letters.py  stores the dead letters of a shard
-letter_causes.py groups dead letters by their cause
 replicas.py      finds a task, and chooses the replica that answers
 store.py         reads and writes tasks on a replica
 

@@ -137,7 +137,7 @@ class BatchReads:
 
     @get("/v1/batches/{name}", role="viewer", scope="tenant", problems=(404,))
     async def read_batch(self, name: NameParam, tenant: OwningTenant) -> BatchStatus:
-        """Read the progress of a batch: its tasks by state, its expected end, and its failures by cause."""
+        """Read the progress of a batch, with its failures, rejected rows and warnings by cause."""
         (reading,) = await self._read_batches([(tenant, name)])
         return _require_status(reading, name)
 

@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 
 from collect_node.schema.tasks import explain_reload
+from node.core.letter_causes import explain_letters
 from node.core.scheduling.dead_letters import hide_record, restore_hidden_values
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.run_start import OUTDATED_REPLAY
@@ -14,7 +15,6 @@ from node.execution.host.change_rules import can_replay_letters
 from node.problems import build_refusal
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.control_runs import captures_changes
-from node.services.tasks.letter_causes import explain_letters
 from plugins.registry import Registry
 from state import merge
 

@@ -27,6 +27,7 @@ from node.api.route import get
 from node.api.signature import From, Param
 from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
 from node.clock import read_wall_ms
+from node.core.counts import WARNED
 from node.core.task_rows import Failure, Ranking, SubmissionRows, TaskRow
 from node.core.task_view import FAILING, TaskReader, format_timestamp
 from node.error_summary import describe_similar_errors, matches_error
@@ -621,7 +622,7 @@ def _may_have_matches(row: ArchiveRow, search: TaskSearch[Any]) -> bool:
     """Check by its header whether an archived submission is worth reading."""
     if search.state and row.states.keys().isdisjoint(search.state):
         return False
-    may_have_errors = not row.states.keys() <= {"succeeded"}
+    may_have_errors = not row.states.keys() <= {"succeeded", WARNED}
     if search.error and not may_have_errors:
         return False
     return not search.dead_letters or "partial" in row.states  # see `SubmissionEnd`

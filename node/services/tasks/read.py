@@ -41,6 +41,7 @@ from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, R, handles
 from node.core.change_view import find_change_position
+from node.core.letter_causes import explain_letters, group_letters
 from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.pruning import find_late_unfinished_runs
 from node.core.stream_view import describe_with_streams
@@ -51,7 +52,6 @@ from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.tasks.backfill import describe_coverage
 from node.services.tasks.home_node import TaskHomes
-from node.services.tasks.letter_causes import explain_letters, group_letters
 from node.services.tasks.listing import PageCursor
 from node.services.tasks.replicas import READ_TASK, CheckTenant, PathTask, ReadTask, Replicas, TaskRef
 from node.services.tasks.site_summaries import add_site_summaries

@@ -1,4 +1,4 @@
-// Batches: their progress, their failures by cause, and the backlogs of rate keys.
+// Batches: their progress, their failures, rejected rows and warnings by cause, and the backlogs of rate keys.
 
 import { button, confirmed, controlMatching } from './act.js';
 import { get } from './api.js';
@@ -19,6 +19,12 @@ const countEnded = (batch) => countInStates(batch, ENDED_STATES);
 const isActive = (batch) => ['pending', 'running'].includes(batch.state);
 const countFailed = (batch) => countInStates(batch, ['failed', 'partial']);
 
+/** List the causes of rejected rows and of warnings, each with a label. A node of version 3.3.0 sends neither. */
+const listWarnings = ({ rejections = [], warnings = [] }) => [
+  ...rejections.map((each) => ({ ...each, label: `${count(each.rows, 'row')} rejected` })),
+  ...warnings.map((each) => ({ ...each, label: count(each.tasks, 'warning') })),
+];
+
 const formatEnded = (batch) =>
   `${number(countEnded(batch))} of ${batch.complete ? '' : 'at least '}${number(batch.total)}`;
 const formatRate = ({ rate }) => (rate ? `${amount(rate)} tasks/s` : null);
@@ -30,7 +36,7 @@ const renderEnd = ({ finished_at: finishedAt, eta_s: eta }) => {
 
 const renderState = (batch) => {
   if (batch.state !== 'finished') return state(batch.state);
-  return state(countFailed(batch) ? 'warning' : 'good', 'finished');
+  return state(countFailed(batch) || listWarnings(batch).length ? 'warning' : 'good', 'finished');
 };
 
 /** The bar is full only if the batch is finished: incomplete counts may lack its open tasks. */
@@ -55,16 +61,18 @@ const renderPauseButtons = (batch, kind) => [
   batch.tasks.paused > 0 && renderAction('Resume', 'resume', batch, { kind }),
 ];
 
-const describeCommonestFailure = ({ failures: [first, ...others] }) => {
+const describeFirstCause = (batch) => {
+  const failures = batch.failures.map((each) => ({ ...each, label: `${number(each.tasks)} failed` }));
+  const [first, ...others] = [...failures, ...listWarnings(batch)];
   if (!first) return null;
   const more = others.length ? ` (and ${count(others.length, 'other cause')})` : '';
-  return `${number(first.tasks)} failed${more}: ${formatError(first.summary || first.cause)}`;
+  return `${first.label}${more}: ${formatError(first.summary || first.cause)}`;
 };
 
 const renderBatchTable = (items) => {
   const toRow = (batch) => ({
     key: `${batch.tenant}/${batch.name}`,
-    remark: describeCommonestFailure(batch),
+    remark: describeFirstCause(batch),
     cells: [
       [
         h('a.name', { href: formatBatchAddress(batch.name, batch.tenant) }, batch.name),
@@ -140,6 +148,15 @@ const renderCauses = (batch, chosen, go) => {
   return batch.failures.length > 0 && card('Failures by cause', batch.failures.map(renderCause));
 };
 
+const renderWarnings = (batch) => {
+  const renderCause = ({ cause, label, summary, example }) => h('div.cause.problem', { 'data-key': cause },
+    h('span', null, state('warning', label)),
+    h('div', null, h('p', null, prose(summary))),
+    h('a', { href: `#/tasks/${example}` }, 'Show an example'));
+  const causes = listWarnings(batch);
+  return causes.length > 0 && card('Rejected rows and warnings by cause', causes.map(renderCause));
+};
+
 const renderStateChips = (batch, filter, go) => {
   const renderCount = (word, total, chosen, isPressed) =>
     renderChip([`${word} `, h('b', null, number(total))], isPressed, () => go({ state: chosen, error: '' }));
@@ -191,6 +208,7 @@ const renderBatch = async (name, mesh, query) => {
     ])),
     keys,
     renderCauses(batch, filter.error, go),
+    renderWarnings(batch),
     renderStateChips(batch, filter, go),
     page.partial && h('p.notice', null, 'Tasks may be missing, because some nodes did not answer.'),
     card(null, renderTasks(page.items, mesh)),

@@ -3,7 +3,7 @@
 import pytest
 
 from collect_node.schema.tasks import DeadLetterItem
-from node.services.tasks.letter_causes import explain_letters, find_column, group_letters
+from node.core.letter_causes import explain_letters, find_column, group_letters
 
 RECORD = {"id": 7, "customer_id": 3, "total": "ten", "email": "a@example.com", "orders": 2}
 

@@ -1,0 +1,155 @@
+"""A tenant's batch reads an API into PostgreSQL, and is told of rejected rows, unread pages and overlapping tasks."""
+
+import asyncio
+import json
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from collect_node import AsyncClient
+from collect_node.schema.batches import BatchStatus
+from collect_node.schema.connections import ConnectionSpec
+from node.app import NodeApp
+from tests.integration.test_batches import archive_everything, encode_lines, finish, start_mesh
+from tests.node.cli.test_commands import Capture, run_cli
+from tests.node.services.tenants.conftest import create_tenant
+from tests.plugins.databases import ScratchDatabase
+
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
+TOKEN = "canary-token"
+PAGES = 4
+
+
+async def answer_request(request: web.BaseRequest) -> web.Response:
+    if request.path.startswith("/bad/"):
+        good = {"id": 1, "price": "1", "email": "canary@example.org"}
+        rows = [good, {**good, "id": -1}, {**good, "id": -2}, {**good, "price": TOKEN}]
+        return web.json_response({"items": rows, "incomplete_results": "incomplete" in request.query})
+
+    page = int(request.query.get("page", 1))
+    rows = [{"id": page * 10 + n} for n in range(10) if page <= PAGES]
+    if request.path == "/plain":
+        return web.json_response({"results": rows, "count": PAGES * 10})
+    return web.json_response({"results": rows, "next": f"/linked?page={page + 1}" if page < PAGES else None})
+
+
+def make_task(source: dict[str, Any], **more: Any) -> dict[str, Any]:
+    sink = {"connection": "dwh", "table": "items", "mode": "append"}
+    return {"source": {"connection": "shop", **source}, "sink": sink, **more}
+
+
+class Tenant(NamedTuple):
+    apps: list[NodeApp]
+    client: AsyncClient
+    token: str
+    database: ScratchDatabase
+
+    async def run_batch(self, name: str, sources: list[dict[str, Any]], **more: Any) -> tuple[list[str], BatchStatus]:
+        """Return the warnings of the submit, and the final status."""
+        lines = encode_lines(*(make_task(source, **more) for source in sources))
+        answer = await self.client.submit_bulk(lines, batch=name)
+        assert answer.rejected == []
+        return answer.warnings, await finish(self.client, name)
+
+    async def run_command(self, capsys: Capture, *words: str, code: int = 0) -> str:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("COLLECT_TOKEN", self.token)
+            return "".join(await asyncio.to_thread(run_cli, capsys, *words, "--url", self.apps[-1].url, code=code))
+
+
+@asynccontextmanager
+async def open_tenant(folder: Path, server: str, *, nodes: int = 1) -> AsyncIterator[Tenant]:
+    database = ScratchDatabase(server)
+    database.run("CREATE TABLE items (id bigint CHECK (id > 0), price bigint, email text)")
+    async with (
+        RawTestServer(answer_request) as api,
+        start_mesh(folder, nodes) as apps,
+        AsyncClient(apps[0].url) as owner,
+    ):
+        token = await create_tenant(owner, "sales")
+        await owner.add_connection("dwh", ConnectionSpec(url=database.url), tenant="sales")
+        await owner.add_connection("shop", ConnectionSpec(url=str(api.make_url("/")), password=TOKEN), tenant="sales")
+        async with AsyncClient(apps[0].url, token) as client:
+            yield Tenant(apps, client, token, database)
+
+
+async def test_rejected_rows_and_warnings_are_counted_by_cause(
+    tmp_path: Path, postgresql: str, capsys: Capture
+) -> None:
+    async with open_tenant(tmp_path, postgresql, nodes=3) as tenant:
+        for part in range(4):  # each submit has a slot of its own
+            await tenant.run_batch("one", [{"url": f"bad/{part}{n}"} for n in range(5)])
+        missing = 20 * 4 - len(tenant.database.read_table("items"))
+        _, status = await tenant.run_batch("one", [{"url": f"plain?page=1&shop={n}"} for n in range(30)])
+
+        assert status.tasks == {"partial": 20, "succeeded": 30}
+        assert [(each.rows, each.tasks) for each in status.rejections] == [(40, 20), (20, 20)]
+        assert sum(each.rows for each in status.rejections) == missing
+        (warning,) = status.warnings
+        assert warning.tasks == 30
+        assert "rows may be missing" in warning.summary
+
+        for options, code in (([], 0), (["--wait"], 3)):
+            shown = await tenant.run_command(capsys, "task", "batch", "one", *options, code=code)
+            assert "items_id_check" in shown
+            assert warning.summary in shown
+            assert TOKEN not in shown
+
+
+async def test_causes_outlast_the_archive_and_follow_the_dead_letters(
+    tmp_path: Path, postgresql: str, capsys: Capture
+) -> None:
+    async with open_tenant(tmp_path, postgresql) as tenant:
+        client = tenant.client
+        await tenant.run_batch("one", [{"url": "plain?page=1"}])
+        _, status = await tenant.run_batch("one", [{"url": "bad/1?incomplete=1"}])
+        assert len(status.warnings) == 2
+        archive_everything(tenant.apps[0])
+        archived = await client.get_batch("one")
+        assert (archived.rejections, archived.warnings) == (status.rejections, status.warnings)
+        assert "warned" not in repr((archived, await client.get_cluster()))
+
+        negative, no_number = status.rejections
+        await client.discard_dead_letters(no_number.example, cause=no_number.cause, yes=True)
+        archive_everything(tenant.apps[0])
+        assert (await client.get_batch("one")).rejections == [negative]
+
+        tenant.database.run("ALTER TABLE items DROP CONSTRAINT items_id_check")
+        await tenant.run_command(capsys, "task", "retry", negative.example, "--dead-letters")
+        replayed = await finish(client, "one")
+        assert (replayed.rejections, replayed.warnings) == ([], status.warnings)
+
+
+async def test_a_cause_shows_no_hidden_value(tmp_path: Path, postgresql: str) -> None:
+    transforms = [
+        {"plugin": "fields", **step} for step in ({"types": {"email": "integer"}}, {"mask": {"email": "redact"}})
+    ]
+    async with open_tenant(tmp_path, postgresql) as tenant:
+        _, status = await tenant.run_batch("one", [{"url": "bad/1"}], transform=transforms)
+        assert [each.rows for each in status.rejections] == [4]
+        assert "canary" not in repr(status)
+
+
+async def test_a_task_for_each_page_gets_a_remedy_that_works(tmp_path: Path, postgresql: str, capsys: Capture) -> None:
+    async with open_tenant(tmp_path, postgresql) as tenant:
+        for path in ("plain", "linked"):
+            sources = [{"url": f"{path}?page={n + 1}", "next": ""} for n in range(PAGES)]
+            warnings, status = await tenant.run_batch(path, sources)
+            assert (warnings, status.warnings, status.tasks) == ([], [], {"succeeded": PAGES})
+        assert sorted(row["id"] for row in tenant.database.read_table("items")) == sorted(list(range(10, 50)) * 2)
+
+        sources = [{"url": f"linked?page={n + 1}"} for n in range(PAGES)]
+        (warning,), status = await tenant.run_batch("overlapping", sources)
+        assert 'next = ""' in warning
+        assert status.records == 40 + 30 + 20 + 10
+
+        files = [tmp_path / f"page{n}.json" for n in range(PAGES)]
+        for file, source in zip(files, sources, strict=True):
+            file.write_text(json.dumps(make_task(source)))
+        assert (await tenant.run_command(capsys, "submit", *map(str, files))).count(warning) == 1
