@@ -28,7 +28,7 @@ from tests.support.distribution import distribute_tests
 from tests.support.event_loops import patch_event_loops
 from tests.support.outside_data import EXPECTS_PARQUET_CORPUS, PARQUET_CORPUS, install_flights
 from tests.support.ports import NO_METADATA_SERVICE
-from tests.support.repetitions import IS_CAMPAIGN, is_campaign_case, is_core_case
+from tests.support.repetitions import IS_CAMPAIGN, check_core_patterns, is_campaign_case, is_core_case
 
 pytest_plugins = ["tests.forking.plugin", "tests.support.servers", "tests.support.suppressed_errors"]
 
@@ -102,6 +102,15 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     if SLOW_MODULE_MARK.search(collection_path.read_text(encoding="utf-8")):
         return True
     return None  # False would overrule `--ignore`
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """This hook sees all cases of a test, even if the command line selects only one."""
+    collected = yield
+    if isinstance(collected, list):
+        check_core_patterns(collected)
+    return collected
 
 
 @pytest.hookimpl(trylast=True)  # after `tests.support.servers` has marked the tests that need a server

@@ -1,6 +1,9 @@
 """Distributing the tests loses and duplicates none, and each worker begins with its own kind of test."""
 
 import json
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -47,3 +50,22 @@ def test_the_nightly_run_has_every_part() -> None:
     workflow = yaml.safe_load((root / ".github/workflows/ci.yml").read_text())
     assert json.dumps([*parts, "rest"]) in workflow["jobs"]["servers"]["strategy"]["matrix"]["part"]
     assert all((root / "tests" / part).is_dir() for part in parts)
+
+    targets = {job["target"] for job in workflow["jobs"]["nightly"]["strategy"]["matrix"]["include"]}
+    assert targets == {"sim", "chaos", "upgrade-test", "audit"}
+
+
+@pytest.mark.costly
+def test_a_core_pattern_that_chooses_no_case_fails(tmp_path: Path) -> None:
+    for pattern in ("sqlite", "renamed", "mysql"):
+        (tmp_path / f"test_{pattern}.py").write_text(
+            "import pytest\n"
+            f"@pytest.mark.core('postgres*', {pattern!r})\n"
+            "@pytest.mark.campaign('mysql')\n"
+            "@pytest.mark.parametrize('server', ['postgresql', 'mysql', 'sqlite'])\n"
+            "def test_rows(server): pass\n"
+        )
+    command = [sys.executable, "-m", "pytest", "-p", "tests.conftest", "--collect-only", str(tmp_path)]
+    done = subprocess.run(command, cwd=Path(__file__).parents[1], capture_output=True, text=True, check=False)
+    assert done.returncode != 0
+    assert set(re.findall(r"core\('(.+?)'\) matches no case", done.stdout)) == {"renamed", "mysql"}

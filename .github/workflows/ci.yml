@@ -89,3 +89,36 @@ jobs:
         run: make test-core
       - if: matrix.part != 'core'
         run: make test-all PART=${{ matrix.part }} FORK=
+
+  nightly:
+    name: make ${{ matrix.target }}
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - {target: sim}
+          - {target: chaos, servers: true}
+          - {target: upgrade-test, servers: true}
+          - {target: audit}
+    container:
+      image: debian:12
+      options: --privileged --init
+    steps:
+      - name: Install what the next two actions need
+        run: apt-get update -qq && apt-get install -y -qq --no-install-recommends git ca-certificates bzip2
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # upgrade-test builds the previous release from its tag
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - name: Let git read a checkout that belongs to the runner's user
+        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/packages --build-only
+      - if: matrix.servers
+        run: .ci/packages && make servers servers-npm
+      - run: make ${{ matrix.target }}

@@ -8,6 +8,7 @@ the longest scenarios.
 
 import os
 import random
+from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
 import pytest
@@ -34,8 +35,27 @@ def _is_marked_case(item: pytest.Item, marker_name: str) -> bool:
     marker = item.get_closest_marker(marker_name)
     if marker is None:
         return False
-    case = item.name.partition("[")[2].removesuffix("]")
-    return not marker.args or any(fnmatchcase(case, pattern) for pattern in marker.args)
+    return not marker.args or any(_matches_case(item, pattern) for pattern in marker.args)
+
+
+def _matches_case(item: pytest.Item, pattern: str) -> bool:
+    return fnmatchcase(item.name.partition("[")[2].removesuffix("]"), pattern)
+
+
+def check_core_patterns(cases: Sequence[pytest.Item]) -> None:
+    """Fail if a pattern of the marker `core` chooses no case for CI. `cases`: all those of one test function.
+
+    Otherwise a renamed parameter would take the test out of CI unnoticed.
+    """
+    patterns = {pattern for case in cases for marker in case.iter_markers("core") for pattern in marker.args}
+    for pattern in sorted(patterns):
+        if not any(_matches_case(case, pattern) and not is_campaign_case(case) for case in cases):
+            names = ", ".join(case.name for case in cases)
+            pytest.fail(
+                f"core({pattern!r}) matches no case, or only cases with the marker `campaign`; "
+                f"correct or remove the pattern. The cases are: {names}",
+                pytrace=False,
+            )
 
 
 def choose_seed(turn: int = 0) -> int:
