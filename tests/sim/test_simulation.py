@@ -56,7 +56,7 @@ def beside() -> Iterator[WorldRunner]:
 
 @pytest.mark.parametrize("seed", sorted({*SEEDS, *FAILED_ONCE, BULK_COMMAND_SEEDS[0]}))
 @pytest.mark.campaign("[2-6]", "242")
-@pytest.mark.core("19")
+@pytest.mark.core
 def test_invariants_hold_under_faults(seed: int, beside: WorldRunner) -> None:
     print(f"again: make sim SEED={seed} SEEDS=1 SECONDS=60")
     assert beside.run_seed(seed).failure is None
