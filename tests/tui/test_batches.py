@@ -12,7 +12,7 @@ from msgspec.json import encode
 from msgspec.structs import replace
 
 from collect_node import AsyncClient
-from collect_node.schema.batches import BatchFailure, BatchStatus
+from collect_node.schema.batches import BatchFailure, BatchRejection, BatchStatus, BatchWarning
 from collect_node.schema.cluster import ResourceUse
 from tests.node.running import RunningNode, wait_until_ready
 from tests.node.services.tenants.conftest import create_tenant
@@ -230,3 +230,17 @@ def test_a_retry_does_not_count_tasks_with_only_rejected_rows() -> None:
     ui, _ = handle_key(ON_BATCHES, "r", make_snapshot(batches=[make_batch(tasks={"partial": 9}, failures=[])]))
     assert ui.unconfirmed is None
     assert "--dead-letters" in ui.message
+
+
+def test_rejected_rows_and_warnings_are_shown_beside_failures() -> None:
+    batch = make_batch(
+        rejections=[BatchRejection(cause=str(n), rows=12, tasks=3, example="a", summary="too long") for n in range(20)],
+        warnings=[BatchWarning(cause="more", tasks=5, example="a", summary="the API has more")],
+    )
+    snapshot = replace(SNAPSHOT, batches=(batch,))
+    for ui in (UiState(), type_keys(ON_BATCHES, "enter", state=snapshot)):
+        text = render_small(snapshot, ui)
+        assert "12 rows rejected too long" in text
+        assert "5 warnings the API has more" in text
+        assert "timed out" in text
+        assert len(text.splitlines()) <= 24
