@@ -122,7 +122,11 @@ class TaskCauses:
 
     def __init__(self, reader: TaskReader, state: str, reason: str | None) -> None:
         self._task = str(reader.id)
-        self._error = (reason or "") if state == "failed" else None
+        self._error = None
+        if state == "failed":
+            self._error = reason or ""
+        elif state == "partial":  # a table or a target may have failed
+            self._error = reader.find_run_error()
         self._letters = reader.list_dead_letters()
         self._warnings = reader.list_run_warnings()
 

@@ -307,14 +307,21 @@ class TaskReader:
             return "no reason is known"
         return error
 
-    def list_run_warnings(self) -> list[str]:
-        """Return the warnings and the changed values of the last run that has ended.
-
-        A replay of dead letters is skipped. It does not read the source, so the earlier warnings still apply.
-        """
+    def _find_last_source_run(self) -> str | None:
+        """Name the last run that has ended. A replay of dead letters reads no source, so it is skipped."""
         replays = self.live_task.replay_runs
         ended = (name for name in self._iter_run_names() if name not in replays and self._get_run_outcome(name))
-        name = next(ended, None)
+        return next(ended, None)
+
+    def find_run_error(self) -> str | None:
+        """Return the error of the last run that has read the source; None if it has only rejected rows."""
+        name = self._find_last_source_run()
+        fact = merge.find_run_fact(self.facts, name) if name else None
+        return fact.error if fact and fact.error else None
+
+    def list_run_warnings(self) -> list[str]:
+        """Return the warnings and the changed values of the last run that has read the source."""
+        name = self._find_last_source_run()
         if name is None:
             return []
         totals = self._open_shards(name).sum_totals()

@@ -44,6 +44,25 @@ def test_rejected_rows_are_no_reason_for_a_retry(shop: Shop) -> None:
     assert [row["id"] for row in shop.select("orders")] == [1]
 
 
+def test_a_batch_counts_a_failed_table_as_a_failure_until_it_is_retried(shop: Shop) -> None:
+    """`top` and the page offer a retry only for the failures of a batch."""
+
+    def count_failures() -> int:
+        status = json.loads(shop.collect("task batch NAME -o json", PARTLY))
+        return sum(failure["tasks"] for failure in status["failures"])
+
+    create_strict_orders(shop)
+    shop.execute("CREATE VIEW items AS SELECT 1 AS line", "copy.db")
+    shop.submit('batch = "NAME"\nretry.attempts = 1\n' + APPEND, PARTLY)
+    assert count_failures() == 1
+    shop.collect(f"{RETRY} --dead-letters", PARTLY)
+    assert count_failures() == 1
+
+    shop.execute("DROP VIEW items", "copy.db")
+    shop.collect(RETRY, PARTLY)
+    assert count_failures() == 0
+
+
 def test_a_failure_is_retried_only_until_a_run_succeeds(shop: Shop) -> None:
     shop.write_task('schedule = "every 365d"\nretry.attempts = 1\n' + APPEND, 'table = "late"')
     shop.collect("submit task.toml")
