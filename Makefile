@@ -19,6 +19,8 @@ CAP ?= 2000
 WORKERS ?= 4
 FORK ?= yes
 PARTS := combinations docs integration node plugins scenarios
+# What depends most on the version of Python: asyncio, processes, annotations and the command line.
+NEWEST_PARTS := integration node/api/test_signature.py node/cli node/client node/execution test_event_loops.py
 CHAOS_SECONDS ?= 60
 FUZZ_SECONDS ?= 60
 FUZZ_ROUNDS ?= 1
@@ -35,7 +37,7 @@ help:
 	@echo "make demo      start three nodes here, collect a batch of URLs and a file, kill one node, and compare"
 	@echo "make demo-sites  let three shops deliver to one warehouse, cut a link, and compare the result"
 	@echo "make test      run the quick tests, which need no server and no root"
-	@echo "make test-newest  run the quick tests with Python $(NEWEST_VERSION) from conda-forge (needs micromamba)"
+	@echo "make test-newest  run a part of the quick tests with Python $(NEWEST_VERSION) from conda-forge (needs micromamba)"
 	@echo "make test-core  run the core of the slow tests, as CI does after the quick ones"
 	@echo "make test-all  run all tests; those that lack a server, root or data are skipped with the reason"
 	@echo "               PART=plugins runs one of these parts: $(PARTS) rest"
@@ -115,7 +117,7 @@ PART_PATHS := $(if $(filter rest,$(PART)),$(addprefix --ignore=tests/,$(filter-o
 
 # Compiles the tests and their imports once, not in each test process. The run that follows reports any error.
 $(VENV)/compiled: $(VENV)/ready
-	-$(BIN)/python -m pytest --collect-only -qqq >/dev/null
+	-$(BIN)/python -m pytest --collect-only -qqq $(COMPILED_PATHS) >/dev/null
 	@touch $@
 
 test: $(VENV)/compiled
@@ -124,10 +126,10 @@ test: $(VENV)/compiled
 
 # For .ci/run: this uses one core, so it runs beside other tests.
 prepare-newest: $(NEWEST)/python/bin/python
-	$(MAKE) $(NEWEST)/venv/compiled PYTHON=$< VENV=$(NEWEST)/venv
+	$(MAKE) $(NEWEST)/venv/compiled PYTHON=$< VENV=$(NEWEST)/venv COMPILED_PATHS="$(addprefix tests/,$(NEWEST_PARTS))"
 
 test-newest: $(NEWEST)/python/bin/python
-	$(MAKE) test PYTHON=$< VENV=$(NEWEST)/venv
+	$(MAKE) test PYTHON=$< VENV=$(NEWEST)/venv PART="$(or $(PART),$(NEWEST_PARTS))"
 
 test-core: $(VENV)/compiled
 	$(SUITE) $(call WATCHDOG,$(SLOW_HANG_SECONDS)) -m 'slow and core' $(PART_PATHS) $(PYTEST_ARGS)

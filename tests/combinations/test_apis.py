@@ -1,6 +1,6 @@
 """The same histories for the source `http`. With the scope "all-tables", the table is an endpoint in `[streams]`.
 
-The suite plays a few cases. `make chaos` plays one for each pair of `http` with another value or an event.
+CI plays a few cases. `make chaos` plays one for each pair of `http` with another value or an event.
 """
 
 import pytest
@@ -23,6 +23,7 @@ _CASES = (
 )
 
 
+@pytest.mark.core
 def test_the_copy_of_an_api_equals_the_model(request: pytest.FixtureRequest) -> None:
     play_cases([*map(Case.parse, _CASES)], request)
 

@@ -1,6 +1,6 @@
 """`collect copy` makes the first load of a case, and a task continues it. The history must not notice that.
 
-Each command takes seconds to start, so the suite plays one case, and `make fuzz` plays all.
+Each command takes seconds to start, so CI plays one case, and `make fuzz` plays all.
 """
 
 import json
@@ -20,6 +20,8 @@ from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.copy.conftest import COMMAND
 from tests.plugins.shared.tables.stores import STORES
 from tests.support.waiting import HANG_TIMEOUT
+
+pytestmark = pytest.mark.core
 
 _CASES = (
     "sqlite incremental all-tables direct primary-key mask sqlite our-table default add_column",

@@ -1,6 +1,6 @@
 """A change stream goes into a topic as Debezium's events, and the topic into a mirror. SQLite is the model.
 
-Each command takes seconds to start, so the suite plays one case for each source, and `make fuzz` plays all.
+Each command takes seconds to start, so CI plays one case for each source, and `make fuzz` plays all.
 """
 
 import contextlib
@@ -22,6 +22,7 @@ from tests.plugins.kafka.test_debezium import ONCE, _home, copy, drop_slots
 
 __all__ = ["_home"]
 
+pytestmark = pytest.mark.core
 
 MAX_READS = 10
 """The broker shows a transaction a moment after its commit, so the first read may be too early."""

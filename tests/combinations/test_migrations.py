@@ -1,6 +1,6 @@
 """`collect migrate` with the parts and events that it has. The same statements on SQLite are the model.
 
-Each command takes seconds to start, so the suite plays one case for each source, and `make fuzz` plays all.
+Each command takes seconds to start, so CI plays one case for each source, and `make fuzz` plays all.
 """
 
 import contextlib
@@ -60,7 +60,6 @@ def generate_changes(chance: random.Random, serials: Iterator[int]) -> Iterator[
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "key", "table", "event"), list_cases())
-@pytest.mark.core("postgresql-*", "sqlite-*")
 def test_a_migration_equals_the_model(
     name: str, key: str, table: str, event: str, request: pytest.FixtureRequest, postgresql: str
 ) -> None:

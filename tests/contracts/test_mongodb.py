@@ -71,7 +71,6 @@ REQUESTS = {
 
 
 @pytest.mark.parametrize("name", REQUESTS)
-@pytest.mark.core("shards", "gaps", "incremental")
 async def test_the_source_meets_the_contract(mongodb: str, database: Database[dict[str, Any]], name: str) -> None:
     database.rows.insert_many(ROWS)
     request, expected = REQUESTS[name]
@@ -139,7 +138,6 @@ async def test_ids_of_mixed_types_are_all_read(mongodb: str, database: Database[
 
 @pytest.mark.parametrize("mode", sorted(MongoSink.modes))
 @pytest.mark.campaign("append")
-@pytest.mark.core("replace")
 async def test_the_sink_meets_the_contract(mongodb: str, database: Database[dict[str, Any]], mode: str) -> None:
     def target(name: str) -> SinkTarget:
         def stored() -> list[Record]:

@@ -51,7 +51,6 @@ async def test_the_stream_source_meets_the_contract(redis: str, client: Any) -> 
 
 
 @pytest.mark.parametrize("side", ["left", "right"])
-@pytest.mark.core("left")
 async def test_the_list_source_meets_the_contract(redis: str, client: Any, side: Literal["left", "right"]) -> None:
     rows = [{"id": number} for number in range(60)]
     name = f"list-{side}"

@@ -36,7 +36,6 @@ async def test_the_csv_sink_meets_the_contract(tmp_path: Path, mode: str) -> Non
 
 @pytest.mark.costly
 @pytest.mark.parametrize("mode", sorted(SqlSink.modes))
-@pytest.mark.core("append")
 async def test_the_sqlite_sink_meets_the_contract(tmp_path: Path, mode: str) -> None:
     def target(name: str) -> SinkTarget:
         return SinkTarget(

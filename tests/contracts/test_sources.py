@@ -85,7 +85,6 @@ async def check_file_source(kind: Any, options: dict[str, Any], folder: Path, na
 
 @requests
 @pytest.mark.parametrize("suffix", ["", ".gz", ".zip", ".bz2", ".xz"])
-@pytest.mark.core("-*", "*-shards")
 async def test_the_csv_source_meets_the_contract(tmp_path: Path, name: str, suffix: str) -> None:
     data = encode_csv(ROWS)
     pack: dict[str, Callable[[bytes], bytes]] = {
@@ -104,7 +103,6 @@ async def test_the_csv_source_meets_the_contract(tmp_path: Path, name: str, suff
 
 
 @requests
-@pytest.mark.core("shards", "incremental")
 async def test_the_csv_source_with_a_glob_meets_the_contract(tmp_path: Path, name: str) -> None:
     (tmp_path / "2024" / "a").mkdir(parents=True)
     (tmp_path / "2024" / "a" / "x.csv").write_bytes(encode_csv(ROWS[:7]))
@@ -132,7 +130,6 @@ async def test_the_jsonl_source_meets_the_contract(tmp_path: Path, name: str, su
     ],
     ids=["rowid", "key", "ties", "query"],
 )
-@pytest.mark.core("key-*", "*-shards")
 async def test_the_sqlite_source_meets_the_contract(tmp_path: Path, name: str, options: dict[str, Any]) -> None:
     wanted = {**REQUESTS}
     with contextlib.closing(sqlite3.connect(tmp_path / "rows.db")) as db, db:

@@ -68,7 +68,6 @@ def trim_timestamp(row: Record) -> Record:
 
 @pytest.mark.parametrize("table", sorted(TABLES))
 @pytest.mark.parametrize("name", sorted(REQUESTS))
-@pytest.mark.core("*-shards-key", "*-gaps-index", "*-incremental-key", "*-later-index")
 async def test_the_source_meets_the_contract(
     base: ScratchDatabase, table: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -80,7 +79,6 @@ async def test_the_source_meets_the_contract(
 
 
 @pytest.mark.parametrize("mode", sorted(SqlSink.modes))
-@pytest.mark.core("postgresql-append", "postgresql-replace", "mariadb-upsert")
 async def test_the_sink_meets_the_contract(base: ScratchDatabase, mode: str) -> None:
     def target(name: str) -> SinkTarget:
         return SinkTarget(

@@ -23,7 +23,7 @@ from tests.integration.test_postgresql_changes import (
 )
 from tests.scenarios.mesh import wait_for_end, wait_until
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.core, pytest.mark.processes, pytest.mark.slow]
 ACTIVE_SLOTS = "SELECT 1 FROM pg_replication_slots WHERE active AND database = current_database()"
 USERS = """CREATE TABLE users (id int PRIMARY KEY, email text, seen timestamptz NOT NULL);
 INSERT INTO users SELECT n, n || '@example.org', '2024-01-01Z'::timestamptz + n * interval '1.001 s'
@@ -190,7 +190,6 @@ async def test_an_incremental_task_is_compared_after_its_transforms(task: Replic
     assert (unknown.state, unknown.error) == ("incomplete", "the task has no table 'user'; it has users")
 
 
-@pytest.mark.core
 async def test_files_are_compared_by_type_and_results_can_be_erased(task: Replication) -> None:
     await task.change_source("CREATE TABLE t (id text PRIMARY KEY, v text); INSERT INTO t VALUES ('ann', '1.0')")
     spec: dict[str, Any] = {"name": "t", "source": {"plugin": "sql", "url": task.source.url, "table": "t"}}
@@ -211,7 +210,6 @@ async def test_files_are_compared_by_type_and_results_can_be_erased(task: Replic
     assert (await task.client.diff("t")).state == "different"
 
 
-@pytest.mark.core
 async def test_a_busy_row_that_the_copy_does_not_follow_is_a_difference(task: Replication) -> None:
     await task.change_source(f"{BANK}; CREATE TABLE hot (id int PRIMARY KEY, n int); INSERT INTO hot VALUES (0, 0)")
     source, sink = ({"plugin": "sql", "url": base.url, "table": "hot"} for base in (task.source, task.sink))
@@ -229,7 +227,6 @@ async def test_a_busy_row_that_the_copy_does_not_follow_is_a_difference(task: Re
     assert sum(float(line.split()[-1]) for line in metrics.splitlines() if line.startswith("collect_tasks{")) == 1
 
 
-@pytest.mark.core
 async def test_dead_letters_are_named_as_a_cause(task: Replication) -> None:
     await task.change_source("CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t VALUES (1), (2)")
     await change_sink(task, "CREATE TABLE t (id int PRIMARY KEY CHECK (id < 2))")

@@ -182,7 +182,6 @@ def table(root: Path) -> Target:
     return build_target("sqlite", root)
 
 
-@pytest.mark.core("sqlite", "postgresql", "delta", "jsonl", "parquet")
 async def test_every_sink_keeps_its_rows_and_notices_edits(job: Job, target: Target) -> None:
     assert (await job.submit({"plugin": "csv", "path": job.write("csv", CSV)}, target.sink)).state == "succeeded"
     job.write("csv", b"id,name\n")
@@ -257,7 +256,6 @@ async def test_a_compaction_of_a_lake_table_is_not_an_edit(job: Job) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-@pytest.mark.core("csv--0", "json--", "parquet--")
 async def test_a_failed_export_replaces_nothing(
     job: Job, table: Target, suffix: str, good: bytes, failed: list[bytes]
 ) -> None:

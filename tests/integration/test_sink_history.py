@@ -165,7 +165,6 @@ async def test_a_restored_sink_stops_the_task_until_the_user_decides(copy: CopyT
 @for_sinks("sqlite", "mongodb")
 @pytest.mark.campaign("mongodb")
 @pytest.mark.parametrize("options", [{"key": ["id"]}, {"mode": "append"}], ids=["upsert", "append"])
-@pytest.mark.core("*-sqlite")
 async def test_a_restored_database_gets_its_rows_back(copy: CopyTask, options: dict[str, Any]) -> None:
     copy.add_rows()
     await copy.submit(**INCREMENTAL, sink={**copy.destination.sink, **options})
@@ -188,7 +187,6 @@ async def test_a_restored_database_gets_its_rows_back(copy: CopyTask, options: d
 
 @for_sinks(*SINKS_THAT_CHECK_RECORDS)
 @pytest.mark.campaign("mariadb", "s3")
-@pytest.mark.core("postgresql", "sqlite", "folder")
 async def test_missing_records_stop_the_task_but_erased_ones_do_not(copy: CopyTask) -> None:
     copy.add_rows()
     await copy.submit(**INCREMENTAL)
@@ -336,7 +334,6 @@ async def _start_slowly(copy: CopyTask, **more: Any) -> None:
 
 
 @for_sinks(*ALL_SINKS)
-@pytest.mark.core("postgresql", "mariadb", "sqlite", "redis", "folder")
 async def test_shards_that_a_failover_lost_are_repeated(copy: CopyTask) -> None:
     await _start_slowly(copy)
     copy.destination.restore({})
@@ -348,7 +345,6 @@ async def test_shards_that_a_failover_lost_are_repeated(copy: CopyTask) -> None:
 
 @for_sinks(*SINKS_THAT_CHECK_RECORDS)
 @pytest.mark.campaign("mongodb")
-@pytest.mark.core("postgresql", "mariadb", "sqlite", "folder")
 async def test_shards_whose_staged_records_are_gone_are_repeated(copy: CopyTask) -> None:
     await _start_slowly(copy)
     copy.destination.delete_staged()
@@ -373,7 +369,6 @@ async def test_records_that_are_erased_during_a_run_stay_erased(copy: CopyTask) 
 
 @for_sinks(*ALL_SINKS)
 @pytest.mark.campaign("mongodb")
-@pytest.mark.core("postgresql", "sqlite", "redis", "folder")
 async def test_another_mesh_takes_a_sink_over_only_on_request(copy: CopyTask, meshes: list[RunningNode]) -> None:
     old = copy.add_rows()
     await copy.submit()
@@ -406,7 +401,6 @@ async def test_small_tasks_with_the_same_key_in_another_mesh_are_stopped(
 
 @for_sinks(*ALL_SINKS)
 @pytest.mark.campaign("mongodb", "s3")
-@pytest.mark.core("postgresql", "redis", "folder")
 async def test_a_mesh_restored_to_an_older_state_stores_nothing_twice(
     copy: CopyTask, meshes: list[RunningNode]
 ) -> None:

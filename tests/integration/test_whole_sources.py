@@ -170,7 +170,6 @@ async def open_ids(request: pytest.FixtureRequest, node: RunningNode, kind: str)
 @pytest.mark.parametrize("keyed", [False, True])
 @pytest.mark.parametrize("kind", ["sql", "streams", "sqlalchemy", "mongodb", "http"])
 @pytest.mark.campaign("mongodb-True", "streams-True", "sqlalchemy-True", "sql-False")
-@pytest.mark.core("sql-*", "http-*")
 async def test_a_source_that_went_back_is_reported(
     request: pytest.FixtureRequest, running: RunningNode, client: AsyncClient, kind: str, keyed: bool
 ) -> None:

@@ -116,6 +116,7 @@ async def test_a_token_is_enough_if_the_default_routes_lead_elsewhere(mesh: NetM
     await wait_for_shared_network(mesh)
 
 
+@pytest.mark.core
 async def test_a_copy_of_a_data_directory_starts_only_after_its_original_has_died(mesh: NetMesh) -> None:
     a, b = mesh.nodes
     await a.start()
@@ -152,7 +153,7 @@ async def wait_for_clone_to_stop(clone: Node) -> None:
     assert "leaving the mesh" not in clone.log.read_text()
 
 
-@pytest.mark.parametrize("meets_original", [True, False])
+@pytest.mark.parametrize("meets_original", [pytest.param(True, marks=pytest.mark.core), False])
 async def test_the_original_takes_its_place_back_from_a_clone(mesh: NetMesh, meets_original: bool) -> None:
     a, b = mesh.nodes
     await a.start("--no-mdns")

@@ -86,6 +86,7 @@ def find_leaks(folder: Path, api: RotatingApi) -> list[Path]:
     return [path for path in files if any(token.encode() in path.read_bytes() for token in api.issued)]
 
 
+@pytest.mark.core
 async def test_a_token_outlasts_nodes_and_is_spent_once(tmp_path: Path, api: RotatingApi) -> None:
     async with SeparateHosts(tmp_path, "abc") as mesh:
         a, b, c = mesh.nodes

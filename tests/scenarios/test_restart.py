@@ -13,7 +13,7 @@ from tests.scenarios.mesh import Mesh, submit_task, wait_for_end, wait_for_recor
 from tests.scenarios.test_disk import SEED
 from tests.support.outside_data import needs_flights
 
-pytestmark = [pytest.mark.processes, needs_flights]
+pytestmark = [pytest.mark.core, pytest.mark.processes, needs_flights]
 
 
 @pytest.mark.parametrize("names", ["abc", "a"])
@@ -42,7 +42,6 @@ async def test_a_run_is_exact_after_all_nodes_are_killed_at_once(tmp_path: Path,
         flights.check_published(mesh.root / "out", flights.count_expected_rows())
 
 
-@pytest.mark.core
 async def test_what_was_acknowledged_survives_the_death_of_all(tmp_path: Path) -> None:
     async with Mesh(tmp_path) as mesh:
         async with mesh.nodes[0].open_client() as client:

@@ -20,7 +20,7 @@ from tests.node.backup.conftest import CliRunner
 from tests.node.running import RunningNode, make_local_config, wait_for_task, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.core]
 
 LINES = """\
 {"n": 0, "who": "ann", "at": "2001-01-01"}
@@ -49,7 +49,6 @@ def get_counts(results: list[Any]) -> list[tuple[int, ...]]:
     return [(result["tasks"], result["records"], result["dead_letters"]) for result in results]
 
 
-@pytest.mark.core
 def test_a_person_is_erased(collect: CliRunner) -> None:
     run_task(collect, "people")
     collect("task erase who ann", USAGE)
@@ -65,7 +64,6 @@ def test_a_person_is_erased(collect: CliRunner) -> None:
     assert get_counts(collect.run_json("task erase who ann joanna --task people --plan --context far")) == [(0, 0, 1)]
 
 
-@pytest.mark.core
 @pytest.mark.parametrize(
     ("kind", "keys"), [("TEXT", ["al@example.com", "zoë@example.com"]), ("INTEGER", ["7", "17"])], ids=str
 )
@@ -88,7 +86,6 @@ def test_an_erasure_says_where_a_key_stays(
         assert "shard bounds" in output
 
 
-@pytest.mark.core
 def test_an_erasure_says_that_a_cursor_stays(collect: CliRunner) -> None:
     spec = make_task(collect.root, "cursors") | {"mode": "incremental", "incremental": {"field": "n"}}
     Path("task.json").write_text(json.dumps(spec))
@@ -110,7 +107,6 @@ def test_an_erasure_names_a_definition_with_the_value(collect: CliRunner, field:
     assert "definition" in collect(f"task erase {field} {value} --task {name} --plan -o json", PARTLY)
 
 
-@pytest.mark.core
 def test_an_erasure_names_a_former_sink(collect: CliRunner) -> None:
     run_task(collect, "former")
     spec = make_task(collect.root, "former") | {"sink": {"plugin": "jsonl", "path": "present"}}
@@ -156,7 +152,6 @@ def test_an_id_names_one_of_the_tasks_that_arrived_together(collect: CliRunner, 
     collect("config unset retention.pair")
 
 
-@pytest.mark.core
 def test_an_isolated_tenant_erases_its_own_records_and_moves_with_its_settings(collect: CliRunner) -> None:
     run_task(collect, "both")
     collect("tenant create sales")
@@ -172,7 +167,6 @@ def test_an_isolated_tenant_erases_its_own_records_and_moves_with_its_settings(c
     collect("task move both --tenant sales --to far")
 
 
-@pytest.mark.core
 def test_a_rule_deletes_the_audit_entries_of_its_tenant(collect: CliRunner) -> None:
     for tenant in ("brief", "lasting"):
         collect(f"tenant create {tenant}")
@@ -193,7 +187,6 @@ def test_a_rule_deletes_the_audit_entries_of_its_tenant(collect: CliRunner) -> N
     collect("config unset retention.brief:orders")
 
 
-@pytest.mark.core
 def test_rules_delete_what_is_too_old(collect: CliRunner) -> None:
     run_task(collect, "aging")
     rule = "config set retention.default:aging"
@@ -212,7 +205,6 @@ def test_rules_delete_what_is_too_old(collect: CliRunner) -> None:
     assert "tasks" in collect("config get retention.default:aging --context far")
 
 
-@pytest.mark.core
 def test_only_its_own_rule_deletes_a_task_with_a_cursor(collect: CliRunner) -> None:
     collect.submit_task("monthly", 3, tenant="slow")
     collect.submit_task("once", 3, tenant="slow", mode=None, incremental=None)
@@ -221,7 +213,6 @@ def test_only_its_own_rule_deletes_a_task_with_a_cursor(collect: CliRunner) -> N
         assert [result["name"] for result in collect.run_json("cluster retention --tenant slow")] == [deleted]
 
 
-@pytest.mark.core
 def test_an_erasure_leaves_dead_letters_that_have_the_value_in_another_field(collect: CliRunner) -> None:
     spec = make_task(collect.root, "stock") | {"sink": {"plugin": "csv", "path": "stock", "columns": ["n"]}}
     (collect.root / "stock.jsonl").write_text('{"n": 1}\n{"n": 2, "boxes": 17}\n{"n": 3, "customer": 17}\n')
@@ -242,7 +233,6 @@ def has_dead_letter_on_disk(data: Path) -> bool:
     return b"joanna" in b"".join(contents)
 
 
-@pytest.mark.core
 async def test_a_node_applies_the_rules_by_itself_and_the_data_leaves_its_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -160,7 +160,7 @@ def test_a_key_that_the_sink_spells_differently_stays() -> None:
     assert (run_night(*NIGHTLY, *DELETE), read_numbers()) == ([], [1, 3])
 
 
-@pytest.mark.parametrize("weekly", [FULL, NIGHTLY])
+@pytest.mark.parametrize("weekly", [pytest.param(FULL, marks=pytest.mark.core), NIGHTLY])
 def test_a_weekly_run_removes_what_the_nights_wrote(weekly: tuple[str, ...]) -> None:
     create_shop()
     run_night(*NIGHTLY)

@@ -265,7 +265,6 @@ async def test_a_node_signs_in_once_and_restarts_only_an_edited_table(api: Track
     api.assert_copied(node.root / "o.db", *task["streams"])
 
 
-@pytest.mark.slow
 async def test_a_skipped_endpoint_keeps_its_rows_without_a_question(api: Tracker, node: RunningNode) -> None:
     task = build_task({"plugin": "http", "url": f"{api.url}/a"})
     async with AsyncClient(node.url) as client:
@@ -303,7 +302,6 @@ async def test_a_removed_endpoint_is_not_reported_as_missing(api: Tracker, node:
 
 
 @pytest.mark.parametrize("case", ["at once", "after a run", "after a refresh", "full copy", "targets"])
-@pytest.mark.core("after a run")
 async def test_a_restored_endpoint_asks_before_it_starts_over(api: Tracker, node: RunningNode, case: str) -> None:
     task = build_task({"plugin": "http", "url": api.url + ("/{target.id}" if case == "targets" else "/a")})
     if case == "targets":
@@ -335,7 +333,6 @@ async def test_a_restored_endpoint_asks_before_it_starts_over(api: Tracker, node
     api.assert_copied(node.root / "o.db", table)
 
 
-@pytest.mark.slow
 async def test_a_refresh_by_pattern_spares_a_removed_endpoint(api: Tracker, node: RunningNode) -> None:
     task = build_task({"plugin": "http", "url": f"{api.url}/a"})
     fewer = task | {"streams": {name: rule for name, rule in task["streams"].items() if name != "comments"}}
@@ -364,7 +361,6 @@ async def test_a_refresh_by_pattern_spares_a_removed_endpoint(api: Tracker, node
             await client.control_task("tracker", "run", refresh)
 
 
-@pytest.mark.slow
 async def test_a_saved_task_continues_the_command(
     api: Tracker, node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -159,7 +159,7 @@ def keep_new(row):
 """
 
 
-@pytest.mark.core("rejects")
+@pytest.mark.core
 @pytest.mark.parametrize(
     ("action", "check", "rejected"),
     [

@@ -215,7 +215,7 @@ def open_lake(name: str) -> tuple[str, Callable[[], list[int]]]:
     return f"{name}:./", lambda: sorted(row["n"] for row in LakeStore(name, Path.cwd()).read_table("t"))
 
 
-@pytest.mark.parametrize("sink", ["delta", "iceberg"])
+@pytest.mark.parametrize("sink", [pytest.param("delta", marks=pytest.mark.core), "iceberg"])
 def test_the_weekly_run_deletes_in_a_lake(sink: str) -> None:
     fill_shop()
     url, read_table = open_lake(sink)

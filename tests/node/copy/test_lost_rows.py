@@ -176,6 +176,7 @@ def test_a_job_without_marks_compares_the_table_with_its_cursor(request: pytest.
     nights.assert_equal()
 
 
+@pytest.mark.core
 def test_a_large_table_with_a_row_in_the_future_is_restored(postgresql: str) -> None:
     source, sink = ScratchDatabase(postgresql), ScratchDatabase(postgresql)
     rows = MAX_VERIFIED_ROWS + 10_000

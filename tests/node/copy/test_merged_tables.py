@@ -92,7 +92,6 @@ def test_keys_that_a_function_may_change_are_reported() -> None:
     assert "cannot be compared" in run_copy(*MERGE, "--key", "id", "--transform", "steps.py:keep").stderr
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("second_id", [1, 2])
 def test_the_sheets_of_a_workbook_are_compared(second_id: int) -> None:
     book = openpyxl.Workbook()

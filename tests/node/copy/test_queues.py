@@ -131,8 +131,7 @@ def test_standard_output_consumes_a_queue_only_with_yes(queue: Queue, *, has_tas
     assert parse_ids(run_copy(*arguments, "--yes").stdout) == [4]
 
 
-@pytest.mark.parametrize("output", ["closed pipe", "/dev/full"])
-@pytest.mark.core("redis-list-closed pipe")
+@pytest.mark.parametrize("output", [pytest.param("closed pipe", marks=pytest.mark.core), "/dev/full"])
 def test_messages_that_cannot_be_printed_stay_in_the_queue(queue: Queue, output: str) -> None:
     if output == "closed pipe":
         reader, writer = os.pipe()

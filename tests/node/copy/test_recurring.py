@@ -116,6 +116,7 @@ def test_a_late_on_delete_counts_the_rows_that_it_misses(on_delete: str) -> None
     assert read_ids() == [3]
 
 
+@pytest.mark.core
 def test_a_late_on_delete_counts_the_documents_that_it_misses(mongodb: str) -> None:
     url = f"{mongodb}/t{uuid.uuid4().hex}?directConnection=true"
     refresh = add_on_delete(url, "delete")
@@ -125,6 +126,7 @@ def test_a_late_on_delete_counts_the_documents_that_it_misses(mongodb: str) -> N
         assert client.get_default_database().t.distinct("at") == [3]
 
 
+@pytest.mark.core
 def test_a_refresh_counts_the_documents_that_it_leaves(mongodb: str) -> None:
     url = f"{mongodb}/t{uuid.uuid4().hex}?directConnection=true"
     arguments = ("shop.db", url, *KEY, *CURSOR, "--yes")

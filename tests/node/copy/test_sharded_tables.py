@@ -29,7 +29,6 @@ def read_merged(file: str = "dwh.db", table: str = "orders") -> list[Any]:
 
 
 @pytest.mark.parametrize("options", [(), ("--key", "id"), ("--incremental", "id")])
-@pytest.mark.core("options2")
 def test_equal_ids_stay_apart_and_later_calls_find_new_tables(options: tuple[str, ...]) -> None:
     create_shard("order_0", 1, 2, 9)
     create_shard("order_1", 1, 2)
@@ -89,7 +88,6 @@ def test_a_missing_or_different_table_is_refused() -> None:
     assert not Path("dwh.db").exists()
 
 
-@pytest.mark.slow
 def test_a_renamed_table_is_reported_once_and_a_confirmed_refresh_removes_its_old_rows() -> None:
     create_shard("order_0", 1)
     create_shard("order_1", 1, 2)
@@ -109,7 +107,6 @@ def test_a_renamed_table_is_reported_once_and_a_confirmed_refresh_removes_its_ol
     assert read_merged() == read_shards("order_0", "order_9")
 
 
-@pytest.mark.slow
 def test_a_refresh_with_fewer_tables_leaves_another_merge_of_the_source_alone() -> None:
     create_shard("order_0", 1)
     create_shard("order_1", 1)
@@ -123,7 +120,6 @@ def test_a_refresh_with_fewer_tables_leaves_another_merge_of_the_source_alone() 
     assert read_merged(table="archive") == read_shards("order_0", "order_1")
 
 
-@pytest.mark.slow
 def test_a_refused_merge_names_a_remedy_for_the_whole_command() -> None:
     create_shard("order_0", 1)
     create_shard("order_1", 1)

@@ -157,7 +157,6 @@ def generate_line(rng: random.Random, source: dict[str, Any], rest: dict[str, An
 
 @pytest.mark.costly
 @pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.core("real", "secret", "parameters", "function")
 def test_generated_tasks_get_the_answer_of_the_full_check(shape: str) -> None:
     rng = random.Random(shape)
     mesh = Mesh(tenants={"acme": TenantPolicy(secrets=("bound",))})
@@ -173,7 +172,6 @@ def test_generated_tasks_get_the_answer_of_the_full_check(shape: str) -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("source", [HTTP, API, API | {"url": "https://default.example.org/v1/items/1"}, BOUND])
-@pytest.mark.core("source1", "source3")
 def test_no_piece_of_a_request_slips_through_as_a_plain_value(source: dict[str, Any]) -> None:
     mesh = Mesh()
     source = source | {"params": {"id": 1}, "body": {"id": 1}}

@@ -30,7 +30,7 @@ from tests.plugins.generated_types import TYPES, generate_values
 from tests.plugins.sql.writing.test_sink_types import Loader, to_columns
 from tests.plugins.sql.writing.test_tables import Warehouse
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.core, pytest.mark.slow]
 HOLDER = "import duckdb, sys; db = duckdb.connect(sys.argv[1], read_only=True); print(flush=True); sys.stdin.read()"
 
 
@@ -51,7 +51,6 @@ def db(tmp_path: Path) -> Loader:
 
 @pytest.mark.parametrize("mode", ["append", "replace", "upsert"])
 @pytest.mark.campaign("append")
-@pytest.mark.core("replace")
 async def test_the_sink_keeps_the_contract(tmp_path: Path, mode: str) -> None:
     def create_target(name: str) -> SinkTarget:
         def read_rows() -> list[dict[str, Any]]:
@@ -66,7 +65,6 @@ async def test_the_sink_keeps_the_contract(tmp_path: Path, mode: str) -> None:
 
 
 @pytest.mark.parametrize("key", ["(id)", "(name)", "(day, id)", ""])
-@pytest.mark.core("(day, id)")
 async def test_the_source_keeps_the_contract(tmp_path: Path, key: str) -> None:
     query_file(
         tmp_path / "a.duckdb",
@@ -80,7 +78,6 @@ async def test_the_source_keeps_the_contract(tmp_path: Path, key: str) -> None:
     await check_source(SqlSource, options, roots=FolderRoots(tmp_path), expected=expected, sizes=(1, 1000))
 
 
-@pytest.mark.core
 @settings(max_examples=8, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data(), columnar=st.booleans())
 def test_generated_values_arrive_exactly(tmp_path_factory: pytest.TempPathFactory, data: Any, columnar: bool) -> None:
@@ -115,7 +112,6 @@ async def test_all_of_duckdbs_types_survive_a_copy(tmp_path: Path, copies: int, 
         assert copied == original, declared
 
 
-@pytest.mark.core
 async def test_nested_types_stay_nested_and_widen(db: Loader) -> None:
     await db.load([{"id": 1, "v": [{"a": 1}]}], build_schema(("id",), id="int8", v="list<struct<a: int8>>"), "upsert")
     schema = build_schema(("id",), id="int64", v="list<struct<a: int32, b: map<text, date>>>", n="text")
@@ -125,21 +121,18 @@ async def test_nested_types_stay_nested_and_widen(db: Loader) -> None:
 
 
 @pytest.mark.parametrize("mode", ["append", "upsert"])
-@pytest.mark.core("upsert")
 async def test_large_integers_and_fractions_share_a_column_of_text(db: Loader, mode: str) -> None:
     for number, value in enumerate((2**53 + 1, 0.5)):
         assert await db.load([{"id": number, "n": value}], Schema(), mode) == []
     assert db.run_sql("SELECT n FROM t") == [("0.5",), (str(2**53 + 1),)]
 
 
-@pytest.mark.core
 async def test_the_last_row_of_a_key_wins(db: Loader) -> None:
     rows = Columns(pa.table({"id": [n % 10 for n in range(5000)], "v": range(5000)}))
     await db.load(rows, build_schema(id="int64", v="int64"), "upsert")
     assert db.run_sql("FROM t") == [(n, 4990 + n) for n in range(10)]
 
 
-@pytest.mark.core
 @pytest.mark.parametrize("keys", [MIN_PLAIN_INSERT_ROWS, 100])
 @pytest.mark.parametrize("stored_key", [-1, 7])
 async def test_a_large_first_upsert_keeps_the_last_row_of_each_key(db: Loader, keys: int, stored_key: int) -> None:
@@ -150,7 +143,6 @@ async def test_a_large_first_upsert_keeps_the_last_row_of_each_key(db: Loader, k
     assert sorted(db.run_sql("FROM t")) == sorted(expected.items())
 
 
-@pytest.mark.core
 async def test_refused_rows_become_dead_letters(db: Loader) -> None:
     db.run_sql("CREATE TABLE t (id int PRIMARY KEY, v int CHECK (v % 7 <> 0))")
     for mode, ids in (("append", range(30)), ("upsert", range(30, 60))):
@@ -159,7 +151,6 @@ async def test_refused_rows_become_dead_letters(db: Loader) -> None:
     assert sorted(db.run_sql("SELECT id FROM t")) == [(n,) for n in range(60) if n % 7]
 
 
-@pytest.mark.core
 async def test_a_writer_waits_for_an_analyst(db: Loader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(duckdb_session, "ALERT_AFTER", 0)
     idle = await db.open_sink(mode="append")
@@ -180,7 +171,6 @@ async def test_a_writer_waits_for_an_analyst(db: Loader, tmp_path: Path, monkeyp
     assert db.run_sql("FROM t") == [(2,)]
 
 
-@pytest.mark.core
 async def test_a_writer_waits_quietly_for_another_task(
     db: Loader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -211,7 +201,6 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.core
 @pytest.mark.parametrize("is_fork", [False, True])
 async def test_nobody_is_told_to_close_a_worker(
     db: Loader, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_fork: bool
@@ -260,7 +249,6 @@ STATEMENTS = [
 ]
 
 
-@pytest.mark.core
 async def test_sql_reaches_nothing_but_the_file(tmp_path: Path) -> None:
     (root := tmp_path / "root").mkdir()
     (secret := tmp_path / "secret.csv").write_text("a\n1\n")
@@ -281,21 +269,18 @@ async def test_sql_reaches_nothing_but_the_file(tmp_path: Path) -> None:
     assert (sorted(os.listdir(tmp_path)), secret.read_text()) == (["root", "secret.csv"], "a\n1\n")  # noqa: PTH208
 
 
-@pytest.mark.core
 async def test_another_kind_of_file_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.duckdb").write_text("a,b\n" * 9999)
     error = await check_failure(SqlSource, SqlSource.Options(path="a.duckdb", table="t"), roots=FolderRoots(tmp_path))
     assert (error.code, "not a valid DuckDB" in str(error)) == ("unusable", True)
 
 
-@pytest.mark.core
 def test_the_suffix_or_the_scheme_chooses_duckdb() -> None:
     for address in ("shop.duckdb", "duckdb:shop.duckdb", "duckdb:shop.db", "duckdb:///shop"):
         options = {name: value for name, value in addresses.build_sink(address).items() if name != "plugin"}
         assert SqlSink.Options(**options, table="t").parsed_url.dialect.schemes == ("duckdb",)
 
 
-@pytest.mark.core
 def test_sql_cannot_read_the_proxy_of_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTP_PROXY", "http://user:swordfish@proxy")
     file = open_shared_file(tmp_path / "a.duckdb")
@@ -305,7 +290,6 @@ def test_sql_cannot_read_the_proxy_of_the_node(tmp_path: Path, monkeypatch: pyte
     assert "swordfish" not in str(settings)
 
 
-@pytest.mark.core
 @pytest.mark.parametrize(("before", "version"), [("nothing", "v1.0.0+"), ("log", "v1.0.0+"), ("file", "v2.0.0+")])
 def test_only_a_new_file_gets_the_old_storage_format(tmp_path: Path, before: str, version: str) -> None:
     path = tmp_path / "a.duckdb"

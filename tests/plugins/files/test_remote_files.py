@@ -101,6 +101,7 @@ async def test_a_pattern_selects_the_objects_to_read(remote: Place) -> None:
     assert records[-1] == {"id": "-1", "town": "Ulm"}
 
 
+@pytest.mark.core
 @pytest.mark.parametrize(("kind", "name"), [(AvroSource, "a.avro"), (ExcelSource, "a.xlsx"), (XmlSource, "a.xml")])
 async def test_other_formats_are_read_plain_and_from_an_archive(bucket: Files, kind: Any, name: str) -> None:
     file, packed = BytesIO(), BytesIO()

@@ -98,7 +98,7 @@ def test_new_and_dropped_columns_send_no_row_again(feed: Feed) -> None:
     assert feed.read_messages("t", 6)[0].key == '{"id":1}'
 
 
-@pytest.mark.core("postgresql")
+@pytest.mark.core
 def test_old_rows_are_masked_and_a_large_row_costs_no_other_event(feed: Feed) -> None:
     step = {"plugin": "fields", "mask": {"card": "last4"}, "where": "n < 9"}
     feed.set_options({"streams.t.transform": [step], "streams.t.key": ["card"], "sink.value_schema": False})

@@ -82,7 +82,6 @@ def write_rows(base: ScratchDatabase, row: int) -> None:
     base.run(f"INSERT INTO t (id) VALUES (1), ({row})", "UPDATE t SET n = 1", "DELETE FROM t")
 
 
-@pytest.mark.core("postgresql_logical")
 async def test_an_unsafe_table_is_refused_and_the_remedy_works(request: pytest.FixtureRequest, server: str) -> None:
     base = ScratchDatabase(request.getfixturevalue(server))
     is_18 = "18" in server

@@ -208,7 +208,6 @@ def test_a_later_version_is_refused_even_to_salvage(tmp_path: Path) -> None:
 @pytest.mark.costly
 @pytest.mark.parametrize("payloads", [PAYLOADS, []])
 @pytest.mark.parametrize("bit", range(8 * HEADER))
-@pytest.mark.core("*-payloads0")
 def test_a_damaged_header_is_damage_and_costs_no_record(tmp_path: Path, payloads: list[bytes], bit: int) -> None:
     """Least of all is it a later version, which nothing could mend."""
     path = write_log(tmp_path, payloads)

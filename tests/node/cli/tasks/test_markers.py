@@ -52,7 +52,6 @@ def check_answers(mesh: RunningNode, origin: Origin) -> None:
     ("plugin", "more"),
     [("sql", {}), ("sql", INCREMENTAL), ("jsonl", INCREMENTAL), ("delta", INCREMENTAL), ("iceberg", INCREMENTAL)],
 )
-@pytest.mark.core("sql-more1", "jsonl-*", "delta-*")
 def test_a_table_leaves_no_marker(mesh: RunningNode, origin: Origin, plugin: str, more: dict[str, Any]) -> None:
     source = origin.folder / "source.db"
     create_members(source, "members")

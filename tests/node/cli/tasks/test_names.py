@@ -231,7 +231,6 @@ def test_a_value_that_is_left_out_before_the_mask_is_not_quoted(origin: Origin) 
 
 
 @for_kinds("csv", "http", *DATABASES)
-@pytest.mark.core("csv", "postgresql-changes")
 def test_a_copied_column_is_held_back_until_it_is_accepted(origin: Origin) -> None:
     origin.write_task(transform=[MASK])
     assert "held back" not in origin.run()
@@ -249,7 +248,6 @@ def test_a_copied_column_is_held_back_until_it_is_accepted(origin: Origin) -> No
 
 @for_kinds("sqlite")
 @pytest.mark.parametrize("step", [MASK, {"plugin": "fields", "keep": ["id", "city"]}], ids=["mask", "keep"])
-@pytest.mark.core("mask-*")
 def test_swapped_names_stop_a_table_until_they_are_accepted(origin: Origin, step: dict[str, Any]) -> None:
     def swap_names() -> None:
         for old, new in (("email", "spare"), ("city", "email"), ("spare", "city")):
@@ -272,7 +270,6 @@ def test_swapped_names_stop_a_table_until_they_are_accepted(origin: Origin, step
 
 
 @for_kinds(*KINDS)
-@pytest.mark.core("csv", "sqlite", "postgresql-changes")
 def test_a_renamed_column_never_empties_a_filtered_copy(origin: Origin) -> None:
     origin.write_task(transform=[{"plugin": "fields", "where": "email <> ''"}])
     origin.run()
@@ -282,7 +279,6 @@ def test_a_renamed_column_never_empties_a_filtered_copy(origin: Origin) -> None:
 
 
 @for_kinds(*DATABASES)
-@pytest.mark.core("sqlite", "mongodb-changes")
 def test_a_new_table_is_held_back_even_by_a_full_refresh(origin: Origin) -> None:
     origin.write_task(streams={"people": {"transform": [{"plugin": "fields", "drop": ["email"]}]}})
     origin.run()
@@ -295,7 +291,6 @@ def test_a_new_table_is_held_back_even_by_a_full_refresh(origin: Origin) -> None
 
 
 @for_kinds("sqlite", "postgresql-changes")
-@pytest.mark.core("sqlite")
 def test_a_name_for_all_tables_stays_bound_where_it_has_matched(origin: Origin) -> None:
     origin.write_table(build_rows(), "cities")
     origin.write_table(build_rows("email"), "staff")
@@ -395,7 +390,6 @@ def add_row(origin: Origin, number: int) -> None:
 
 
 @for_kinds("sqlite", "postgresql-changes")
-@pytest.mark.core("sqlite")
 def test_another_mask_key_stops_a_table_until_it_is_restored_or_refreshed(origin: Origin) -> None:
     origin.write_table(build_rows(), "cities")
     cursor = {} if origin.follows_log else {"incremental": {"field": "id"}}

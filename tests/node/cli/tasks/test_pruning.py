@@ -196,7 +196,7 @@ HISTORIES = [({}, False), ({"mode": "upsert"}, True), ({"mode": "upsert", "on_de
 
 
 @pytest.mark.parametrize(("sink", "has_window"), HISTORIES)
-@pytest.mark.core("tenant-token-sink1-*")
+@pytest.mark.core("tenant-token*")
 def test_an_upsert_that_returns_keeps_its_history(project: Project, sink: dict[str, str], *, has_window: bool) -> None:
     task = make_history(project, sink, has_window=has_window)
     project.write(other={})
@@ -382,7 +382,6 @@ def test_a_task_joins_a_project_with_its_cursor_and_stays_there(project: Project
 @pytest.mark.parametrize(("sink", "task_folder"), SINKS_AND_TOKENS, indirect=["task_folder"])
 @pytest.mark.parametrize("schedule", [YEARLY["schedule"], None])
 @pytest.mark.parametrize(("mode", "keys"), [({}, [2, 3]), (INCREMENTAL, [1, 2, 3])])
-@pytest.mark.core("mode0-*-None-sql-*", "mode1-*-None-jsonl-*")
 def test_a_renamed_task_continues(project: Project, sink: str, schedule: Any, mode: Any, keys: list[int]) -> None:
     task = project.make_copy(sink, table="t") | mode
     project.fill_source(1, 2)
@@ -404,7 +403,6 @@ def test_a_renamed_task_continues(project: Project, sink: str, schedule: Any, mo
 @pytest.mark.parametrize(("sink", "task_folder"), SINKS_AND_TOKENS, indirect=["task_folder"])
 @pytest.mark.parametrize("selection", [{"table": "t"}, {}])
 @pytest.mark.parametrize("transform", [[], [{"plugin": "fields", "drop": ["n"]}]])
-@pytest.mark.core("transform0-selection0-sql-*", "transform1-selection1-jsonl-*")
 def test_a_renamed_append_stores_each_row_once(project: Project, sink: str, selection: Any, transform: Any) -> None:
     source = project.root / f"{project.name}-in.db"
     query_sqlite(source, "CREATE TABLE t (id INTEGER PRIMARY KEY, n INTEGER); INSERT INTO t VALUES (1, NULL), (2, 5)")
@@ -465,7 +463,7 @@ def test_a_rename_that_would_harm_a_history_is_refused(project: Project, on_dele
         (INCREMENTAL, {"on_delete": "delete"}, "abc", [3]),
     ],
 )
-@pytest.mark.core("tenant-token-mode[01]-*")
+@pytest.mark.core("tenant-token*")
 def test_a_task_is_renamed_twice(project: Project, mode: Any, sink: Any, names: str, keys: list[int]) -> None:
     task = project.make_copy("sql", table="t") | mode
     task["sink"] |= sink

@@ -456,7 +456,6 @@ def test_a_trial_lists_the_streams_and_reads_one(shop: Shop, monkeypatch: pytest
 
 @pytest.mark.parametrize("sink", ["parquet", "jsonl"])
 @pytest.mark.parametrize("source", ['schema = "main"', 'table = "orders"'])
-@pytest.mark.core("schema*-parquet")
 def test_late_rows_reach_files_once_with_their_load_time(shop: Shop, sink: str, source: str) -> None:
     shop.execute("""WITH RECURSIVE n(i) AS (SELECT 10 UNION SELECT i + 1 FROM n LIMIT 99)
         INSERT INTO orders SELECT i, 1, i FROM n""")

@@ -15,7 +15,6 @@ FIRST_SEED = int(os.environ.get("LEASE_SEED", "1"))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [3, 4])
-@pytest.mark.core("3")
 def test_i3_no_two_nodes_hold_the_same_lease(size: int) -> None:
     seen: Counter[str] = Counter()
     for seed in range(FIRST_SEED, FIRST_SEED + SEEDS):

@@ -161,7 +161,6 @@ async def test_mysql_tables_behave_as_before(server: str, postgresql: str, reque
 
 
 @pytest.mark.parametrize(("server", "losses"), [("mariadb", []), ("mysql8", ["emoji:t.mood", "emoji:t.tags"])])
-@pytest.mark.core("mariadb-*")
 async def test_an_unused_emoji_member_is_allowed_or_is_a_loss(
     server: str, losses: list[str], postgresql: str, request: pytest.FixtureRequest
 ) -> None:
@@ -213,7 +212,6 @@ VALUES = {
 
 
 @pytest.mark.parametrize("server", ["mariadb", "mysql8", "tmp_path"])
-@pytest.mark.core("mariadb", "tmp_path")
 async def test_expressions_give_the_same_values(server: str, postgresql: str, request: pytest.FixtureRequest) -> None:
     """Generated columns show the value of each condition for many rows with one statement."""
     is_sqlite = server == "tmp_path"

@@ -13,16 +13,9 @@ from tests.plugins.shared.tables.stores import STORES
 
 pytestmark = [pytest.mark.core, pytest.mark.slow]
 
-# For each change, CI runs all cases on these systems, and these cases on all systems.
-CORE_SYSTEMS = ("postgresql", "sqlite", "delta")
-CORE_CASES = (
-    "generated_history", "late_run", "held_deletes", "removed_rows", "foreign_rows", "kept_definition", "erasure",
-)  # fmt: skip
-
 
 @pytest.mark.parametrize("case", CASES)
 @pytest.mark.parametrize("system", STORES)
-@pytest.mark.core(*(f"{system}-*" for system in CORE_SYSTEMS), *(f"*-{case}" for case in CORE_CASES))
 async def test_sink(system: str, case: str, request: pytest.FixtureRequest) -> None:
     await check_table_sink(STORES[system](request.getfixturevalue), case)
 

@@ -211,7 +211,6 @@ def campaign(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
 
 
 @pytest.mark.campaign("mariadb")
-@pytest.mark.core("postgresql", "sqlite")
 async def test_a_full_copy_has_every_row_once(campaign: Campaign) -> None:
     for seed in campaign.list_seeds(0):
         with campaign.run_case(seed, keyed=False) as (table, copy):

@@ -295,7 +295,6 @@ async def test_null_and_future_values_do_not_move_the_cursor(task: IncrementalTa
 @pytest.mark.costly
 @pytest.mark.parametrize("task", ["sqlite", "duckdb"], indirect=True)
 @pytest.mark.parametrize(("key", "lag"), [("PRIMARY KEY", 0), ("PRIMARY KEY", 600), ("", 0)])
-@pytest.mark.core("*-sqlite")
 async def test_rows_ahead_of_the_clock_are_appended_once(task: IncrementalTask, key: str, lag: float) -> None:
     """Rows come in the present or up to 60 hours ahead, while the clock advances. Some are deleted again."""
     task.lag = lag

@@ -196,7 +196,6 @@ async def test_names_are_quoted(base: ScratchDatabase, name: str) -> None:
     ids=["composite", "text", "decimal", "time", "sparse"],
 )
 @pytest.mark.parametrize("count", [1, 4])
-@pytest.mark.core("*-4-*")
 async def test_keys_cut_a_table_into_shards(
     base: ScratchDatabase, columns: str, values: list[tuple[Any, ...]], count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

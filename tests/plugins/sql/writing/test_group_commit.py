@@ -254,7 +254,6 @@ async def append_run(worker: Worker, number: int, page: list[Record]) -> JobRepo
     return await worker.run("a", page, sink=sink, key=JobKey("a", runs[-1], "solo", "0"), past=past, replaces=False)
 
 
-@pytest.mark.core("postgresql")
 async def test_tasks_that_append_share_a_transaction_and_store_each_row_once(worker: Worker) -> None:
     worker.session.run("CREATE TABLE log (id bigint CHECK (id > 0))")
     sink = {"table": "log", "mode": "append", "key": []}
@@ -286,7 +285,6 @@ async def test_a_dropped_table_is_created_again(worker: Worker) -> None:
         worker.session.run("DROP TABLE items")
 
 
-@pytest.mark.core("postgresql")
 async def test_a_run_with_one_commit_needs_no_staging(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     """Only the runs that add a column or have a refused row are published separately."""
     published, publish = list[str](), SqlSink.publish

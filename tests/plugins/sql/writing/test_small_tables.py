@@ -137,7 +137,6 @@ async def test_each_run_replaces_the_rows_once_and_a_late_run_changes_nothing(ro
     assert route.read_sink() == expected
 
 
-@pytest.mark.core("postgresql", "mariadb", "sqlite")
 async def test_two_executors_of_one_run_store_the_rows_once(route: Route) -> None:
     for run in ("1-run", "2-run"):
         route.fill_tables()

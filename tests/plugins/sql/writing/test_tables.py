@@ -111,7 +111,6 @@ def make_rows(*ids: int, **fields: Any) -> list[Record]:
 
 @pytest.mark.parametrize("mode", [*MODES, "new generation"])
 @pytest.mark.campaign("*mysql8*")
-@pytest.mark.core("*-upsert", "postgresql-append")
 async def test_rows_that_break_a_constraint_become_dead_letters(db: Warehouse, mode: str) -> None:
     """The oracle is a twin table, into which the same rows are inserted one by one."""
     definition = (
@@ -212,7 +211,6 @@ async def test_a_system_versioned_table_is_replaced(mariadb: str, tmp_path: Path
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.campaign("*mysql8*")
-@pytest.mark.core("*-upsert")
 async def test_a_row_may_refer_to_a_later_row(db: Warehouse, mode: str) -> None:
     db.execute_script("CREATE TABLE t (id int PRIMARY KEY, boss int, FOREIGN KEY (boss) REFERENCES t (id))")
     report = await db.load_batches(make_rows(1, boss=3) + make_rows(2, boss=1) + make_rows(3), **MODES[mode])
@@ -305,7 +303,6 @@ async def test_postgresql_fills_a_table_with_the_definition_of_the_source(
 @pytest.mark.parametrize("action", ["CASCADE", "SET NULL"])
 @pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"])
 @pytest.mark.campaign("*mysql8*")
-@pytest.mark.core("*-CASCADE")
 async def test_deletes_never_cascade(db: Warehouse, action: str, options: dict[str, Any]) -> None:
     db.execute_script("CREATE TABLE t (id int PRIMARY KEY, v int)")
     await db.load_batches(make_rows(1, 2, 3, v=1), **options)
@@ -343,7 +340,6 @@ async def test_related_tables_are_replaced_together(db: Warehouse) -> None:
 
 @pytest.mark.parametrize("options", [MODES["replace"], {**UPSERT, "on_delete": "delete"}], ids=["replace", "on_delete"])
 @pytest.mark.campaign("*mysql8*")
-@pytest.mark.core("*-replace")
 async def test_a_stream_without_records_empties_its_copy(db: Warehouse, options: dict[str, Any]) -> None:
     await db.load_batches({"a": make_rows(1), "b": make_rows(1)}, table="{stream}", **options)
     await db.load_batches({"a": make_rows(2)}, table="{stream}", **options)
@@ -353,14 +349,12 @@ async def test_a_stream_without_records_empties_its_copy(db: Warehouse, options:
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.core("*-replace")
 async def test_an_empty_table_gets_an_empty_copy(db: Warehouse, mode: str) -> None:
     db.execute_script("CREATE TABLE source (id int PRIMARY KEY, v text)")
     await db.load_batches(source={"plugin": "sql", "url": db.url, "table": "source"}, table="c_{stream}", **MODES[mode])
     assert db.execute_script("SELECT id, v FROM c_source") == []
 
 
-@pytest.mark.core("postgresql*", "mariadb*")
 async def test_a_later_stream_does_not_replace_a_table_of_the_user(db: Warehouse) -> None:
     db.execute_script("CREATE TABLE b (id int); INSERT INTO b VALUES (9)")
     for batch, code in (
@@ -373,7 +367,6 @@ async def test_a_later_stream_does_not_replace_a_table_of_the_user(db: Warehouse
 
 
 @pytest.mark.parametrize("mode", ["upsert", "replace"])
-@pytest.mark.core("*-upsert")
 async def test_a_removed_field_becomes_null_and_a_column_of_the_user_stays(db: Warehouse, mode: str) -> None:
     db.execute_script("CREATE TABLE t (id int PRIMARY KEY, phone varchar(9) DEFAULT 'none', note text)")
     await db.load_batches(make_rows(1, phone="555", fax="556"), **MODES[mode])
