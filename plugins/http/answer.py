@@ -33,6 +33,8 @@ from plugins.shared.records.error_messages import is_error_message
 
 MAX_WAIT_SECONDS = 86_400.0
 """A longer wait is shortened to one day, and after a day without progress a rate limit fails the run."""
+MAX_WAIT_IN_JOB = 65.0
+"""Seconds that a job waits if a new attempt would lose its work. Most limits count by the second or by the minute."""
 
 Action = Literal["accept", "ignore", "wait", "retry", "fail"]
 

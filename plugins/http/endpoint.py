@@ -14,7 +14,13 @@ from yarl import URL
 from collect_node.plugin import Permanent, Record, Rejected, Retryable
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.exact_json import to_text
-from plugins.http.answer import RATE_LIMIT_PATTERN, classify_response, find_matching_rule, refuse_error_message
+from plugins.http.answer import (
+    MAX_WAIT_IN_JOB,
+    RATE_LIMIT_PATTERN,
+    classify_response,
+    find_matching_rule,
+    refuse_error_message,
+)
 from plugins.http.cached import store_response
 from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
@@ -23,6 +29,7 @@ from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import find_graphql_errors
 from plugins.http.lists import choose_records, has_key
 from plugins.http.options import Endpoint, HttpOptions
+from plugins.http.page_status import find_status_change
 from plugins.http.paging import PageState, Paginator
 from plugins.http.probing import Sample
 from plugins.http.records import PageContent, extract_content, split_items
@@ -38,8 +45,6 @@ PAST_END_STATUSES = frozenset({400, 416, 422})
 """Some APIs return these statuses, or 404, past the last page."""
 MISSING_PAGE_STATUSES = frozenset({404, 416})
 """These statuses say that a page does not exist. Other errors may also be about a link or cursor that is not valid."""
-MAX_PROBE_WAIT = 65.0
-"""Seconds for which a trial request waits for a rate limit. Most limits count by the second or by the minute."""
 USUAL_COUNTERS = frozenset({"page", "page[number]", "offset", "page[offset]", "skip", "$skip"})
 _WHOLE_DOCUMENT = Selector("@")
 _COUNTER = re.compile(r"\{(page|offset)(:\d+)?\}")
@@ -126,6 +131,8 @@ class EndpointReader:
         self._refuse_error_message(response)
         content = self._extract_content(response, first=not state, is_row=is_row)
         choices.check_page(response, content)
+        if not state and not content.items:
+            self._warn_of_error_status(response)
 
         second = None
         if not state:
@@ -136,6 +143,15 @@ class EndpointReader:
         page.next_response = second
         await store_response(self._client.context, response)
         return page
+
+    def _warn_of_error_status(self, response: HttpResponse) -> None:
+        """Some APIs send their error with an empty list. It is only a warning, because others mean "no rows" by it."""
+        status = find_status_change(response.document, {})
+        if status and status.is_error and find_matching_rule(response, self._endpoint.response_actions) is None:
+            self._client.context.warn(
+                f"rows may be missing: the response has none, and its {status.name} is {status.value!r}; say in "
+                "response_actions whether to fail or to ignore such a response"
+            )
 
     def _build_page(self, state: PageState, values: TemplateValues, sample: Sample) -> ApiPage:
         response, content = sample
@@ -153,6 +169,8 @@ class EndpointReader:
 
     async def check_first_request(self, values: TemplateValues) -> None:
         """Request the first page, and raise unless the API answers with a document."""
+        if self._is_callback:  # the run would send it a second time
+            return
         response = await self._request_page(self.choices.endpoint, self.choices.paging, {}, values)
         if self._classify_page(response, {}) == "accept":
             self._check_readable(response)
@@ -208,7 +226,7 @@ class EndpointReader:
                 # A retry of the shard would begin the search again, and under a tight rate limit never finish it.
                 delay = max(error.after or 0, 1)
                 waited += delay
-                if error.give_up_after is None or waited > MAX_PROBE_WAIT:
+                if error.give_up_after is None or waited > MAX_WAIT_IN_JOB:
                     raise
             await asyncio.sleep(delay)
 

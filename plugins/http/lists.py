@@ -93,9 +93,10 @@ def find_keyed_row(response: HttpResponse, key: Sequence[str]) -> KeyedRow | Non
 
     has_result_list = any(rival.name in {*RESULT_LISTS, resource} for rival in rivals)
     is_envelope = has_result_list or not _has_own_fields(rivals, key)
-    if choose_records(response) and (is_envelope or any(rival.rows for rival in rivals)):
+    has_rows = any(rival.rows for rival in rivals)
+    if choose_records(response) and (is_envelope or has_rows):
         return None
-    if is_envelope and not is_single_record(document):
+    if is_envelope and (has_rows or has_result_list) and not is_single_record(document):
         return None  # the task must say where its rows are
     return KeyedRow(join_path(rivals[0].keys))
 
@@ -107,8 +108,11 @@ def _may_hold_rows(candidate: _Candidate, key: Sequence[str], resource: str) -> 
         return holder[candidate.keys[-1]] is not None and candidate.name in {*_USUAL_NAMES, resource}
     if isinstance(candidate.rows[0], list):
         return set(key) <= set(find_columns(holder))
-    objects = (row for row in candidate.rows if isinstance(row, dict))
-    return any(has_key(row, key) or has_key(row.get("node"), key) for row in objects)
+
+    objects = [row for row in candidate.rows if isinstance(row, dict)]
+    if candidate.name in RESULT_LISTS:  # each entry may wrap its row, as in `edges[].node` or `entry[].resource`
+        objects += [value for row in objects for value in row.values()]
+    return any(has_key(row, key) for row in objects)
 
 
 def _has_own_fields(lists: Sequence[_Candidate], key: Sequence[str]) -> bool:

@@ -161,9 +161,14 @@ def _build_list_error(response: HttpResponse, document: dict[str, Any]) -> Perma
     setting = f'records = "{best}"'
     if columns is not None and lists[best] and isinstance(lists[best][0], list):
         setting += f" and columns = {json.dumps(columns, ensure_ascii=False)}"
+
+    single = 'records = "@" if the whole object is one row'
+    wrapper, is_nested, _ = best.partition(".")
+    if is_nested:
+        single = f'records = "{wrapper}" if that object is one row, or {single}'
     return Permanent(
         f"{response.request}: the response is an object with a list in {', '.join(lists)[:200]}; set {setting}, "
-        'or records = "@" if the whole object is one row',
+        f"or {single}",
         code="records",
     )
 

@@ -81,6 +81,10 @@ async def trial(node: RunningNode, root: Path) -> AsyncIterator[Trial]:
         ({"ok": False, "error": "invalid_auth"}, {}),
         ({"errcode": 40001, "errmsg": "bad ticket"}, {}),
         ({"error": {"code": 7, "message": "No"}, "request_id": "r1"}, {}),
+        ({"ok": False, "error": "missing_scope", "needed": "a", "provided": "b"}, {}),
+        ({"Response": "False", "Error": "Invalid API key!"}, {}),
+        ({"error": {"code": "badvalue"}, "servedby": "mw1"}, {}),
+        ({"jsonrpc": "2.0", "id": 1, "error": {"code": -32601}}, {}),
         ({"title": "Gone", "status": 410}, {}),
         ({"timestamp": "2024-01-01T10:00:00Z", "status": 500, "error": "Internal Server Error", "path": "/"}, {}),
     ],
@@ -102,6 +106,7 @@ async def test_an_error_message_is_not_appended(trial: Trial, document: Any, sou
         (EXPIRED, {"response_actions": [{"status": 200, "action": "accept"}]}),
         (EXPIRED | {"level": "warning"}, {}),
         (EXPIRED | {"timestamp": "2024-01-01T10:00:00Z"}, {}),
+        ({"job_id": 7, "success": False, "error": "timeout"}, {}),
         ({"status": "unavailable"}, {}),
         ({"status": "ok", "message": "no errors found"}, {}),
         ({"code": "450", "title": "Invalid carriage"}, {}),
@@ -117,6 +122,12 @@ async def test_a_record_that_looks_like_an_error_is_appended(trial: Trial, docum
 async def test_the_remedy_stores_an_error_message(trial: Trial, plugin: str) -> None:
     run = await trial.store(EXPIRED, {"mode": "append"}, {"plugin": plugin}, expect={"records": 1})
     assert (run.state, trial.select("code")) == ("succeeded", [401])
+
+
+@pytest.mark.parametrize(("status", "warns"), [("REQUEST_DENIED", True), ("ZERO_RESULTS", False), ("OK", False)])
+async def test_an_error_beside_an_empty_list_is_reported(trial: Trial, status: str, warns: bool) -> None:
+    run = await trial.store({"results": [], "status": status}, {"mode": "append"})
+    assert (status in str(run.warnings)) == warns
 
 
 # ---- rows and envelopes
@@ -155,6 +166,7 @@ async def test_a_key_is_traced_through_added_and_renamed_fields(trial: Trial) ->
         {"id": 1, "status": "ok", "orders": [{"id": 2}]},
         {"id": 1, "name": "March", "results": [{"id": 2}]},
         {"id": 1, "things": []},
+        {"id": 1, "entry": [{"resource": {"id": 2}}]},
         {"id": 1, "columns": ["id"], "rows": [[2]]},
     ],
 )
@@ -219,6 +231,19 @@ async def test_a_file_is_awaited_while_it_is_prepared(trial: Trial) -> None:
     trial.api.handler = respond_with(iter([notice, web.Response(body=encode_ids(50))]).__next__)
     run = await trial.job.submit({"plugin": "csv", "path": trial.url}, trial.sink, retry={"attempts": 1})
     assert (run.state, trial.select("id")) == ("succeeded", list(range(50)))
+
+
+async def test_a_large_file_is_read_under_a_tight_rate_limit(trial: Trial) -> None:
+    send_part = make_file_handler(encode_ids(20_000), ETag='"1"')
+
+    async def answer(request: web.Request) -> web.Response:
+        if len(trial.api.requests) % 12 == 0:
+            return web.Response(status=429, headers={"Retry-After": "0"})
+        return await send_part(request)
+
+    trial.api.handler = answer
+    run = await trial.job.submit({"plugin": "csv", "path": trial.url}, trial.sink)
+    assert (run.state, trial.select("id")) == ("succeeded", list(range(20_000)))
 
 
 async def test_a_part_of_a_file_is_not_taken_for_all_of_it(trial: Trial) -> None:

@@ -146,7 +146,8 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def discards_records(self) -> bool:
         """Whether nothing stores, transforms, counts or shows the records of the job."""
         spec = self.spec
-        if spec.transform or spec.expect.records or spec.mode != "full" or self.job.key.kind not in ("solo", "shard"):
+        is_preview = self.job.key.kind == "try"
+        if is_preview or spec.transform or spec.expect.records or spec.mode != "full":
             return False
         return all(sink["plugin"] == "discard" for sink in spec.sink)
 

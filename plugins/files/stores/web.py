@@ -6,7 +6,7 @@ shard then reads only its part. Otherwise one shard downloads the file and reads
 A small file is kept in memory. The jobs of a full run share it if they are in one process, so it takes one request.
 It does not go into the cache of the mesh, which would write values to a disk before a transform has masked them.
 
-The methods without `async` run in threads. The requests run on the event loop that has the session of the process.
+Files are listed and read in threads. The requests run on the event loop that has the session of the process.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from collect_node.plugin import CollectRequest, Permanent, PluginContext, Retrya
 from collect_node.plugin.remedies import Phrase
 from plugins.files.stores.inputs import FileLocation, StoredFile, build_file_changed_error
 from plugins.files.stores.ranged import MIN_BLOCK_BYTES, open_range_reader
-from plugins.http.answer import refuse_error_message
+from plugins.http.answer import MAX_WAIT_IN_JOB, refuse_error_message
 from plugins.http.client import HttpClient, StoreBody
 from plugins.http.fetch import build_response
 from plugins.http.request import HttpRequest
@@ -80,6 +80,7 @@ class WebFile(FileLocation):
         self._info: _FileInfo | None = None
         self._copy: IO[bytes] | None = None
         self._wait_error: Retryable | None = None
+        self._closed = asyncio.Event()
 
     async def prepare_run(self, request: CollectRequest, *, is_shard: bool) -> None:
         """Send the first request, unless this process has the file from another job of the run."""
@@ -125,6 +126,7 @@ class WebFile(FileLocation):
         return self.list_files()[0]
 
     def close(self) -> None:
+        self._closed.set()
         if self._copy is not None:
             self._copy.close()
 
@@ -236,12 +238,29 @@ class WebFile(FileLocation):
             raise self._wait_error
 
         request = replace(self._request, headers={**self._request.headers, **headers})
+        waited = 0.0
+        while True:
+            try:
+                return await self._send_request(request, store)
+            except Retryable as error:
+                if error.give_up_after is None:
+                    raise
+                # A new attempt would repeat the earlier requests, and under a tight rate limit never get further.
+                delay = max(error.after or 0, 1)
+                waited += delay
+                if self._info is None or waited > MAX_WAIT_IN_JOB or await self._wait_for_close(delay):
+                    self._wait_error = error
+                    raise
+
+    async def _wait_for_close(self, seconds: float) -> bool:
+        """Return whether the job has ended within this time."""
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._closed.wait(), seconds)
+        return self._closed.is_set()
+
+    async def _send_request(self, request: HttpRequest, store: StoreBody[Result]) -> Result:
         try:
             return await self._client.download_file(request, store)
-        except Retryable as error:
-            if error.give_up_after is not None:
-                self._wait_error = error
-            raise
         except Permanent as error:
             if error.code != "http-403" or self._context.options.headers:
                 raise

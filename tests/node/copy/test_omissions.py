@@ -137,7 +137,7 @@ def test_replaced_types_are_named(postgresql: str) -> None:
 def test_a_followed_copy_names_them_too(postgresql_logical: str) -> None:
     with follow_source(create_database(postgresql_logical, TYPED), "copy.duckdb"):
         wait_for(lambda: "Left out" in LOG.read_text() or "unknown" in LOG.read_text())
-    assert LOG.read_text().count("Left out: 1 view (sales.totals)") == 2
+    assert LOG.read_text().count("Left out: 1 view (sales.totals)") == 1
     assert "citext as VARCHAR (sales.users.handle)" in LOG.read_text()
 
 

@@ -48,7 +48,7 @@ def test_a_batch_counts_a_failed_table_as_a_failure_until_it_is_retried(shop: Sh
     """`top` and the page offer a retry only for the failures of a batch."""
 
     def count_failures() -> int:
-        status = json.loads(shop.collect("task batch NAME -o json", PARTLY))
+        status = json.loads(shop.collect("task batch NAME -o json"))
         return sum(failure["tasks"] for failure in status["failures"])
 
     create_strict_orders(shop)
@@ -59,7 +59,7 @@ def test_a_batch_counts_a_failed_table_as_a_failure_until_it_is_retried(shop: Sh
     assert count_failures() == 1
 
     shop.execute("DROP VIEW items", "copy.db")
-    shop.collect(RETRY, PARTLY)
+    shop.collect(RETRY)
     assert count_failures() == 0
 
 
