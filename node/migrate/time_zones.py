@@ -59,7 +59,10 @@ async def plan_time_zone(
 
     changes = await _find_zone_changes(endpoints, plan)
     other = min(server_zones - {zone}, default=UTC)
-    remedy = f"if the application keeps them in another zone, migrate with that, as in --data-timezone {other}"
+    remedy = (
+        f"if the application keeps them in another zone, migrate with that, as in --data-timezone {other}. "
+        f"A later `collect diff` needs --set data_timezone={zone}"
+    )
     for direction in sorted({change.direction for change in changes}):
         plan.findings.append(_describe_changes(changes, direction, zone, remedy))
 

@@ -40,6 +40,9 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
                     await asyncio.sleep(0)
             finally:
                 await close_stream(batches)
+
+    for warning in reader.notices.pending.warnings:  # otherwise a list that was cut short would pass for complete
+        plugins.notices.warn(f"the list of targets: {warning}")
     return builder.finish_list()
 
 

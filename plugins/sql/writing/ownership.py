@@ -293,8 +293,8 @@ class TableOwnership(SinkPart):
 
         await self.store_claims(name, {TableClaim.CREATED: missing, TableClaim.WROTE: fields})
 
-    async def note_utc_defaults(self, name: str, columns: Collection[str]) -> None:
-        """Say once that these columns get UTC from our session, while the server's other clients store local times."""
+    async def warn_of_utc_defaults(self, name: str, columns: Collection[str]) -> None:
+        """Warn once that these columns get UTC from our session, while the server's other clients store local times."""
         noted = self.get_claimed_columns(name, TableClaim.UTC_DEFAULT)
         new = sorted(column for column in columns if self.db.fold_case(column) not in noted)
         if not new or self.db.server_zone == UTC:
@@ -302,7 +302,7 @@ class TableOwnership(SinkPart):
 
         await self.store_claims(name, {TableClaim.UTC_DEFAULT: new})
         for column in new:
-            self.schemas.context.note(
+            self.schemas.context.warn(
                 f"the default of {name}.{column} gives the time in UTC, not in the server's zone "
                 f"{self.db.server_zone}; give the column a type with a time zone, or name the zone in its default"
             )

@@ -499,7 +499,9 @@ class ShardWriter(SinkPart):
         fields = self._match_written_columns(name, columns, names)
         optional = [field for field, column in fields.items() if column.name in rules.not_null & rules.defaulted]
         write = TableWrite(name, batch.records, {}, tracks_keys=tracks_keys, columns=columns)
-        await self.ownership.note_utc_defaults(name, rules.local_clocks - {column.name for column in fields.values()})
+        await self.ownership.warn_of_utc_defaults(
+            name, rules.local_clocks - {column.name for column in fields.values()}
+        )
 
         # Use the fastest form that can do so: encoded rows, then an Arrow table, then lists of values.
         if fitted.passes_through:
@@ -521,7 +523,7 @@ class ShardWriter(SinkPart):
             write = _keep_last_record_per_key(write, self._key)
         parts = _split_write_by_fields(write, [field for field in optional if None in write.values[field]])
         omitted = {fields[field].name for part in parts for field in optional if field not in part.values}
-        await self.ownership.note_utc_defaults(name, rules.local_clocks & omitted)
+        await self.ownership.warn_of_utc_defaults(name, rules.local_clocks & omitted)
         return parts
 
     def _should_track_keys(self, name: str, fields: Collection[str]) -> bool:

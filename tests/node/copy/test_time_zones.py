@@ -316,9 +316,10 @@ def test_a_start_without_an_offset_is_noted_once(postgresql: str) -> None:
 
 
 def list_noted_defaults(*arguments: str) -> list[str]:
-    result = read_result(*arguments)
-    assert not result.warnings
-    return sorted(re.findall(rf"default of t\.(\w+) gives the time in UTC, [^;]* {BERLIN}", str(result.notes)))
+    warnings = read_result(*arguments).warnings
+    columns = re.findall(rf"default of t\.(\w+) gives the time in UTC, [^;]* {BERLIN}", str(warnings))
+    assert len(columns) == len(warnings)
+    return sorted(columns)
 
 
 @pytest.mark.parametrize(("mode", "rows"), [("append", 2), ("upsert", 2), ("replace", 30_000)])
