@@ -174,6 +174,7 @@ class RunCommit:
         run: The run, as `Sink.publish` would get it.
         after: Earlier commits of its group. It must be declined if one of them is.
         is_full: The task reads all rows in each run.
+        allows_receipts: Every node reads `plugins.shared.tables.receipts`, so the sink may record the run there.
         needs_fingerprint: Whether `build_identity` needs what `compute_fingerprint` would return afterwards.
         accepts_history: Takes the sink's history, and whether it has lost published rows. False: decline the run.
         build_identity: Takes the fingerprint or "", and returns the text for `Verifiable.write_identity`.
@@ -188,6 +189,7 @@ class RunCommit:
     run: RunSummary
     after: Sequence["RunCommit"] = ()
     is_full: bool = False
+    allows_receipts: bool = False
     needs_fingerprint: bool
     accepts_history: Callable[[SinkHistory, bool], bool]
     build_identity: Callable[[str], str]
@@ -206,6 +208,8 @@ class CommitsGroups(Capability):
 
     commits_plans: ClassVar[bool] = True
     """False: it would decline each commit with a plan, so the node offers only runs that need none."""
+    commit_interval: ClassVar[float] = 0.0
+    """Seconds that a worker lets pass between two groups of tasks, because each group leaves a file."""
 
     @abstractmethod
     async def commit_many(self, commits: Sequence[RunCommit]) -> Collection[RunCommit]:

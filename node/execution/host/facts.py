@@ -138,6 +138,11 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return not self.counts_requests
 
     @property
+    def is_mesh_upgraded(self) -> bool:
+        """Whether no node of the previous version may meet what this job stores."""
+        return not self.job.has_outdated_nodes
+
+    @property
     def counts_requests(self) -> bool:
         """Whether the source applies the rate to its requests. A download counts rows, unless it has a `rate_key`."""
         return self.source_class.limits_own_rate or (bool(self.spec.limits.rate_key) and is_download(self.spec.source))

@@ -407,6 +407,7 @@ class DeferredSinks(ShardSinks):
                 to=sink.cipher.encrypt_checkpoint(to),
                 run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, end)),
                 is_full=plugins.facts.job.mode == "full",
+                allows_receipts=plugins.facts.is_mesh_upgraded,
                 needs_fingerprint=needs_fingerprint(plugins.facts, 0),
                 accepts_history=functools.partial(accepts_history, plugins),
                 build_identity=functools.partial(encode_published_identity, plugins, 0),

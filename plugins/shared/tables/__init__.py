@@ -3,6 +3,7 @@
     names        qualifies the names of tables with their schemas, and matches them against patterns
     definitions  compares the views, indexes and column types of a copy with those of its source
     buffer       holds batches until a commit
+    receipts     remembers which small tasks have stored their rows
     row_marks    remembers the newest rows of a table, to notice that it was restored
     scopes       the columns and rules of a table that many scopes share
 

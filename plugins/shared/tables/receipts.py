@@ -1,0 +1,55 @@
+"""Remembers which small tasks have stored their rows in a destination, in a few bits for each.
+
+The tasks of one submission mostly leave equal states in a sink. So a sink keeps one `Receipts` for a submission, which
+has each distinct state once, with a bitmap of its tasks. Receipts never expire: they keep a node that was frozen for
+any time from storing a task's rows again.
+"""
+
+import base64
+import re
+import zlib
+from typing import NamedTuple, Self
+
+import msgspec
+
+_TASK_ID = re.compile(r"([a-z0-9]+-[0-9a-f]{3}-[a-z2-7]{13})([0-9a-f]{3})")
+"""See `sharding.ids`, which plugins may not import."""
+
+
+class Member(NamedTuple):
+    """A task, as its submission and its number there."""
+
+    submission: str
+    number: int
+
+
+def parse_member(task: str) -> Member | None:
+    """Split the id of a task. Returns None for any other name of a writer, which cannot have a receipt."""
+    match = _TASK_ID.fullmatch(task)
+    return Member(match[1], int(match[2], 16)) if match else None
+
+
+class Receipts:
+    """The states that the tasks of one submission have left. A state is a text that only its sink understands."""
+
+    def __init__(self) -> None:
+        self._bitmaps: dict[str, int] = {}
+
+    def find_state(self, number: int) -> str | None:
+        return next((state for state, bitmap in self._bitmaps.items() if bitmap >> number & 1), None)
+
+    def add_state(self, number: int, state: str) -> None:
+        """Record the state of a task that has none yet."""
+        self._bitmaps[state] = self._bitmaps.get(state, 0) | 1 << number
+
+    def encode(self) -> str:
+        """Return ASCII text. It is compressed, because states that differ still have most of their text in common."""
+        bitmaps = {state: f"{bitmap:x}" for state, bitmap in self._bitmaps.items()}
+        return base64.b64encode(zlib.compress(msgspec.json.encode(bitmaps))).decode()
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        bitmaps = msgspec.json.decode(zlib.decompress(base64.b64decode(text)), type=dict[str, str])
+        receipts = cls()
+        receipts._bitmaps = {state: int(bitmap, 16) for state, bitmap in bitmaps.items()}
+        return receipts
