@@ -8,14 +8,13 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import Plugin, Source, ordering
+from collect_node.plugin import Plugin, ordering
 from collect_node.plugin.nesting import check_json_depth
 from collect_node.plugin.spelling import spell_like
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.spec import (
     NO_SINKS,
     NO_SOURCE,
-    ErrorPolicy,
     Expectations,
     Limits,
     PlacementSpec,
@@ -24,7 +23,6 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from plugins.capabilities import BUFFER_SINK
-from plugins.shared.options.decoding import build_converter
 from plugins.traits import get_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
@@ -49,13 +47,9 @@ _TemplateSpec = msgspec.defstruct(
 
 _decode_template = msgspec.json.Decoder(_TemplateSpec).decode
 _decode = msgspec.json.Decoder(TaskSpec).decode
-_decode_sections = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_decode_table = msgspec.json.Decoder(PluginTable).decode
 
 _SECRET_REFERENCE = re.compile(rb'\{"secret":"[^"]*"\}')
 _RECURRING_KEY = re.compile(rb'"(?:schedule|after|sites)":')
-_NO_EXPECTATIONS = Expectations()
-_DEFAULT_ERRORS = ErrorPolicy()
 _ANYWHERE = PlacementSpec()
 _DATABASE_URL = re.compile(r"([\w+]+://)([^/?]*@)?([^?]*)(?:\?(.*))?")
 _PLACE_PARAMETERS = ("database", "db", "socket")
@@ -116,7 +110,7 @@ def can_queue_in_bulk(spec: TaskSpec) -> bool:
         return False
     if spec.steps or spec.mode != "full" or spec.on_partition != "continue":
         return False
-    if spec.expect != _NO_EXPECTATIONS or spec.errors.max != _DEFAULT_ERRORS.max:
+    if spec.expect != Expectations(records=spec.expect.records):  # the job checks this one, and its steward the others
         return False
     if spec.streams or spec.targets or spec.placement != _ANYWHERE:
         return False
@@ -346,32 +340,3 @@ def find_ranges_to_collect(spec: TaskSpec, covered: list[Interval], *, force: bo
     assert section is not None
     whole = [(section.from_, section.to)]
     return whole if force else find_gaps(whole, covered, ordering.to_sort_key)
-
-
-class SpecShape:
-    """Recognises tasks that differ only in the options of their source, as most tasks of a bulk submit do.
-
-    The results of checking the first one hold for the others.
-    `text`: a valid task as JSON. `source_class`: the class of its source.
-    """
-
-    def __init__(self, text: bytes, source_class: type[Source]) -> None:
-        self._rest = _decode_sections(text)  # compared as text, because Python treats 1, 1.0 and true as equal
-        self._plugin = _decode_table(self._rest.pop("source"))["plugin"]
-        self._convert = build_converter(source_class.Options)
-
-    def parse_source(self, text: bytes) -> tuple[PluginTable, Any] | None:
-        """Return the source of a task, as a table and as the plugin's options. Secrets in them are names.
-
-        None if the task has another shape, or any error.
-        """
-        try:
-            rest = _decode_sections(text)
-            source = _decode_table(rest.pop("source"))
-            given = {**source}
-            del given["plugin"]
-            if source["plugin"] != self._plugin or rest != self._rest:
-                return None
-            return source, self._convert(given)
-        except Exception:  # noqa: BLE001 -- the full check meets the same error, and explains it
-            return None

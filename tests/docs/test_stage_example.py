@@ -10,7 +10,6 @@ import pytest
 
 from node.core.protocol.jobs import JobReport
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.bundle import can_skip_pipeline
 from node.execution.jobs.job import JobRun
 from node.execution.stages import assembly
 from tests.docs.blocks import DOCS, read_blocks
@@ -48,4 +47,3 @@ async def test_a_new_stage_takes_two_files(
     report = reports[-1]
     assert (report.state, report.counts.written) == ("done", 2), report.error
     assert ("larger than 100 kB" in str(report.counts.warnings)) == warns
-    assert can_skip_pipeline(plugins) == (limit is None)

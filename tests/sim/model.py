@@ -276,15 +276,11 @@ class ModelRunner:
             table.pop(job.key, None)
         if job.key in self.bundled and state == "done" and not report.initial_records:
             bundle = self.bundled.pop(job.key)
-            last = bundle not in self.bundled.values()
-            self.report(BundleReport(bundle, [(report.counts, [job.key])], report.seconds, last))
+            self.report(BundleReport(bundle, [(report.counts, [job.key])]))
         else:
             self._leave_bundle(job.key, state)
             self.report(report)
 
     def _leave_bundle(self, key: JobKey, why: str) -> None:
-        """A member that is not ordinary dissolves its bundle. `why`: for `coverage`."""
-        bundle = self.bundled.pop(key, None)
-        if bundle is not None:
-            self.bundled = {member: other for member, other in self.bundled.items() if other is not bundle}
-            self.report(BundleReport(bundle, [], 0.0, last=True))
+        """A member leaves its bundle with any report but a plain success. `why`: for `coverage`."""
+        self.bundled.pop(key, None)

@@ -196,13 +196,12 @@ def members_leave_a_bundle_without_a_lease() -> list[Patch]:
 
 
 @planted
-def a_dissolved_bundle_has_succeeded() -> list[Patch]:
-    """Tasks that leave a bundle count as succeeded."""
+def one_success_counts_for_its_bundle() -> list[Patch]:
+    """All tasks of a bundle count as succeeded when one has."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
         def report_bundle(self: Executor, report: Any, now: float) -> Any:
-            if report.last and not report.done:
-                report.done.append((JobCounts(), list(report.bundle.specs)))
+            report.done.append((JobCounts(), list(report.bundle.specs)))
             return real(self, report, now)
 
         return report_bundle

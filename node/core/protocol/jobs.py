@@ -49,6 +49,8 @@ PUBLISHED_STREAMS_HINT = "published_streams"
 """In `Job.hints` of a retry that plans again: each stream that the retried runs have published -> its generation."""
 RETRIED_RUN_HINT = "retried_run"
 """In `Job.hints` of a retry with targets: the first of the retried runs."""
+SOURCE_FAILED_HINT = "source_failed"
+"""In `Job.hints` of a solo job: its previous attempt has failed in the source."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
     "backlog", "list-targets", "erase-target", "target-slots", "inspect-targets", "take-over", "roll-back", "discard",
@@ -574,18 +576,7 @@ def is_plain_success(report: JobReport) -> bool:
 
 
 class BundleReport(msgspec.Struct, frozen=True):
-    """A runner's report on a bundle.
-
-    Attributes:
-        done: The members that have ended with a plain success, by their counts.
-        seconds: The sum of their durations.
-        last: All other members are jobs of their own now, and send their own reports.
-        has_waited: The members ran side by side, and may have waited for a server.
-
-    """
+    """A runner's report on a bundle. `done`: the members that have ended with a plain success, by their counts."""
 
     bundle: JobBundle
     done: list[tuple[JobCounts, list[JobKey]]]
-    seconds: float
-    last: bool
-    has_waited: bool = False

@@ -101,13 +101,15 @@ class LeaseBundle(ReplicaMessage, frozen=True, array_like=True):
 
 class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeeded"):
     """Executor -> steward: these members of one bundle have succeeded, each with these counts. Answer: Acknowledged.
-    Without an answer the executor repeats it as Reports. `has_waited`: see `BundleReport`.
+    Without an answer the executor repeats it as Reports.
+
+    `has_waited`: only version 3.3.0 reads it. After a False, it would lease 500 tasks at once.
     """
 
     keys: list[JobKey]
     counts: JobCounts
     token: tuple[int, str, int]
-    has_waited: bool = False
+    has_waited: bool = True
 
 
 class RevokeJobs(ReplicaMessage, frozen=True, array_like=True, tag="Revoke"):

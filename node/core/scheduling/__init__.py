@@ -15,6 +15,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `past`: what an executor needs to know of earlier runs to check the sinks
 - `pruning`: which old runs are removed, and what is kept of them
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
+- `places`: how many short jobs a node runs at once
 - `rate_queues`: small tasks wait for their `rate_key` by priority, and without a place
 - `bulk_commands`: pauses, cancels or reprioritises the tasks of a bulk group together
 - `flows`: a share of jobs for work that would otherwise queue behind an unrelated slow server
@@ -65,10 +66,8 @@ Leases
 - A lease ends with a final report, with the death of the executor, or when the executor no longer has the job.
 - Executors tell the steward which jobs they have. If a job has no lease any more, because its executor was presumed
   dead, the steward leases it there again, or stops it.
-- A steward leases small tasks as a `JobBundle`. While such tasks succeed without waiting, other nodes get them only if
-  this node cannot run them, or is busy with slow work: slots spread the small tasks already.
-- All other solo jobs may wait for a server. They go in small leases to the nodes with the most free places. A job is
-  never taken back to even out the load, because its request may have been sent.
+- A steward leases small tasks as a `JobBundle`. They go in small leases to the nodes with the most free places. A job
+  is never taken back to even out the load, because its request may have been sent.
 - The data is protected by the sink's compare-and-set, not by anything that a steward believes. A wrong steward only
   costs time.
 - A task with `on_partition = "pause"` is leased only while the steward holds the slot's majority lease

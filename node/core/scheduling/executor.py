@@ -5,13 +5,12 @@ because the slot has a new steward, it continues under the newer token and the n
 here. A final report is repeated to the slot's current steward until a steward confirms it.
 
 Credit. Each steward is told how many more jobs this node would take. `concurrency` limits long jobs, which plan or run
-a shard. Solo jobs may be tiny, so the node takes as many as it can do in `PREFETCH_SECONDS` seconds, judging by their
-recent mean duration. That keeps it busy, and a pause still acts quickly. Jobs that publish also count as short jobs. So
-a result is published even while long jobs that wait for their rate limits take all other places.
+a shard. It also gives the number of `places` for short jobs: solo jobs, and jobs that publish. So a result is published
+even while long jobs that wait for their rate limits take all other places.
 
-Past durations say nothing about the next URL, and a job that has started cannot move without repeating its request. So
-`concurrency` also limits the short jobs that may wait. The rest stays in the steward's queue, for any node. A
-steward exceeds the credit for work that waits for something else: see `flows`.
+A job that has started cannot move without repeating its request. So the rest stays in the steward's queue, for any
+node, and a pause or a new priority acts on it at once. A steward exceeds the credit for work that waits for something
+else: see `flows`.
 
 Reports. At each `HOLDING_INTERVAL` the node reports to the stewards of its jobs, to the peers whose credit has changed,
 and to a few others in turn. A steward that misses a report asks for it: see `Leasing.query_silent_executors`.
@@ -36,25 +35,15 @@ from node.core.protocol.jobs import BundleReport, DoneReport, Job, JobBundle, Jo
 from node.core.protocol.wire import pack_report
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.endpoints import FailingEndpoints
+from node.core.scheduling.places import Places
 from state.replication.messages import Send
 
-PREFETCH_SECONDS = 0.1
-"""Seconds of work that is leased ahead. Longer: fewer messages, but pause and priority act later."""
-MAX_SHORT_JOBS = 2000
 SMALL_LEASE = 16
-"""The most jobs in one lease, unless they have proved quick. A worker opens as many connections to one host."""
-QUICK_JOB_SECONDS = 0.0005
-"""Seconds. If solo jobs take less, a steward gains nothing by sending them to another node."""
-QUICK_PERIOD = 1.0
-"""Seconds for which the next jobs are assumed to be quick too, unless a bundle is dissolved."""
+"""The most places that one lease takes. A worker opens as many connections to one host."""
 MIN_REFILL = 2 * SMALL_LEASE
 """Free places at which a node that a backlog keeps full takes more jobs at once."""
 REFILL_INTERVAL = 0.04
 """Seconds for which a nearly full node waits for more free places. Longer: cheaper jobs, but more idle places."""
-SHORT_KINDS = ("solo", "publish")
-"""The kinds of jobs that need credit for short jobs."""
-CONTINUOUS_OPTION = b'"idle_timeout":"never"'
-"""Marks the canonical spec of a task that never ends. Decoding each spec would slow down small tasks."""
 RESEND_INTERVAL = 1.0
 """Seconds until an unconfirmed final report is sent again."""
 MAX_RESENDS_PER_TICK = 500
@@ -134,6 +123,7 @@ class Executor:
     ) -> None:
         self.me = me
         self.concurrency = concurrency
+        self.places = Places()
         self.paused = False
         self.permits = permits or RunPermits(math.inf)
         self.failing_endpoints = FailingEndpoints()
@@ -148,15 +138,10 @@ class Executor:
         self._unacked_successes: dict[JobKey, tuple[messages.BundleSucceeded, NodeId, float]] = {}
         """Like `_unacked_reports`, for members of bundles."""
 
-        self._quick_until = -math.inf
         self._refilled_at = -math.inf
         """When a bundle last arrived."""
-        self._short_jobs = 0
-        self._continuous_jobs = 0
-        """Short jobs that never end. No job should queue behind them."""
         self._credit_due: set[NodeId] = set()
         """Stewards that have leased jobs and have not been told the new credit yet."""
-        self._mean_seconds = PREFETCH_SECONDS / concurrency
 
         self._outbox: dict[NodeId, list[JobReport]] = {}
         self._effects: list[Effect] = []
@@ -173,11 +158,7 @@ class Executor:
 
     @property
     def running_count(self) -> int:
-        return len(self._leases) + self.bundled_count
-
-    @property
-    def bundled_count(self) -> int:
-        return sum([len(lease.members) for lease in self._bundles.values()])
+        return len(self._leases) + sum(len(lease.members) for lease in self._bundles.values())
 
     def collect_tenants(self) -> set[str]:
         """Return the tenants that have jobs here."""
@@ -195,16 +176,12 @@ class Executor:
         """List the jobs that have not ended. The first job of a bundle stands for all its members."""
         return [*(lease.job for lease in self._leases.values()), *(bundle.first for bundle in self._bundles)]
 
-    def has_quick_bundles(self, now: float) -> bool:
-        """Check whether bundles of quick jobs run here, so that their credit is back within moments."""
-        return now < self._quick_until and not self.paused
-
     def awaits_more_room(self, now: float) -> bool:
         """Check whether a backlog keeps this node full, and only a few places have become free since its last bundle.
 
         Jobs that start together share messages, commits and the caches of the processor.
         """
-        is_nearly_full = 0 < self.count_free_places() < min(MIN_REFILL, self.concurrency // 2)
+        is_nearly_full = 0 < self.concurrency - self.places.taken < min(MIN_REFILL, self.concurrency // 2)
         return is_nearly_full and now < self._refilled_at + REFILL_INTERVAL
 
     @property
@@ -212,38 +189,16 @@ class Executor:
         """Number of jobs that run, or whose final report is not confirmed yet."""
         return self.running_count + len(self._unacked_reports) + len(self._unacked_successes)
 
-    def compute_depth(self) -> int:
-        """Return how many short jobs this node would hold, judging by their recent duration."""
-        prefetched = int(self.concurrency * PREFETCH_SECONDS / max(self._mean_seconds, 1e-6))
-        return min(MAX_SHORT_JOBS, max(self.concurrency, prefetched))
-
     def compute_credit(self) -> Credit:
         """Return how many more jobs this node would take now."""
         if self.paused:
             return Credit(0, 0)
-        depth = self.compute_depth()
-        long = self.running_count - self._short_jobs
-        if self._short_jobs >= self.concurrency and not self.count_free_places():
-            depth = 0
-        return Credit(max(0, depth - self._short_jobs), max(0, self.concurrency - long))
-
-    def count_waiting_jobs(self) -> int:
-        """Count the short jobs that may wait for a server. Only quick jobs come in a large bundle."""
-        count = self._short_jobs - self._continuous_jobs
-        for bundle in self._bundles:
-            if len(bundle.specs) > SMALL_LEASE:
-                count -= len(self._bundles[bundle].members)
-        return count
-
-    def count_free_places(self) -> int:
-        """Count how many more jobs that may wait this node would take."""
-        return max(0, max(self.concurrency, SMALL_LEASE) - self.count_waiting_jobs())
+        long_jobs = self.running_count - self.places.jobs
+        return Credit(max(0, self.concurrency - self.places.taken), max(0, self.concurrency - long_jobs))
 
     def compute_credit_share(self) -> Credit:
         """Return the credit that each other steward gets."""
         short, long = self.compute_credit()
-        if self.count_waiting_jobs():
-            short = min(short, self.count_free_places())
         stewards = len(self._peers) + 1
         # Rounded up, so that an idle node with many peers does not report to each that it has no room.
         return Credit(-(-short // stewards), -(-long // stewards))
@@ -273,8 +228,7 @@ class Executor:
 
             self._unacked_reports.pop(job.key, None)
             self._leases[job.key] = _JobLease(job, owner, now)
-            self._short_jobs += job.key.kind in SHORT_KINDS
-            self._continuous_jobs += job.key.kind == "solo" and CONTINUOUS_OPTION in job.spec
+            self.places.add_jobs(job)
             # With `on_partition = "pause"`, the job starts only when its steward confirms the majority lease of its
             # slot.
             if job.pause:
@@ -296,7 +250,7 @@ class Executor:
             return False
         self._bundles[bundle] = _BundleLease(members, owner, now)
         self._refilled_at = now
-        self._short_jobs += len(members)
+        self.places.add_jobs(bundle.first, len(members))
         self._start_queued_jobs()  # what was leased before goes first
         self._effects.append(RunJobs(bundle))
         return True
@@ -315,7 +269,9 @@ class Executor:
         for key in sorted(lease.members) if keys is None else keys:
             lease.members.remove(key)
             self._leases[key] = _JobLease(bundle.build_job(key), lease.owner, lease.at)
-            self._continuous_jobs += CONTINUOUS_OPTION in bundle.specs[key]
+            # Unlike the first member, this one may never end.
+            self.places.add_jobs(bundle.first, -1)
+            self.places.add_jobs(self._leases[key].job)
         if not lease.members:
             del self._bundles[bundle]
 
@@ -392,10 +348,9 @@ class Executor:
         if report.state in FINAL_REPORT_STATES:
             del self._leases[report.key]
             self.permits.remove(report.key)
-            self._short_jobs -= report.key.kind in SHORT_KINDS
-            if report.key.kind == "solo":
-                self._continuous_jobs -= CONTINUOUS_OPTION in lease.job.spec
-                self._record_duration(report.seconds)
+            self.places.add_jobs(lease.job, -1)
+            if report.state == "done":
+                self.places.record_size(lease.job, report.counts.bytes)
             self._unacked_reports[report.key] = (report, lease.owner, now + RESEND_INTERVAL)
         self._queue_report(lease.owner, report)
 
@@ -430,18 +385,13 @@ class Executor:
                 self.handle_report(DoneReport(key=key, token=bundle.first.token, counts=counts), now)
             if bundled_keys := [key for key in keys if key in members]:
                 members.difference_update(bundled_keys)
-                self._short_jobs -= len(bundled_keys)
+                self.places.add_jobs(bundle.first, -len(bundled_keys))
+                self.places.record_size(bundle.first, counts.bytes, len(bundled_keys))
                 self.written += counts.written * len(bundled_keys)
-                successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token, report.has_waited))
+                successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token))
 
-        if count := sum(len(keys) for _, keys in report.done):
-            self._record_duration(report.seconds / count, count)
-            if owner == self.me and not report.has_waited and report.seconds / count < QUICK_JOB_SECONDS:
-                self._quick_until = now + QUICK_PERIOD
-        if report.last and members:  # the bundle was dissolved
-            self._quick_until = -math.inf
-        if (report.last or not members) and bundle in self._bundles:
-            self._split_bundle(bundle)
+        if not members:
+            self._bundles.pop(bundle, None)
 
         if owner == self.me:
             return successes
@@ -453,10 +403,6 @@ class Executor:
         self._unacked_successes.update(dict.fromkeys(success.keys, (success, owner, now + RESEND_INTERVAL)))
         self._effects.append(Send(owner, success))
         self._outbox.setdefault(owner, [])  # Reports carry the credit
-
-    def _record_duration(self, seconds: float, jobs: int = 1) -> None:
-        """Update the mean duration: `jobs` solo jobs took `seconds` each."""
-        self._mean_seconds += (1 - 0.95**jobs) * (max(seconds, 1e-6) - self._mean_seconds)
 
     def handle_ack(self, keys: list[JobKey]) -> None:
         for key in keys:
@@ -499,6 +445,7 @@ class Executor:
             self._resend_reports(now)
         if now >= self._next_holding:
             self._next_holding = now + HOLDING_INTERVAL
+            self.places.forget_sizes()
             self._stop_orphaned_jobs()
             self._report_held_jobs(now)
 

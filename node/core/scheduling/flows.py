@@ -40,15 +40,11 @@ class Flows:
         self._queued: set[BacklogItem] = set()
         self._leased: dict[Hashable, set[BacklogItem]] = {}
 
-    def has_only_quick_jobs(self) -> bool:
-        """Check whether only quick jobs run here. Their credit is back within moments, so no flow starves."""
-        return self._executor.has_quick_bundles(self._scheduler.now) and not self._executor.count_waiting_jobs()
-
     def update_index(self) -> None:
         """Add the items that were queued since the last call, and drop those whose jobs have ended."""
         backlog = self._scheduler.backlog
         arrivals: list[BacklogItem] = []
-        while backlog.newly_queued and len(arrivals) < MAX_SORTED_PER_TICK and not self.has_only_quick_jobs():
+        while backlog.newly_queued and len(arrivals) < MAX_SORTED_PER_TICK:
             item, _ = backlog.newly_queued.popitem()
             if item.is_short and item not in self._queued:
                 arrivals.append(item)
@@ -65,7 +61,7 @@ class Flows:
         """Yield the next items of the flows that have less than their share, each with the number of missing jobs."""
         backlog = self._scheduler.backlog
         share = max(1, min(SMALL_LEASE, self._executor.concurrency // len(self.queues)))
-        max_flows = max(FLOWS_PER_PLACE * self._executor.concurrency, self._executor.compute_depth())
+        max_flows = FLOWS_PER_PLACE * self._executor.concurrency
 
         for key in sorted(self.queues, key=lambda key: -key.priority):
             queue = self.queues[key]

@@ -20,7 +20,6 @@ from node.core.scheduling.avoidance import HostAvoidance
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.executor import (
     HOLDING_INTERVAL,
-    QUICK_PERIOD,
     REPORTS_PER_TURN,
     SMALL_LEASE,
     Credit,
@@ -46,7 +45,6 @@ from state.facts import FIRST_RUN
 from state.merge import RunRequest
 from state.replication.messages import Send
 
-MAX_BULK_LEASE = 500
 MAX_CONTENDED_BULK_LEASE = 32
 """Tasks per lease while other tenants wait. With larger leases, the shares take longer to match the weights."""
 MIN_BUNDLE_SIZE = 3
@@ -91,9 +89,6 @@ class Leasing:
         """Node that has not answered its last lease -> when `CREDIT_TIMEOUT` ends."""
         self._awaits_credit = False
         """The next short job is kept for such a node. It stays at the head of its queue."""
-
-        self._awaits_room = False
-        """See `Executor.awaits_more_room`. It is decided once for each pass, so that a refill takes all free places."""
 
         self._heard_from: set[NodeId] = set()
         """The executors that have listed their jobs since the last search for silent ones."""
@@ -332,9 +327,9 @@ class Leasing:
         return max(nodes, key=lambda node: self._get_credit(node).short, default=None)
 
     def _pick_least_busy_node(self, eligible: list[NodeId], speeds: NodeSpeeds | None = None) -> NodeId | None:
-        """Pick a node for jobs that may wait. This node takes the first few, and more only if no other has more room.
+        """Pick a node for solo jobs. This node takes the first few, and more only if no other has more room.
 
-        Another node gets one small lease until it answers, because its credit may stem from quick jobs.
+        Another node gets one small lease until it answers, because other stewards may lease to it at the same time.
         """
         # A starved flow gets its jobs regardless of how busy the nodes are.
         if self._flow_credit:
@@ -342,7 +337,7 @@ class Leasing:
 
         me = self.scheduler.me
         now = self.scheduler.now
-        if self.credit and self._executor.count_waiting_jobs() >= SMALL_LEASE and me in eligible:
+        if self.credit and self._executor.places.taken >= SMALL_LEASE and me in eligible:
             own = self._executor.compute_credit_share().short
             less_busy = [node for node in eligible if self._announced.get(node, 0) > own]
             if any(self._get_credit(node).short for node in less_busy):
@@ -365,11 +360,6 @@ class Leasing:
         if me in nodes and self._executor.concurrency - self._own_credit.long < SMALL_LEASE:
             return me
         return max((node for node in nodes if node != me), key=lambda node: self.credit[node].long, default=me)
-
-    def _has_proved_quick(self, needs: TaskRequirements) -> bool:
-        """Check whether tasks with these plugins have just succeeded without waiting, and no rate slows these down."""
-        quick_at = self.scheduler.quick_at.get(needs.plugins, -math.inf)
-        return self.scheduler.now < quick_at + QUICK_PERIOD and not (needs.spec and needs.spec.limits.rate)
 
     def _record_eligible_nodes(self, item: LiveTask | BulkGroup, eligible: list[NodeId]) -> None:
         """Note whether any node can run the item. Only a few of those without one are tried again in each pass."""
@@ -437,7 +427,8 @@ class Leasing:
         self._loads = None
         self._still_parking = False
         self._awaits_credit = False
-        self._awaits_room = self._executor.awaits_more_room(self.scheduler.now)
+        # Decided once, so that a refill takes all free places.
+        awaits_room = self._executor.awaits_more_room(self.scheduler.now)
 
         assigned = 0
         parked = self.scheduler.backlog.parked_count
@@ -446,8 +437,10 @@ class Leasing:
                 return
             self._own_credit = self._executor.compute_credit()
             node_credits = [self._get_credit(node) for node in (self.scheduler.me, *self.credit)]
+            holds_short_jobs = self._awaits_credit or awaits_room
             item = self.scheduler.backlog.peek_next_item(
-                short=self._should_lease_short_jobs(node_credits), long=any(credit.long > 0 for credit in node_credits)
+                short=not holds_short_jobs and any(credit.short > 0 for credit in node_credits),
+                long=any(credit.long > 0 for credit in node_credits),
             )
             if item is None:
                 if self.flows.queues and len(self.flows.queues) <= MAX_REFILLED_FLOWS:
@@ -488,25 +481,13 @@ class Leasing:
 
     def serve_starved_flows(self) -> None:
         """Lease each flow its share of short jobs, even without credit."""
-        if not self.flows.queues or self.flows.has_only_quick_jobs():
+        if not self.flows.queues:
             return
         self._awaits_credit = False
         for item, missing in islice(self.flows.iter_starved_items(), MAX_ITEMS_PER_PASS):
             self._flow_credit = missing
             self._assign_backlog_item(item)
         self._flow_credit = 0
-
-    def _should_lease_short_jobs(self, node_credits: list[Credit]) -> bool:
-        """Check whether to lease short jobs now. `node_credits`: one per node, this node first.
-
-        Quick jobs wait until this node has room for many. Otherwise each report would start a smaller bundle, as in the
-        silly window syndrome of TCP (RFC 813).
-        """
-        if self._awaits_credit or self._awaits_room:
-            return False
-        if self._executor.has_quick_bundles(self.scheduler.now):
-            return node_credits[0].short >= max(1, min(MAX_BULK_LEASE, self._executor.bundled_count))
-        return any(credit.short > 0 for credit in node_credits)
 
     def _send_rates(self) -> None:
         """Tell executors the new rates of their jobs."""
@@ -571,24 +552,28 @@ class Leasing:
         if self.avoidance.has_failing_endpoints:
             eligible = self.avoidance.select_bulk_nodes(group.tenant, group.spec, eligible)
 
-        is_quick = self._has_proved_quick(group.needs)
-        node = self._pick_short_job_node(eligible) if is_quick else self._pick_least_busy_node(eligible)
+        node = self._pick_least_busy_node(eligible)
         if node is None:
             return 0
 
-        max_jobs = MAX_CONTENDED_BULK_LEASE if self.scheduler.backlog.contended else MAX_BULK_LEASE
-        if not (is_quick or self._flow_credit) and node == self.scheduler.me:
-            max_jobs = min(SMALL_LEASE, self._executor.count_free_places()) or 1  # a starved tenant needs no place
-        if is_split or has_mixed_specs:
-            max_jobs = 1
-        count = min(self._get_credit(node).short, max_jobs, self.scheduler.backlog.get_capacity(group.tenant))
-        count = self.scheduler.backlog.rate_queues.limit_jobs(group, count)
+        # A starved flow lacks a number of jobs, not of places.
+        shares_places = group.spec.limits.rate_key and not self._flow_credit
+        jobs_per_place = self._executor.places.keyed_jobs_per_place if shares_places else 1
+        room = min(self._get_credit(node).short, SMALL_LEASE) * jobs_per_place
+        count = self._limit_lease(group, 1 if is_split or has_mixed_specs else room)
 
         indices = group.lease_tasks(count, BulkLease(node, self.scheduler.now, self.scheduler.wall_ms))
         jobs = self._build_bulk_jobs(group, indices)
         self._send_jobs(node, [self._route_job(job, group.needs, node) for job in jobs] if is_split else jobs)
-        self._spend_credit(node, short=len(indices))
+        self._spend_credit(node, short=math.ceil(len(indices) / jobs_per_place))
         return len(indices)
+
+    def _limit_lease(self, group: BulkGroup, count: int) -> int:
+        """Return how many of `count` tasks the group's tenant and its `rate_key` allow in one lease."""
+        backlog = self.scheduler.backlog
+        if backlog.contended:
+            count = min(count, MAX_CONTENDED_BULK_LEASE)
+        return backlog.rate_queues.limit_jobs(group, min(count, backlog.get_capacity(group.tenant)))
 
     def _derive_next_needs(self, group: BulkGroup) -> TaskRequirements:
         """Make the next task of the group its `spec`, and return what that task needs."""
@@ -617,6 +602,7 @@ class Leasing:
             results=ShardResults(shards=("0",)),
             rate=spec.limits.rate,
             dead_budget=spec.errors.max if spec.errors.dead_letters else 0,
+            min_records=spec.expect.records or 0,
             replaces=True,  # only tasks with mode "full" are queued in bulk
             is_first_run=True,
             load_ms=self.scheduler.wall_ms,

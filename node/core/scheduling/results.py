@@ -215,8 +215,6 @@ class ResultRecorder:
             if leased and self._can_record_in_bulk(group, counts):
                 others = {index: key for index, key in others.items() if index not in group.leased}
                 self._record_bulk_success(group, leased, counts)
-                if group.needs is not None and not success.has_waited:
-                    self.scheduler.quick_at[group.needs.plugins] = self.scheduler.now
         for key in others.values():
             self.handle_report(sender, DoneReport(key=key, token=token, counts=counts))
 

@@ -13,6 +13,7 @@ from node.core.protocol.jobs import (
     CONCURRENCY_HINT,
     PUBLISHED_STREAMS_HINT,
     RETRIED_RUN_HINT,
+    SOURCE_FAILED_HINT,
     Job,
     Replay,
     ShardResults,
@@ -618,6 +619,8 @@ def _build_task_job(
         earlier_tables=_find_earlier_tables(task) if run.generation and shard.position is None else None,
     )
 
+    if run.solo and shard.fault and shard.fault.side == "source":
+        job = structs.replace(job, hints={**job.hints, SOURCE_FAILED_HINT: True})
     if plans:
         job = _add_source_state(job, task, run)
     if publishes:

@@ -101,8 +101,6 @@ class SchedulerState:
         here.
         """
         self._released_slots: set[int] = set()
-        self.quick_at: dict[frozenset[str], float] = {}
-        """The plugins of a task -> when such tasks last succeeded in a bundle without waiting."""
         self.closing_slots: dict[int, float] = {}
         """Slot -> until when none of its shards is leased, because the slot is about to be handed over."""
 

@@ -1,7 +1,7 @@
 """The kinds of job that a node carries out.
 
     job                carries out one job; turns exceptions into error codes
-    bundle             runs many small jobs of one template, and reports their successes together
+    bundle             reports the successes of many small jobs together
     trial              reads the first records of a source, without a sink
     choices            what a source chooses, for `--save` and the task that it writes
     inspection         looks at the streams of a source and at their destinations, before a copy

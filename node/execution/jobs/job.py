@@ -40,6 +40,7 @@ from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
     CONNECTION_TEST,
+    SOURCE_FAILED_HINT,
     DoneReport,
     FailedReport,
     FixedPlan,
@@ -137,15 +138,10 @@ class JobRun:
         )
         self.deadline = None if timeout is None else self._started + timeout
         self._step = ""
-        self.ran_without_waiting = False
-        """Set before the last report. True if a solo job ran from start to success within one turn, without waiting."""
 
     async def run(self, task: "asyncio.Task[None] | None" = None) -> None:
         """Run the job to its last report. `task`: the asyncio task that this runs in, if the caller knows it."""
         self.control.attach_task(task)
-        # This callback runs only if the job yields to the event loop, so the list stays empty if the job never waits.
-        waited: list[bool] = []
-        asyncio.get_running_loop().call_soon(waited.append, True)
 
         try:
             try:
@@ -170,11 +166,6 @@ class JobRun:
 
         progress: Mapping[str, object] = self._pipeline.progress.build_final_fields() if self._pipeline else {}
         report = msgspec.structs.replace(report, **progress, seconds=self._host.monotonic() - self._started)
-        job = self.job
-        from_start = job.key.kind == "solo" and job.resume is None and not job.replay
-        self.ran_without_waiting = (
-            from_start and report.state == "done" and not waited and not self._host.turn.is_over()
-        )
 
         try:
             self._emit(report)
@@ -420,7 +411,9 @@ class JobRun:
         return DoneReport(**self.job.report_header)
 
     def _defer_sinks(self) -> DeferredSinks | None:
-        if self.job.attempt == 1 and not self.job.origin and may_commit_at_once(self.plugins.facts):
+        # After any other failure, the sink is asked first. It may be down or have the rows, so a read would be wasted.
+        may_read_first = self.job.attempt == 1 or SOURCE_FAILED_HINT in self.job.hints
+        if may_read_first and may_commit_at_once(self.plugins.facts):
             return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
         return None
 

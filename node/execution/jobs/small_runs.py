@@ -5,6 +5,11 @@ are too many, if a commit is due, or if the sink declines, the sink is checked a
 batches as usual. Until then the shard assumes that the sink holds nothing of it. If an earlier attempt has committed,
 this one starts over as after any `PositionMoved`.
 
+The small tasks of a batch are *members*. A member holds its batches however long its server takes, and its commit waits
+briefly for those of other members. The sink then types and stores their rows together. Each member still passes its own
+transforms: casts and expressions learn formats and types from the rows that they see, so merged rows could give a task
+another result than it has alone.
+
 A run that needs a plan takes three jobs. If it is small, the job that plans runs its shard too. Should the sink
 decline, that job drops the records, and the run continues as usual. `small_streams` does so for many streams at once.
 """
@@ -76,6 +81,11 @@ MAX_GROUP_RECORDS = 20_000
 """The limits of one group in a `CommitQueue`."""
 MAX_LINGER = 0.1
 """Seconds for which a group waits for more commits, while other jobs keep the event loop busy."""
+MAX_MEMBER_WAIT = 0.2
+"""Seconds for which a group waits for the members that are still reading. Its own members keep their places so long."""
+MEMBER_POLL_INTERVAL = 0.02
+MIN_EARLY_GROUP = 16
+"""So many members need not wait for the `commit_interval` of their sink, if no other can join them."""
 IDLE_ROUND = 0.0003
 """Seconds. In a shorter round of the event loop, no job has come nearer to its commit."""
 FALLBACK_EVENT = "a small run is copied step by step"
@@ -255,6 +265,23 @@ async def queue_commit(facts: JobFacts, commit: RunCommit) -> bool:
     return await stored
 
 
+@dataclasses.dataclass
+class _Members:
+    """The members in this process: all that have begun, and those among them that wait for their commit."""
+
+    running: set[object] = dataclasses.field(default_factory=set)
+    waiting: int = 0
+
+    @property
+    def reading(self) -> int:
+        return len(self.running) - self.waiting
+
+
+def _ensure_members(shared: dict[Hashable, Any] | None) -> _Members:
+    members: _Members = _Members() if shared is None else shared.setdefault(_Members, _Members())
+    return members
+
+
 class CommitQueue:
     """The commits that wait for one destination. It is in `shared` under its `key` for as long as there are any.
 
@@ -264,6 +291,9 @@ class CommitQueue:
 
     def __init__(self, sink: Sink, shared: dict[Hashable, Any], key: Hashable) -> None:
         self.waiting: dict[RunCommit, asyncio.Future[bool]] = {}
+        self._members = _ensure_members(shared)
+        self._interval = require_capability(sink, CommitsGroups).commit_interval
+        self._next_commit_at = 0.0
         self._task = asyncio.create_task(self._drain_queue(sink, functools.partial(shared.pop, key, None)))
 
     async def close(self) -> None:
@@ -274,6 +304,7 @@ class CommitQueue:
         try:
             await sink.initialize(next(iter(self.waiting)).plugin)
             while group := await self._form_group():
+                self._next_commit_at = time.monotonic() + self._interval
                 stored = await commit_group(sink, group)
                 if len(group) == len(self.waiting):  # a job that has ended must not leave a file open
                     await sink.shutdown()
@@ -282,6 +313,24 @@ class CommitQueue:
             unregister()
             self._answer_commits(list(self.waiting), ())
             await sink.shutdown()
+
+    async def _wait_for_members(self) -> None:
+        """Wait for the sink's interval, and then briefly while most members are still reading."""
+        members = self._members
+        deadline = time.monotonic() + MAX_MEMBER_WAIT
+        while not self._is_full():
+            now = time.monotonic()
+            # Members that have all ended may take every place of the node, so a wait would bring no others.
+            is_complete = len(self.waiting) >= MIN_EARLY_GROUP and not members.reading
+            is_too_soon = now < self._next_commit_at and not is_complete
+            expects_more = bool(self.waiting) and now < deadline and 0 < members.waiting < members.reading
+            if not (is_too_soon or expects_more):
+                return
+            await asyncio.sleep(MEMBER_POLL_INTERVAL)
+
+    def _is_full(self) -> bool:
+        records = sum(commit.run.records for commit in self.waiting)
+        return len(self.waiting) >= MAX_GROUP_TASKS or records >= MAX_GROUP_RECORDS
 
     async def _linger_while_busy(self) -> None:
         """A transaction costs as much CPU time as several small jobs, so let the jobs that can run go first."""
@@ -292,6 +341,7 @@ class CommitQueue:
                 return
 
     async def _form_group(self) -> list[RunCommit]:
+        await self._wait_for_members()
         await self._linger_while_busy()
         group = list[RunCommit]()
         records = 0
@@ -334,11 +384,23 @@ class DeferredSinks(ShardSinks):
         """The batches that the sink has not seen. None: it is open, or the run is published."""
         self._refused = 0
         """Records of held batches that the sink has refused, and that the shard still counts as written."""
+        job = plugins.facts.job
+        self._is_member = job.key.kind == "solo" and job.batch is not None
+        self._members = _ensure_members(plugins.process_host.shared if self._is_member else None)
+
+    @property
+    def awaits_source_end(self) -> bool:
+        return self._is_member and self._held is not None
+
+    async def close(self) -> None:
+        self._members.running.discard(self)
+        await super().close()
 
     async def open(self) -> None:
         if self._held is None:
             await super().open()
             return
+        self._members.running.add(self)
         self.opened_at = Checkpoint(committed_records=0)
         await self._create_sink(0)
         await recover_sink_bindings(self._plugins)
@@ -399,7 +461,7 @@ class DeferredSinks(ShardSinks):
         if not (sink.plugin.typed or stages_files(plugins.facts)):
             return False
 
-        return await self._offer(
+        return await self._wait_for_commit(
             RunCommit(
                 plugin=sink.plugin.context,
                 shard=shard,
@@ -413,6 +475,14 @@ class DeferredSinks(ShardSinks):
                 build_identity=functools.partial(encode_published_identity, plugins, 0),
             )
         )
+
+    async def _wait_for_commit(self, commit: RunCommit) -> bool:
+        self._members.waiting += 1
+        try:
+            return await self._offer(commit)
+        finally:
+            self._members.waiting -= 1
+            self._members.running.discard(self)
 
     def _remember_empty_fields(self) -> None:
         """Put the fields without a value into the bookmark, which is built before the sink can report them."""
@@ -432,6 +502,7 @@ class DeferredSinks(ShardSinks):
             raise _Declined
 
         self._held = None
+        self._members.running.discard(self)
         await self._open_sink(0)
         if self.opened_at.position is not None:
             raise PositionMoved(self.opened_at.position)

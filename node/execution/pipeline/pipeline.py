@@ -136,7 +136,7 @@ class Pipeline:
 
     def on_tick(self, now: float) -> None:
         """While the job waits for a slow source, commit in the background and report progress when due."""
-        if not self._control.waiting:
+        if not self._control.waiting or self._sinks.awaits_source_end:
             return
         is_due = now - self.progress.committed_at >= self.progress.cadence.commit_seconds
         if is_due and self._dirty and not self._continues and self._background_commit is None:
@@ -272,7 +272,7 @@ class Pipeline:
                 stage.on_commit(None)
         elif not self._continues and self._is_commit_due(now):
             await self._commit_writes(last=False)
-        else:
+        elif not self._sinks.awaits_source_end:
             self.progress.report_if_due(now)
 
         self.progress.record_stage_time("sinks")
@@ -286,8 +286,9 @@ class Pipeline:
 
     def _is_commit_due(self, now: float) -> bool:
         cadence = self.progress.cadence
+        is_late = now - self.progress.committed_at >= cadence.commit_seconds and not self._sinks.awaits_source_end
         has_reached_limit = (
-            now - self.progress.committed_at >= cadence.commit_seconds
+            is_late
             or self._bytes >= cadence.commit_bytes
             or len(self.progress.letters.uncommitted) >= cadence.commit_letters
         )

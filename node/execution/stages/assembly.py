@@ -57,15 +57,6 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
     return [stage for stage in is_needed if is_needed[stage]]
 
 
-def can_skip_stages(plugins: JobPlugins) -> bool:
-    """Check whether a member of a bundle, which has at most one batch, can do without its stages.
-
-    A quota applies only after the first batch, and a member whose batch may be an error message leaves its bundle.
-    The result of a member has no room for notes.
-    """
-    return set(list_stages(plugins)) <= {QuotaStage, ErrorDocumentStage, ChoicesStage}
-
-
 def build_pipeline(
     plugins: JobPlugins,
     control: JobControl,

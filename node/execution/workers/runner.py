@@ -2,8 +2,7 @@
 
 The caller limits how many jobs run at once. The runner starts each job as soon as the event loop is free.
 
-The members of a bundle are divided among the workers. Only a bundle of `inline` plugins may run on the event loop; see
-`node.execution.jobs.bundle`. A member that leaves its bundle becomes a job of its own.
+The members of a bundle are divided among the workers. A member that leaves its bundle becomes a job of its own.
 """
 
 import asyncio
@@ -11,7 +10,7 @@ import itertools
 import math
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -33,11 +32,11 @@ from node.execution.host.programs import NO_PROGRAMS, ProgramRules, Programs
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
-from node.execution.jobs.bundle import BundleProgress, BundleRun, InlineBundles, can_skip_pipeline
+from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report, build_unstarted_report
-from node.execution.workers.watchdog import MemoryLimits, Scopes
+from node.execution.workers.watchdog import MemoryLimits
 from node.execution.workers.worker_pool import WorkerPool
-from node.execution.workers.worker_process import Worker, WorkerOwner
+from node.execution.workers.worker_process import WorkerOwner
 from node.execution.workers.worker_protocol import WorkerSetup
 from node.spec.companions import is_companion
 from node.spec.functions import list_sent_offers
@@ -53,21 +52,15 @@ TICK_INTERVAL = 0.25
 SHUTDOWN_TIMEOUT = 10.0
 """Seconds that running jobs get to commit when the node stops. After that their uncommitted rows are discarded."""
 
-LARGE_BUNDLE = 100
-"""Smaller bundles of inline plugins cost the event loop less to run than to send to a worker."""
-
 
 class _BundleEntry(NamedTuple):
     """A bundle that the runner has accepted, or the part of it that one worker runs.
 
-    `members`: those not yet done and still in the bundle. `names`: the plugin names. `executor`: where it runs.
+    `members`: those not yet done and still in the bundle.
     """
 
     bundle: JobBundle
     members: set[JobKey]
-    names: tuple[str, ...]
-    executor: InlineBundles | Worker
-    skips_pipeline: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -75,13 +68,11 @@ class _JobEntry:
     """A job that has not sent its last report yet.
 
     `job_run`: set while the job runs on this event loop. `pooled`: the job runs in a worker process.
-    `bundled`: where it runs as a member of a bundle.
     `successor`: the same job under a newer token; it starts when this one has ended.
     """
 
     job: Job
     job_run: JobRun | None = None
-    bundled: InlineBundles | Worker | None = None
     pooled: bool = False
     successor: Job | None = None
     stop_reason: StopReason | None = None
@@ -125,8 +116,6 @@ class Runner:
         self._entries: dict[JobKey, _JobEntry] = {}
         self._bundles: dict[int, _BundleEntry] = {}
         self._numbers = itertools.count()
-        self._nonblocking_plugins: set[tuple[str, ...]] = set()
-        """`inline` sources and sinks that have run a job together without waiting."""
         self._unleased: dict[JobKey, asyncio.Queue[JobReport]] = {}
         self._all_ended: asyncio.Event | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -146,8 +135,7 @@ class Runner:
             functions=programs.functions,
             cadence=cadence or Cadence(),
         )
-        self._loop: JobLoop[_JobEntry | BundleRun] = JobLoop(self._run_job_or_bundle, self._host.turn)
-        self._inline_bundles = InlineBundles(self._host, emit=self._on_bundle_progress, schedule=self._loop.add)
+        self._loop = JobLoop(self._run_job, self._host.turn)
 
         setup = WorkerSetup(
             registry=worker_registry,
@@ -214,7 +202,7 @@ class Runner:
         entry.job = msgspec.structs.replace(entry.job, rate=rate)
         if entry.job_run is not None:
             entry.job_run.plugins.set_rate(rate)
-        elif entry.pooled or entry.bundled is not None:
+        elif entry.pooled:
             self._pool.set_rate(key, rate)
 
     def list_running_jobs(self) -> tuple[JobKey, ...]:
@@ -289,12 +277,8 @@ class Runner:
         """Return the job's entry. For a member of a bundle, create it now."""
         for bundle_entry in self._bundles.values():
             if key in bundle_entry.members and key not in self._entries:
-                entry = self._entries[key] = _JobEntry(bundle_entry.bundle.build_job(key))
-                entry.bundled = bundle_entry.executor
+                self._entries[key] = _JobEntry(bundle_entry.bundle.build_job(key), pooled=True)
         return self._entries.get(key)
-
-    def _run_job_or_bundle(self, item: _JobEntry | BundleRun, task: "asyncio.Task[None]") -> Awaitable[None]:
-        return self._run_job(item, task) if isinstance(item, _JobEntry) else self._inline_bundles.run_bundle(item)
 
     async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
         job = self._attach_tenant_policy(self.complete_job(entry.job) if self.complete_job else entry.job)
@@ -320,15 +304,11 @@ class Runner:
 
         if entry.job_run is not None:
             await entry.job_run.run(task)
-            if entry.job_run.ran_without_waiting:
-                self._nonblocking_plugins.add(plugins.facts.names)
 
     def _submit_bundle(self, bundle: JobBundle) -> None:
         unstarted = dict(bundle.specs)
         with suppress_shortcut_error(self._host.log):  # each job meets the same error, and reports it
             self._start_members(bundle, unstarted)
-        if len(unstarted) == len(bundle.specs):
-            self._on_report(BundleReport(bundle, [], 0.0, last=True))
         for key in unstarted:
             self.submit_job(bundle.build_job(key))
 
@@ -338,42 +318,20 @@ class Runner:
         if suspects and any(key.task in suspects for key in unstarted):  # a suspect may need a worker to itself
             return
 
-        plugins = JobPlugins(self._attach_tenant_policy(bundle.first), self._host)
-        facts = plugins.facts
+        facts = JobPlugins(self._attach_tenant_policy(bundle.first), self._host).facts
         scopes = self.memory.find_scopes(facts.job, facts.spec)
-        if scopes or not self._can_run_inline(facts):
-            self._start_members_in_workers(bundle, unstarted, facts, scopes)
-        elif facts.names in self._nonblocking_plugins and can_skip_pipeline(plugins):
-            self._start_inline_bundle(bundle, facts)
-            unstarted.clear()
-
-    def _start_members_in_workers(
-        self, bundle: JobBundle, unstarted: dict[JobKey, bytes], facts: JobFacts, scopes: Scopes
-    ) -> None:
-        """Even out the load of the workers, because each member may need much CPU time. Some may find no worker.
-
-        Members that run together share their commits, so the bundle is divided no further than that.
-        """
         timeout = _compute_hard_timeout(facts)
+
+        # Even out the load of the workers, because each member may need much CPU time. Members that run together
+        # share their commits, so the bundle is divided no further than that.
         load = sum(worker.load for worker in self._pool.list_live_workers())
         share = math.ceil((load + len(unstarted)) / self._pool.size)
         while unstarted and (worker := self._pool.choose_worker(facts.job.tenant, scopes)) is not None:
             room = share - worker.load if worker.load < share else len(unstarted)  # the others serve other tenants
             part = {key: unstarted.pop(key) for key in list(unstarted)[:room]}
             number = next(self._numbers)
-            self._bundles[number] = _BundleEntry(bundle, set(part), facts.names, worker, skips_pipeline=False)
-            worker.start_bundle(number, JobBundle(facts.job, part), timeout, skips_pipeline=False)
-
-    def _start_inline_bundle(self, bundle: JobBundle, facts: JobFacts) -> None:
-        count = len(bundle.specs)
-        spare = self._pool.find_spare_worker(facts.job.tenant, count) if count >= LARGE_BUNDLE else None
-        number = next(self._numbers)
-        executor = spare or self._inline_bundles
-        self._bundles[number] = _BundleEntry(bundle, set(bundle.specs), facts.names, executor, skips_pipeline=True)
-        if spare is None:
-            self._inline_bundles.start_bundle(number, JobBundle(facts.job, bundle.specs))
-        else:
-            spare.start_bundle(number, JobBundle(facts.job, bundle.specs), None, skips_pipeline=True)
+            self._bundles[number] = _BundleEntry(bundle, set(part))
+            worker.start_bundle(number, JobBundle(facts.job, part), timeout)
 
     def _on_bundle_progress(self, progress: BundleProgress) -> None:
         if (bundle_entry := self._bundles.get(progress.number)) is None:
@@ -381,25 +339,15 @@ class Runner:
         progress.remove_from_members(bundle_entry.members)
         if not bundle_entry.members:
             del self._bundles[progress.number]
-        if progress.slow:
-            self._nonblocking_plugins.discard(bundle_entry.names)
 
-        has_waited = not bundle_entry.skips_pipeline
-        self._on_report(BundleReport(bundle_entry.bundle, progress.done, progress.seconds, progress.last, has_waited))
+        if progress.done:
+            self._on_report(BundleReport(bundle_entry.bundle, progress.done))
         for _, keys in progress.done:
             for key in self._entries.keys() & keys:  # it was told to stop, but too late
                 if (successor := self._remove_job_entry(key)) is not None:
                     self.submit_job(successor)
         for key, report in progress.left.items():
-            self._on_member_left(bundle_entry.bundle.build_job(key), report)
-
-    def _on_member_left(self, job: Job, report: JobReport | None) -> None:
-        entry = self._entries.setdefault(job.key, _JobEntry(job))
-        entry.bundled = None
-        if report is None:
-            self._loop.add(entry, job.tenant)
-        else:
-            entry.pooled = True  # only a member in a worker reports progress, and it goes on there
+            self._entries.setdefault(key, _JobEntry(bundle_entry.bundle.build_job(key), pooled=True))
             self._on_job_report(report)
 
     def _can_run_inline(self, facts: JobFacts) -> bool:
@@ -426,8 +374,6 @@ class Runner:
         entry.stop_reason = reason
         if entry.job_run is not None:
             entry.job_run.control.request_stop(reason)
-        elif entry.bundled is not None:
-            entry.bundled.stop_member(entry.job.key, reason)
         elif entry.pooled:
             self._pool.stop_job(entry.job.key, drain=reason is StopReason.DRAIN)
 

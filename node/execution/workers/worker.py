@@ -5,6 +5,7 @@ keys, no ledger and no HTTP API.
 """
 
 import asyncio
+import functools
 import importlib
 import operator
 import os
@@ -14,8 +15,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, cast
-
-import msgspec
 
 from collect_node.platform.loops import connect_socket, run_loop
 from collect_node.platform.processes import exit_with_parent, ignore_stop_signals, volunteer_for_memory_kill
@@ -28,12 +27,12 @@ from node.execution.host.grants import Grants
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
-from node.execution.host.plugins import UNENCODABLE, JobPlugins
+from node.execution.host.plugins import JobPlugins
 from node.execution.host.programs import Programs
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, replace_surrogates
-from node.execution.jobs.bundle import BundleProgress, BundleRun, BundleSuccesses, InlineBundles
+from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
 from node.execution.jobs.job import JobRun, build_refusal_report
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
@@ -72,8 +71,7 @@ class NodeConnection(asyncio.Protocol):
         self._frames = FrameDecoder()
         self._transport: asyncio.Transport
         self._host: PluginHost
-        self._inline_bundles: InlineBundles
-        self._successes = BundleSuccesses(self._report_bundle)
+        self._successes = BundleSuccesses(functools.partial(self._send_result, with_counts=True))
         self._bundle_numbers: dict[JobKey, int] = {}
         """Of the jobs that are still members of a bundle."""
         self._counters = PluginCounters()
@@ -90,14 +88,12 @@ class NodeConnection(asyncio.Protocol):
             match message:
                 case WorkerSetup():
                     self._apply_setup(message)
-                case StartBundle(number, bundle, skips_pipeline=True):
-                    self._inline_bundles.start_bundle(number, bundle)
                 case StartBundle(number, bundle):
                     self._start_members(number, bundle)
                 case StartJob(job):
                     self._start_job(job)
-                case StopWorkerJob(key, drain):
-                    self._stop_job(key, StopReason.DRAIN if drain else StopReason.STOP)
+                case StopWorkerJob(key, drain) if key in self._job_runs:
+                    self._job_runs[key].control.request_stop(StopReason.DRAIN if drain else StopReason.STOP)
                 case SetWorkerRate(key, rate) if key in self._job_runs:
                     self._job_runs[key].plugins.set_rate(rate)
                 case WorkerReply():
@@ -135,10 +131,6 @@ class NodeConnection(asyncio.Protocol):
             grants=Grants(setup.credentials, policy=rules.policy),
             shared={},
         )
-
-        self._inline_bundles = InlineBundles(
-            self._host, emit=self._report_bundle, schedule=lambda run, _: self._tasks.start(self._run_bundle(run))
-        )
         self._send(Ready())
 
     def _start_members(self, number: int, bundle: JobBundle) -> None:
@@ -154,16 +146,6 @@ class NodeConnection(asyncio.Protocol):
         else:
             self._tasks.start(job_run.run())
 
-    async def _run_bundle(self, run: BundleRun) -> None:
-        await self._host.turn.yield_turn()
-        await self._inline_bundles.run_bundle(run)
-
-    def _stop_job(self, key: JobKey, reason: StopReason) -> None:
-        if key in self._job_runs:
-            self._job_runs[key].control.request_stop(reason)
-        else:
-            self._inline_bundles.stop_member(key, reason)
-
     def _send_report(self, report: JobReport) -> None:
         """Raises the errors of `UNENCODABLE`; the job then sends another last report."""
         has_ended = report.state != "progress"
@@ -178,12 +160,6 @@ class NodeConnection(asyncio.Protocol):
         else:
             self._send_result(BundleProgress(number, left={report.key: report}), with_counts=has_ended)
         self._bundle_numbers.pop(report.key, None)
-
-    def _report_bundle(self, progress: BundleProgress) -> None:
-        try:
-            self._send_result(progress, with_counts=True)
-        except UNENCODABLE:  # the member restarts as a separate job, which fails with an explanation
-            self._send(msgspec.structs.replace(progress, left=dict.fromkeys(progress.left)))
 
     def _send_result(self, message: Message, *, with_counts: bool) -> None:
         """After the end of a job, the worker may be replaced before its next tick sends the counts of the plugins."""

@@ -23,8 +23,6 @@ If a worker hangs or crashes while it serves several tasks, their jobs report "s
 """
 
 import asyncio
-import contextlib
-import os
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -62,9 +60,6 @@ KEEP_WARM_SECONDS = 3900.0
 """Seconds for which one worker of a tenant stays after a job of a scheduled task, unless its place is needed. An hourly
 run then finds its plugins loaded.
 """
-
-MEMBERS_PER_NEW_WORKER = 20_000
-"""Running this many bundle members costs about as much as starting a worker."""
 
 LINGER = 0.2
 """Seconds for which an idle worker is kept from other tenants, because the next step of its run may be on its way."""
@@ -127,8 +122,6 @@ class WorkerPool:
         self._warm_until: dict[str, float] = {}
         self._interrupted: dict[JobKey, tuple[int, object, float]] = {}
         """Job -> how often it was drained in a row at the same position, that position, and when last."""
-        self._unserved = 0
-        """Members of bundles for which `find_spare_worker` has found no idle worker."""
         self._last_tick: float | None = None
 
     def submit_job(self, job: Job, *, timeout: float | None = None, scopes: Scopes = ()) -> None:
@@ -148,24 +141,6 @@ class WorkerPool:
     def choose_worker(self, tenant: str, scopes: Scopes = ()) -> Worker | None:
         """Return the worker for the tenant's next bundle, or None if it must wait. Raises OSError if none can start."""
         return None if self._queues else self._find_worker(tenant, scopes)
-
-    def find_spare_worker(self, tenant: str, members: int) -> Worker | None:
-        """Find a ready worker that runs only bundles, for a bundle that could also run on the event loop.
-
-        If many members find no idle worker, another one starts. One core is left to the node itself.
-        """
-        if self._queues:
-            return None
-        free = [worker for worker in self._list_available_workers(tenant, ()) if worker.ready and not worker.jobs]
-        best = min(free, key=lambda worker: worker.load, default=None)
-        max_workers = min(self._memory.count_allowed_workers((), self.size), (os.cpu_count() or 1) - 1)
-        if (best is None or best.load) and sum(not worker.parked for worker in self._workers) < max_workers:
-            self._unserved += members
-            if self._unserved >= MEMBERS_PER_NEW_WORKER:
-                self._unserved = 0
-                with contextlib.suppress(OSError):  # the event loop keeps doing the work
-                    self._add_worker(tenant, ())
-        return best
 
     def keep_warm_worker(self, tenant: str) -> None:
         """Keep one idle worker, because more jobs of the tenant will come."""
@@ -467,11 +442,10 @@ class WorkerPool:
         cannot_start = verdict.fault == "host" and not worker.ready
         jobs = worker.jobs
         worker.jobs = {}
-        for number, bundle in worker.bundles.items():
-            if not bundle.skips_pipeline:  # its members have all begun, so any may be at fault
-                begun = {key: ProgressReport(key=key, token=bundle.first.token) for key in sorted(bundle.members)}
-                self._owner.on_progress(BundleProgress(number, left=dict(begun)))
-                jobs |= begun
+        for number, bundle in worker.bundles.items():  # its members have all begun, so any may be at fault
+            begun = {key: ProgressReport(key=key, token=bundle.first.token) for key in sorted(bundle.members)}
+            self._owner.on_progress(BundleProgress(number, left=dict(begun)))
+            jobs |= begun
         for index, last in enumerate(jobs.values()):
             # One crash counts as one failure of the task, so only its first job fails. The others are simply leased
             # again.
@@ -483,9 +457,6 @@ class WorkerPool:
 
         self._workers.remove(worker)
         self._dispatch_jobs()
-        for number, bundle in worker.bundles.items():
-            if bundle.skips_pipeline:  # most of its members have not begun
-                self._owner.on_progress(BundleProgress(number, left=dict.fromkeys(sorted(bundle.members)), last=True))
 
 
 def _get_loop_time() -> float:

@@ -17,7 +17,6 @@ from collect_node.platform.loops import connect_socket
 from collect_node.platform.processes import ChildProcess
 from node.calls import Ask
 from node.core.protocol.jobs import Job, JobBundle, JobKey, JobReport, ProgressReport
-from node.execution.host.loop import StopReason
 from node.execution.host.plugin_calls import CheckRunReading
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.jobs.bundle import BundleProgress
@@ -82,7 +81,6 @@ class WorkerBundle(NamedTuple):
 
     first: Job
     members: set[JobKey]
-    skips_pipeline: bool
 
 
 class Worker(asyncio.Protocol):
@@ -140,8 +138,7 @@ class Worker(asyncio.Protocol):
     @property
     def load(self) -> int:
         """The number of jobs that it runs side by side."""
-        running = (1 if bundle.skips_pipeline else len(bundle.members) for bundle in self.bundles.values())
-        return len(self.jobs) + sum(running)
+        return len(self.jobs) + sum(len(bundle.members) for bundle in self.bundles.values())
 
     @property
     def tasks(self) -> set[str]:
@@ -159,15 +156,12 @@ class Worker(asyncio.Protocol):
     def unresponsive(self) -> bool:
         return self.ready and not self.watchdog.responsive
 
-    def start_bundle(self, number: int, bundle: JobBundle, timeout: float | None, *, skips_pipeline: bool) -> None:
+    def start_bundle(self, number: int, bundle: JobBundle, timeout: float | None) -> None:
         if timeout is not None:
             for key in bundle.specs:
                 self.watchdog.limit_job(key, timeout)
-        self.bundles[number] = WorkerBundle(bundle.first, set(bundle.specs), skips_pipeline)
-        self.send(StartBundle(number, bundle, skips_pipeline))
-
-    def stop_member(self, key: JobKey, reason: StopReason) -> None:
-        self.stop_job(key, drain=reason is StopReason.DRAIN)
+        self.bundles[number] = WorkerBundle(bundle.first, set(bundle.specs))
+        self.send(StartBundle(number, bundle))
 
     def start_job(self, job: Job, timeout: float | None) -> None:
         if timeout is not None:
@@ -286,7 +280,7 @@ class Worker(asyncio.Protocol):
             del self.bundles[progress.number]
 
         for key, report in progress.left.items():
-            if report is not None and report.state == "progress":  # it goes on here, as a job of its own
+            if report.state == "progress":  # it goes on here, as a job of its own
                 self.jobs[key] = report
         for key in watched - bundle.members - self.jobs.keys():
             self.watchdog.forget_job(key)

@@ -68,7 +68,6 @@ class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
 
     number: int
     bundle: JobBundle
-    skips_pipeline: bool
 
 
 class StartJob(msgspec.Struct, frozen=True, array_like=True, tag=1):

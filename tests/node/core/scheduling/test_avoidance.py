@@ -89,6 +89,8 @@ def test_bulk_tasks_move_for_their_tenant_alone_and_return(mesh: Mesh) -> None:
     def submit(tenant: str = "t") -> list[str]:
         return [task for _ in range(12) for task in mesh.nodes[0].submit(*[make_spec()] * 4, tenant=tenant)]
 
+    for node in mesh.nodes:
+        node.core.executor.concurrency = 16  # room for bundles
     mesh.break_hosts("b", NO_LIBRARY)
     tasks = submit()
     assert mesh.work()["b"]

@@ -31,17 +31,17 @@ def submit_bundle(harness: CoreHarness, count: int = 5) -> tuple[JobBundle, list
     return bundle, list(bundle.specs)
 
 
-def report_success(harness: CoreHarness, bundle: JobBundle, keys: list[JobKey], seconds: float = 0.0) -> None:
+def report_success(harness: CoreHarness, bundle: JobBundle, keys: list[JobKey], size: int = 0) -> None:
     harness.core.handle_runner_reports(
-        [BundleReport(bundle, [(JobCounts(2, 2), keys)], seconds, True)], harness.now, harness.wall
+        [BundleReport(bundle, [(JobCounts(2, 2, bytes=size), keys)])], harness.now, harness.wall
     )
     harness.flush()
 
 
 def test_one_report_ends_all_members_and_frees_their_credit(harness: CoreHarness) -> None:
     bundle, keys = submit_bundle(harness)
-    assert (harness.core.executor.running_count, harness.core.executor.compute_credit()) == (5, (59, 8))
-    report_success(harness, bundle, keys, seconds=10.0)
+    assert (harness.core.executor.running_count, harness.core.executor.compute_credit()) == (5, (3, 8))
+    report_success(harness, bundle, keys)
     assert {harness.run_state(key.task) for key in keys} == {"succeeded"}
     assert harness.core.steward.results.counters.records["written"]["t"] == 10
     assert (harness.core.executor.active_count, harness.core.executor.compute_credit()) == (0, (8, 8))
@@ -91,19 +91,14 @@ def test_a_bundle_that_is_leased_again_runs_once(harness: CoreHarness) -> None:
     assert (len(harness.started), harness.core.executor.running_count) == (5, 5)
 
 
-def test_little_free_credit_starts_no_small_bundle(harness: CoreHarness) -> None:
-    report_success(harness, *submit_bundle(harness))
-    harness.bundles.clear()
-    harness.core.executor._mean_seconds = 0.0
-    harness.submit(*[make_spec()] * 3000)
-    harness.advance(0.5)
-    keys = list(harness.bundles[0].specs)
-    for finished, bundles in ((keys[:100], 4), (keys[100:], 5)):
-        harness.core.handle_runner_reports(
-            [BundleReport(harness.bundles[0], [(JobCounts(), finished)], 0.0, False)], harness.now, harness.wall
-        )
-        harness.flush()
-        assert [len(bundle.specs) for bundle in harness.bundles] == [500] * bundles
+def test_few_free_places_start_no_small_bundle() -> None:
+    harness = CoreHarness(concurrency=64)
+    harness.set_members()
+    harness.submit(*[make_spec()] * 300)
+    first, second, *_ = harness.bundles
+    for bundle, count in ((first, 4), (second, 6)):
+        report_success(harness, bundle, list(bundle.specs))
+        assert [len(each.specs) for each in harness.bundles] == [SMALL_LEASE] * count
 
 
 def test_a_drain_stops_all_members(harness: CoreHarness) -> None:
@@ -119,6 +114,7 @@ def test_each_member_has_the_rate_of_its_task(harness: CoreHarness) -> None:
 
 
 def test_mixed_priorities_stay_in_bundles_and_go_in_order(harness: CoreHarness) -> None:
+    harness.core.executor.concurrency = 9
     harness.submit(*[make_spec(priority=number % 3) for number in range(9)])
     priorities = [[decode_spec(job.spec).priority for job in bundle] for bundle in harness.bundles]
     assert (priorities, len(harness.core.scheduler.tasks)) == ([[2] * 3, [1] * 3, [0] * 3], 0)
@@ -155,7 +151,7 @@ FINDINGS = JobCounts(2, 2, fields={"": ["id"]}, names=BoundNames(columns={"": ["
 def test_what_a_member_has_found_stays_its_own(harness: CoreHarness) -> None:
     bundle, (first, *others) = submit_bundle(harness)
     done = [(FINDINGS, [first]), (JobCounts(2, 2, names=BoundNames(columns={"": ["other"]})), others)]
-    harness.core.handle_runner_reports([BundleReport(bundle, done, 1.0, False, True)], harness.now, harness.wall)
+    harness.core.handle_runner_reports([BundleReport(bundle, done)], harness.now, harness.wall)
     harness.flush()
 
     task = TaskReader(harness.core, parse_task_id(first.task) or pytest.fail("no id"), harness.wall)
@@ -167,48 +163,44 @@ def test_what_a_member_has_found_stays_its_own(harness: CoreHarness) -> None:
 def test_beside_an_older_node_findings_go_into_the_run(harness: CoreHarness) -> None:
     bundle, keys = submit_bundle(harness)
     harness.core.scheduler.has_outdated_members = True
-    harness.core.handle_runner_reports(
-        [BundleReport(bundle, [(FINDINGS, keys)], 1.0, False)], harness.now, harness.wall
-    )
+    harness.core.handle_runner_reports([BundleReport(bundle, [(FINDINGS, keys)])], harness.now, harness.wall)
     harness.flush()
 
     task = TaskReader(harness.core, parse_task_id(keys[0].task) or pytest.fail("no id"), harness.wall)
     assert (task.get_state()[0], merge_task_names(task.facts)) == ("succeeded", FINDINGS.names)
 
 
-@pytest.mark.parametrize(("has_waited", "size"), [(True, SMALL_LEASE), (False, 100)])
-def test_members_that_have_waited_earn_no_large_lease(harness: CoreHarness, has_waited: bool, size: int) -> None:
-    bundle, keys = submit_bundle(harness)
-    harness.core.executor._mean_seconds = 0.0
-    report = BundleReport(bundle, [(JobCounts(), keys)], 0.0, False, has_waited)
-    harness.core.handle_runner_reports([report], harness.now, harness.wall)
-    harness.submit(*[make_spec()] * 100)
-    assert [len(bundle.specs) for bundle in harness.bundles[1:]] == [size]
+@pytest.mark.parametrize(
+    ("limits", "sizes", "running"),
+    [
+        ({}, [100], 8),
+        ({"rate_key": "shop"}, [], 8),
+        ({"rate_key": "shop"}, [100], 64),
+        ({"rate_key": "shop"}, [100, 200_000], 16),
+        ({"rate_key": "shop"}, [100, 5_000_000], 8),
+        ({"rate_key": "shop"}, [1_000_000, 100], 64),
+    ],
+)
+def test_small_answers_under_a_rate_key_share_their_places(
+    harness: CoreHarness, limits: dict[str, str], sizes: list[int], running: int
+) -> None:
+    harness.submit(*[make_spec(limits=limits)] * 2000)
+    for size in sizes:
+        for _ in range(10):
+            bundle = harness.bundles.pop()
+            report_success(harness, bundle, list(bundle.specs), size)
+    assert harness.core.executor.running_count == running
 
 
-@pytest.mark.parametrize("dissolved", [True, False])
-def test_other_nodes_help_only_when_bundles_turn_out_slow(dissolved: bool) -> None:
-    harnesses = [CoreHarness(name, concurrency=4) for name in "ab"]
-    for harness in harnesses:
-        harness.set_members(make_member("a"), make_member("b"))
-    advance_all(harnesses, 3.0)
-    harnesses[0].submit(*[make_spec()] * 300)
-    deliver_messages(*harnesses)
-    other, steward = sorted(harnesses, key=lambda harness: len(harness.core.scheduler.bulk))
-    report_success(steward, steward.bundles[0], list(steward.bundles[0].specs))
-    for job in other.find_jobs("solo"):
-        other.end_job(job)
-    deliver_messages(*harnesses)
-    assert not other.jobs
-    if dissolved:
-        report_success(steward, steward.bundles[1], [])
-    advance_all(harnesses, 0.1 if dissolved else 1.1)
-    assert other.jobs
+def test_expected_records_and_allowed_errors_stay_in_a_bundle(harness: CoreHarness) -> None:
+    harness.submit(*[make_spec(expect={"records": 2}, errors={"max": 7})] * 3)
+    (bundle,) = harness.bundles
+    assert [(job.min_records, job.dead_budget) for job in bundle] == [(2, 7)] * 3
 
 
 def make_remote_bundle(count: int = 4, **facts: Any) -> tuple[CoreHarness, CoreHarness, list[str]]:
     """Return a steward that cannot run its tasks, the node to which it has leased them, and the tasks."""
-    harnesses = steward, other = CoreHarness("a"), CoreHarness("b")
+    harnesses = steward, other = CoreHarness("a"), CoreHarness("b", concurrency=16)
     members = make_member("a"), make_member("b")
     for harness in harnesses:
         harness.set_members(*members)

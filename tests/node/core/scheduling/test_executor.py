@@ -24,7 +24,6 @@ from node.core.protocol.wire import ReportState, WireReport, unpack_report
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.executor import (
     HOLDING_INTERVAL,
-    MAX_SHORT_JOBS,
     REPORTS_PER_TURN,
     RESEND_INTERVAL,
     Credit,
@@ -96,7 +95,7 @@ def test_each_written_row_is_counted_once() -> None:
     executor.handle_report(PlannedReport(key=plan.key, token=plan.token, stream_plans=tables), 0.0)
     bundle = JobBundle(solo, dict.fromkeys((solo.key, bench.make_job(kind="solo").key), solo.spec))
     executor.accept_jobs(OLD, bundle, 0.0)
-    executor.handle_bundle_report(BundleReport(bundle, [(JobCounts(written=100), [*bundle.specs])], 0.0, last=True), 0)
+    executor.handle_bundle_report(BundleReport(bundle, [(JobCounts(written=100), [*bundle.specs])]), 0)
     assert executor.written == 227
 
 
@@ -216,17 +215,15 @@ def test_long_jobs_are_bounded_by_the_concurrency() -> None:
     assert bench.executor.compute_credit().long == 4
 
 
-@pytest.mark.parametrize(
-    ("seconds", "least", "most"), [(10.0, 4, 4), (0.0, MAX_SHORT_JOBS, MAX_SHORT_JOBS), (0.004, 80, 120)]
-)
-def test_short_jobs_are_taken_by_how_long_they_take(seconds: float, least: int, most: int) -> None:
+@pytest.mark.parametrize("seconds", [10.0, 0.0])
+def test_short_jobs_take_a_place_however_quick_the_last_were(seconds: float) -> None:
     bench = ExecutorHarness(concurrency=4)
     for _ in range(300):
         job = bench.make_job(kind="solo")
         bench.lease_job(job)
         bench.report_state(job, "done", seconds=seconds)
         bench.executor.handle_ack([job.key])
-    assert least <= bench.executor.compute_credit().short <= most
+    assert bench.executor.compute_credit().short == 4
     taken = [bench.make_job(kind="solo") for _ in range(3)]
     before = bench.executor.compute_credit()
     for job in taken:

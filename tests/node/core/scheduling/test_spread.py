@@ -4,7 +4,6 @@ import msgspec
 import pytest
 
 from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
-from tests.node.core.scheduling.test_bundles import report_success
 
 
 def add_nodes(harnesses: list[CoreHarness], names: str) -> list[CoreHarness]:
@@ -48,14 +47,6 @@ def test_plans_are_spread() -> None:
     harnesses[0].submit(*[make_spec("many")] * 48)
     advance_all(harnesses, 1.0)
     assert [len(harness.jobs) for harness in harnesses] == [16] * 3
-
-
-def test_quick_bundles_prove_nothing_about_other_plugins() -> None:
-    (harness,) = add_nodes([], "a")
-    harness.submit(*[make_spec()] * 16)
-    report_success(harness, harness.bundles[0], list(harness.jobs))
-    harness.submit(*[make_spec(transform=[{"plugin": "t"}])] * 200)
-    assert harness.core.executor.running_count == 64
 
 
 @pytest.mark.costly

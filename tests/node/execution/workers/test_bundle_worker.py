@@ -13,11 +13,9 @@ import pytest
 from collect_node import plugin
 from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
 from node.core.protocol.jobs import BundleReport, JobBundle, JobKey, JobReport
-from node.execution.host import loop
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
-from node.execution.workers import worker_pool
-from node.execution.workers.runner import LARGE_BUNDLE, Runner
+from node.execution.workers.runner import Runner
 from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
@@ -58,7 +56,6 @@ class InlineSink(BlockingFileSink):
 
 
 def registry() -> Registry:
-    loop.TURN_SECONDS = 1e9  # a busy machine must not decide which jobs count as nonblocking
     plugins = Registry()
     plugins.add("source", "count", UnacknowledgedSource)
     plugins.add("sink", "file", BlockingFileSink)
@@ -143,10 +140,7 @@ async def wait_for_worker(holds: Callable[[], bool]) -> None:
 
 
 @pytest.fixture
-async def trial(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
-) -> AsyncIterator[WorkerBundleHarness]:
-    monkeypatch.setattr(loop, "TURN_SECONDS", loop.TURN_SECONDS)  # undoes what `registry` does
+async def trial(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[WorkerBundleHarness]:
     trial = WorkerBundleHarness(tmp_path, getattr(request, "param", 1))
     yield trial
     await trial.runner.close()
@@ -191,16 +185,13 @@ async def test_the_members_are_divided_among_the_workers(trial: WorkerBundleHarn
     assert sorted(trial.read_pid(f"a{n}") for n in range(4)) == sorted(trial.runner.list_worker_pids() * 2)
 
 
-async def test_inline_plugins_move_to_a_worker_after_many_tasks(
-    trial: WorkerBundleHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(worker_pool, "MEMBERS_PER_NEW_WORKER", 2 * LARGE_BUNDLE)
-    monkeypatch.setattr(os, "cpu_count", lambda: 2)
-    for name, count in (("first", 1), ("a", LARGE_BUNDLE), ("b", LARGE_BUNDLE)):
-        assert not trial.runner.list_worker_pids()
-        await trial.run(name, count, "inline")
-    (worker,) = trial.runner.list_worker_pids()
-    await trial.run("ready", 1)
-    assert await trial.run("c", LARGE_BUNDLE, "inline") == ["together"] * LARGE_BUNDLE
-    await trial.run("few", 3, "inline")
-    assert [trial.read_pid(task) for task in ("b0", "c0", "few0")] == [os.getpid(), worker, os.getpid()]
+async def test_a_bundle_of_inline_plugins_runs_like_any_other(trial: WorkerBundleHarness) -> None:
+    assert await trial.run("a", 3, "inline") == ["together"] * 3
+    assert [trial.read_pid("a0")] == trial.runner.list_worker_pids()
+
+
+async def test_closing_stops_the_members(trial: WorkerBundleHarness) -> None:
+    trial.start("a", pause=TIMEOUT)
+    await wait_for_worker(lambda: len(trial.ends) == 2)
+    await trial.runner.close()
+    assert await trial.wait_for_results() == ["together", "stopped", "together"]

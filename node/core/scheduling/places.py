@@ -1,0 +1,68 @@
+"""Counts the places that the short jobs of a node take. It has `concurrency` of them.
+
+A job takes one place, because nothing else limits the load on its server. But jobs with a `rate_key` share a place:
+their key protects the server, and a slow API reaches its stated rate only with many open requests. Only memory limits
+them, so fewer share a place if they have recently read much. A job that never ends takes no place.
+"""
+
+import math
+
+from node.core.protocol.jobs import Job
+from node.spec.effective import decode_spec
+
+SHORT_KINDS = ("solo", "publish")
+"""The kinds of jobs that need credit for short jobs."""
+MAX_JOBS_PER_PLACE = 8
+PLACE_BYTES = 512 << 10
+"""What the jobs that share a place may read together. Their rows take about ten times as much memory."""
+SIZE_DECAY = 0.95
+"""The weight of a large job falls by this factor with each later one."""
+
+
+class Places:
+    """The short jobs of one executor. `jobs`: their number, whatever they take."""
+
+    def __init__(self) -> None:
+        self.jobs = 0
+        self._plain_jobs = 0
+        self._keyed_jobs = 0
+        self._job_bytes = float(PLACE_BYTES)
+        """The most that a job with a key has recently read. The first ones count as large."""
+
+    @property
+    def keyed_jobs_per_place(self) -> int:
+        return max(1, int(PLACE_BYTES / self._job_bytes))
+
+    @property
+    def taken(self) -> int:
+        return self._plain_jobs + math.ceil(self._keyed_jobs / self.keyed_jobs_per_place)
+
+    def add_jobs(self, job: Job, count: int = 1) -> None:
+        """Count jobs of the same template as this one. A negative `count` removes them."""
+        if job.key.kind not in SHORT_KINDS:
+            return
+        self.jobs += count
+        if _is_endless(job):
+            return
+        if _has_rate_key(job):
+            self._keyed_jobs += count
+        else:
+            self._plain_jobs += count
+
+    def record_size(self, job: Job, size: int, count: int = 1) -> None:
+        """Learn that jobs like this one have succeeded, and have read `size` bytes each."""
+        if _has_rate_key(job):
+            self._job_bytes = max(size, self._job_bytes * SIZE_DECAY**count, PLACE_BYTES / MAX_JOBS_PER_PLACE)
+
+    def forget_sizes(self) -> None:
+        """Call it now and then. The sizes of a backlog that has ended say nothing about the next."""
+        if not self._keyed_jobs:
+            self._job_bytes = PLACE_BYTES
+
+
+def _has_rate_key(job: Job) -> bool:
+    return job.key.kind == "solo" and bool(decode_spec(job.spec).limits.rate_key)
+
+
+def _is_endless(job: Job) -> bool:
+    return job.key.kind == "solo" and decode_spec(job.spec).source.get("idle_timeout") == "never"
