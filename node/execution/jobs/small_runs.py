@@ -68,7 +68,7 @@ from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
 from plugins.capabilities import CommitsGroups, RunCommit, require_capability
 from plugins.shared.records.json_batches import to_json_batch
-from state.facts import merge_fields
+from state.facts import FIRST_RUN, merge_fields
 
 MAX_RECORDS = 10_000
 MAX_BYTES = 4 << 20
@@ -120,8 +120,24 @@ def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
     sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
     if not issubclass(sink, CommitsGroups):
         return None
+    if issubclass(sink, WritesFiles) and not _is_small_append(facts):
+        return None
     has_plan = facts.job.key.kind != "solo" or facts.job.target
     return sink if sink.commits_plans or not has_plan else None
+
+
+def _is_small_append(facts: JobFacts) -> bool:
+    """Check whether the job may be one of many that each append to a folder once. A folder declines all others."""
+    job = facts.job
+    spec = facts.spec
+    table = spec.sink[0]
+    if not facts.is_mesh_upgraded or table.get("mode") != "append" or table.get("replace_by"):
+        return False
+    if job.run_policy.keeps_state_in_sink or job.site or facts.stream_name or (spec.name and job.batch is None):
+        return False
+    runs_once = job.sink_run == FIRST_RUN and job.mode == "full" and not spec.is_recurring
+    output = facts.registry.locate_output(table)
+    return runs_once and output is not None and output.folder == table["path"]
 
 
 def stages_files(facts: JobFacts) -> bool:
@@ -458,7 +474,7 @@ class DeferredSinks(ShardSinks):
         self._remember_empty_fields()
         shard = plugins.facts.build_sink_context(0)
         end = Checkpoint(to.position, records, to.max_cursor)
-        if not (sink.plugin.typed or stages_files(plugins.facts)):
+        if not (sink.plugin.typed or isinstance(sink.plugin, WritesFiles)):
             return False
 
         return await self._wait_for_commit(
@@ -470,6 +486,7 @@ class DeferredSinks(ShardSinks):
                 run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, end)),
                 is_full=plugins.facts.job.mode == "full",
                 allows_receipts=plugins.facts.is_mesh_upgraded,
+                batch=plugins.facts.job.batch.name if plugins.facts.job.batch else "",
                 needs_fingerprint=needs_fingerprint(plugins.facts, 0),
                 accepts_history=functools.partial(accepts_history, plugins),
                 build_identity=functools.partial(encode_published_identity, plugins, 0),

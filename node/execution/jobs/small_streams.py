@@ -69,12 +69,16 @@ FixPlan = Callable[[Source, JobPlugins, Sequence[ShardPlan]], FixedPlan]
 """Checks what a source has planned for a stream, and returns the plan."""
 
 
+def _commits_plans(sink: Sink) -> bool:
+    return isinstance(sink, CommitsGroups) and sink.commits_plans
+
+
 async def adopt_copied_stream(
     notices: JobNotices, plugins: JobPlugins, sink: Sink, agreed: FixedPlan, shards: Sequence[ShardPlan]
 ) -> None:
     """If another attempt has copied the stream, finish its work. Warns if this one's `shards` see another source."""
     for totals in (stream.copied for stream in agreed.streams if stream.copied is not None):
-        if not isinstance(sink, CommitsGroups):
+        if not _commits_plans(sink):
             copied = plugins.derive_plugins(
                 replace(add_planned_notes(plugins.facts.job, agreed), run_names=totals.names)
             )
@@ -306,7 +310,7 @@ class SmallStreamCopier:
 
 async def _store_commits(sink: Sink, streams: Mapping[RunCommit, _CopiedStream]) -> Collection[RunCommit]:
     """Return the commits that are published."""
-    if isinstance(sink, CommitsGroups):
+    if _commits_plans(sink):
         return await commit_group(sink, list(streams))
     turns = asyncio.Semaphore(CONCURRENT_STREAMS)
 

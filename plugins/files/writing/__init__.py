@@ -10,6 +10,9 @@
     folder      changes the log, and makes the folder show it
     publishing  adds a run to the log
     guests      lets other tasks append to the folder
+    receipts    remembers the small guests outside the log
+    group_commit  publishes many small tasks as one run
+    group_rows  encodes their rows together
     history     writes the changes of a database, with a folder for each table
     erasing     rewrites files to erase records
     scope_list  stores the list of a task's scopes, and erases one

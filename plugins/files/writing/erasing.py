@@ -18,6 +18,7 @@ from plugins.files.writing.commits import TEMP_FOLDER, CommitChain, CommitRecord
 from plugins.files.writing.folder import OutputFolder
 from plugins.files.writing.log import PublishLog, read_log
 from plugins.files.writing.parts import PartWriter
+from plugins.files.writing.receipts import FolderReceipts
 
 FILES_PER_VERSION = 100
 """Rewritten files that wait for one version of the log. More need more disk space, fewer need more versions."""
@@ -48,7 +49,7 @@ def erase_from_folder(folder: OutputFolder, erase_filter: EraseFilter, *, plan: 
 
 
 def has_remains(store: FileStore, erasure: Erasure) -> bool:
-    """Check whether the log or a commit record has one of the values as a position or a cursor."""
+    """Check whether the log, a receipt or a commit record has one of the values as a position or a cursor."""
     log = _read_whole_log(store)
     if any(occurs_in_bookmarks(erasure, writer.bookmarks) for writer in (log.get_history(), *log.guests.values())):
         return True
@@ -57,6 +58,8 @@ def has_remains(store: FileStore, erasure: Erasure) -> bool:
     checkpoints = [(end.position, end.high) for run in log.runs for end in run.shards.values()]
     checkpoints += [(position, None) for run in log.runs for part in run.parts for position in (part.from_, part.to)]
     checkpoints += [(commit.to, commit.high) for chain in _list_all_chains(store) for commit in chain.read()]
+    for receipt in FolderReceipts(store, log).list_receipts():
+        checkpoints += [(end.position, end.high) for end in receipt.shards.values()]
     return any(erasure.occurs_in_checkpoint(position, high) for position, high in checkpoints)
 
 

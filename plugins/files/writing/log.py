@@ -158,6 +158,8 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
         bookmarks: See `collect_node.plugin.bookmarks`.
         guests: Task -> its last run and its bookmarks; see `guests`.
         owner_run: With guests: the generation and id of the owner's last run.
+        has_receipts: Further guests are remembered outside the log; see `receipts`.
+        guessed: Column -> the batch of tasks that has inferred its type, and may therefore widen it to text.
         renames: Visible name -> hidden name, of the files that this version adds or replaces.
 
     """
@@ -172,6 +174,8 @@ class PublishLog(msgspec.Struct, kw_only=True, omit_defaults=True):
     bookmarks: str = ""
     guests: dict[str, SinkHistory] = {}
     owner_run: tuple[int, str] = (0, "")
+    has_receipts: bool = False
+    guessed: dict[str, str] = {}
     renames: dict[str, str] = {}
     obsolete_files: list[str] = []
     obsolete_folders: list[str] = []

@@ -9,10 +9,12 @@ import json
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from collect_node.plugin import Permanent, Retryable, RunSummary, SinkHistory
 from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.runs import build_superseded_error, rank_run, require_current_run
+from collect_node.plugin.runs import PublishedResult, build_superseded_error, rank_run, require_current_run
 from plugins.files.writing.commits import (
     TEMP_FOLDER,
     CommitChain,
@@ -23,7 +25,15 @@ from plugins.files.writing.commits import (
     remove_stray_folder,
 )
 from plugins.files.writing.folder import OutputFolder
-from plugins.files.writing.guests import record_guest_run, require_append
+from plugins.files.writing.guests import (
+    find_guest_history,
+    find_receipted_run,
+    get_identity_path,
+    name_last_run,
+    read_guest_identity,
+    record_guest_run,
+    require_append,
+)
 from plugins.files.writing.log import (
     ALIAS_MARK,
     PageLost,
@@ -35,6 +45,8 @@ from plugins.files.writing.log import (
 )
 from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
 from plugins.files.writing.merging import SMALL_FILE_BYTES, SMALL_PART_BYTES, PartMerger
+from plugins.files.writing.receipts import FolderReceipts, Receipt
+from plugins.shared.tables.receipts import parse_member
 
 
 def build_lost_files_error(path: str, what: str) -> Retryable:
@@ -82,6 +94,16 @@ class RunPublisher:
                 raise build_superseded_error(self.guest_run.run)
             return False
 
+        if guest := self.guest_run:
+            if receipted := find_receipted_run(store, log, guest):
+                self._drop_repeated_run(receipted)
+                return False
+            if history := find_guest_history(store, log, guest.task):
+                log.guests = log.guests | {guest.task: history}  # a receipt holds only the first run
+            elif self._needs_receipt(log, guest):
+                self._add_with_receipt(log, guest, before)
+                return True
+
         owner = log.get_history()
         if (run := self._find_open_run(log)) is None:
             return False
@@ -94,7 +116,16 @@ class RunPublisher:
         if run.run in log.select_result().runs:
             self._advance_bookmarks(log)
 
-        columns = self._add_shards(run, shards)
+        self.finish_version(log, run, self._add_shards(run, shards), before)
+        return True
+
+    def finish_version(
+        self, log: PublishLog, run: PublishedRun, columns: list[list[str]], before: PublishedResult
+    ) -> None:
+        """Merge the parts of a run that was just added, and tidy up.
+
+        `columns`: those of its commits. `before`: the result without the run.
+        """
         run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
         if self.replace_by and run.parts:
             self._drop_replaced_parts(log, run)
@@ -103,10 +134,44 @@ class RunPublisher:
         # A new `floor` means that this run has replaced earlier ones.
         if log.select_result().floor != before.floor or log.sequence == 1:
             self._discard_superseded_leftovers(log)
+            if before.floor is not None:
+                log.guessed = {}
         self._discard_chains(log)
         self._forget_empty_runs(log)
         self._advance_check(log)
-        return True
+
+    def _needs_receipt(self, log: PublishLog, guest: RunSummary) -> bool:
+        """Check whether a new guest is like the tasks of a group, for example one that has left it with a bad row.
+
+        Its alias ranks before the groups, so adding it as usual would rewrite all pages.
+        """
+        if not log.has_receipts or parse_member(guest.task) is None:
+            return False
+        only_appends = not (guest.replaces or guest.bookmark or self.replace_by)
+        ranks_early = any(run > self.summary.run for run in log.select_result().runs)
+        return only_appends and ranks_early and guest.complete and len(guest.shards) == 1
+
+    def _add_with_receipt(self, log: PublishLog, guest: RunSummary, before: PublishedResult) -> None:
+        """Add the run as a group of one. Its receipt takes the place of its chain and of the file with its identity."""
+        store = self.folder.store
+        staged = PublishedRun(run=self.summary.run, generation=self.summary.generation, complete=True)
+        columns = self._add_shards(staged, list(guest.shards))
+        receipts = FolderReceipts(store, log)
+        identity = read_guest_identity(store, guest.task, receipts)
+        receipts.add_receipts({guest.task: Receipt(identity, guest.generation, guest.run, staged.shards)})
+        log.obsolete_folders.append(get_run_folder(staged.run))
+        log.obsolete_files.append(get_identity_path(guest.task))
+
+        run = replace(staged, run=name_last_run(log, guest.run))
+        log.runs = sorted([*log.runs, run], key=lambda other: other.rank)
+        self.finish_version(log, run, columns, before)
+
+    def _drop_repeated_run(self, published: PublishedRun) -> None:
+        """Remove the chains of a run that is published already. Raises Permanent if it now has more shards and rows."""
+        summary = self.summary
+        if set(summary.shards) - published.shards.keys() and summary.records > published.records:
+            raise build_published_error(summary.run)
+        remove_stray_folder(self.folder.store, summary.run)
 
     def _admit_run(self, log: PublishLog, owner: SinkHistory) -> None:
         """Raise Permanent if the run would delete rows of other tasks or later runs. `owner`: its history so far."""
@@ -160,10 +225,7 @@ class RunPublisher:
         if run is None and not is_forgotten_run(store, log, summary.generation, summary.run):
             run = log.add_run(summary.generation, summary.run)
         elif run is None or run.complete:  # it is published already
-            known = run or PublishedRun(run=summary.run, generation=summary.generation)
-            if set(summary.shards) - known.shards.keys() and summary.records > known.records:
-                raise build_published_error(summary.run)
-            remove_stray_folder(store, summary.run)
+            self._drop_repeated_run(run or PublishedRun(run=summary.run, generation=summary.generation))
             return None
         elif not summary.complete and run.shards.keys() >= set(summary.shards):  # a repeated partial publish
             return None

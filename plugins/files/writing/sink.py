@@ -11,7 +11,7 @@ before it loses only records that will be read again. If two writers commit from
 the record of the first. It discards its own parts and continues from the position at the end of the chain.
 
 Publish: seal the chains of the finished shards, merge their small parts, and create the next version of the publish
-log. That version is the publication. See `publishing` and `folder`.
+log. That version is the publication. See `publishing` and `folder`. Many small tasks share one: see `group_commit`.
 
 One file. If the path names a file, such as `out/sales.csv`, the folder is a hidden one next to it, `out/.sales.csv`.
 Each publish joins the parts into the file.
@@ -27,11 +27,12 @@ import itertools
 import shutil
 import threading
 import zlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
-from typing import IO, Annotated, Any, ClassVar, TypeVar
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterator, Mapping, Sequence
+from typing import IO, Annotated, Any, ClassVar, Self, TypeVar
 
 import msgspec
 
+from collect_node.grouping import group_by
 from collect_node.plugin import (
     Batch,
     Checkpoint,
@@ -60,13 +61,12 @@ from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
 from collect_node.plugin.tables import (
-    MAX_LISTED_WRITERS,
     STREAM_PLACEHOLDER,
     OwnedByTask,
     ReplaceBy,
     build_shared_expiry_error,
 )
-from plugins.capabilities import KeepsScopes, ScopePart
+from plugins.capabilities import CommitsGroups, KeepsScopes, RunCommit, ScopePart
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
@@ -95,10 +95,15 @@ from plugins.files.writing.copies import PublishedFiles
 from plugins.files.writing.erasing import erase_from_folder, has_remains
 from plugins.files.writing.export import read_export_piece
 from plugins.files.writing.folder import OutputFolder
+from plugins.files.writing.group_commit import FolderGroup, may_join_group
+from plugins.files.writing.group_rows import EncodedBatch, GroupRows
 from plugins.files.writing.guests import (
     GUESTS_FOLDER,
     alias_run,
+    find_guest_history,
+    find_published_run,
     forget_guests,
+    list_writers,
     read_guest_identity,
     write_guest_identity,
 )
@@ -108,6 +113,7 @@ from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.files.writing.partitions import Partitioner, check_partition
 from plugins.files.writing.parts import PartWriter, flush_largest_buffers
 from plugins.files.writing.publishing import RunPublisher, build_lost_files_error, build_published_error
+from plugins.files.writing.receipts import RECEIPTS_FOLDER, FolderReceipts
 from plugins.files.writing.scope_list import SCOPES_FOLDER, erase_scope_files, read_scope_files, write_scope_files
 from plugins.files.writing.verify import accept_missing_files, describe_missing_files, verify_folder, verify_shards
 from plugins.shared.options.kinds import STORE_ACCESS
@@ -178,7 +184,7 @@ Result = TypeVar("Result")
 FileSinkOptionsT = TypeVar("FileSinkOptionsT", bound=FileSinkOptions)
 
 
-class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFiles, KeepsScopes):
+class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFiles, KeepsScopes, CommitsGroups):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
@@ -188,6 +194,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     list_paths = staticmethod(list_paths)
     list_hosts = staticmethod(list_hosts)
     verify = staticmethod(verify_folder)
+    commits_plans = False
+    commit_interval = 1.0
     format = ""
 
     def __init__(self) -> None:
@@ -200,6 +208,10 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         self._finished: list[PartFile] = []
         self._position: Position = None
         self._published_end: ShardEnd | None = None
+        self._guest: SinkContext | None = None
+        """The shard of a guest, whose alias is `_context`."""
+        self._name_temp: Callable[[], str] | None = None
+        """Names the hidden parts of a group, which belong to a version of the log and have no chain."""
         self._is_announced = False
         self._closed = False
         self.may_be_guest = True
@@ -288,6 +300,22 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     async def publish(self, run: RunSummary) -> None:
         await self._call_store(self._publish_run, run)
 
+    async def commit_many(self, commits: Sequence[RunCommit]) -> set[RunCommit]:
+        stored = set[RunCommit]()
+        if self._single_file or self.options.replace_by:
+            return stored
+
+        by_task = {commit.run.task: commit for commit in commits if may_join_group(commit)}
+        for alike in group_by(by_task.values(), lambda commit: (commit.batch, commit.plugin.infers_times)).values():
+            try:
+                rows = await self._call_store(self._publish_group, alike)
+            except CollectError:  # each task meets the error again, and reports it
+                break
+            if rows is not None:
+                rows.report_notices()
+                stored.update(rows.members)
+        return stored
+
     async def read_content(self, task: str) -> SinkContent:
         return await self._call_store(self._read_content, task)
 
@@ -312,6 +340,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         await self._call_store(self._store.remove_folder, GUESTS_FOLDER)
         if (await self.use_store(read_log)).guests:
             await self._call_store(self._build_folder(task).update_log, forget_guests)
+        await self._call_store(self._store.remove_folder, RECEIPTS_FOLDER)
 
     async def read_history(self, task: str) -> SinkHistory:
         return await self._call_store(self._read_history, task)
@@ -331,11 +360,11 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     ) -> Mapping[str, Position]:
         if not (owner := await self._call_store(self._find_owner, context.task)):
             return {}
+        guest = None
         if owner != context.task:
-            context = alias_run(await self.use_store(read_log), context)
-        return await self._call_store(
-            verify_shards, self._store, context.generation, context.run, shards, discard=discard
-        )
+            guest = context
+            context = alias_run(await self.use_store(read_log), guest)
+        return await self.use_store(verify_shards, context, guest, shards, discard=discard)
 
     async def erase_records(self, erasure: Erasure) -> int:
         return await self._call_store(self._erase_records, erasure)
@@ -436,6 +465,89 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             with self._store.open_file(name) as part:
                 shutil.copyfileobj(part, file, COPY_BYTES)
 
+    def start_group(self, first_batches: Sequence[Batch], text_columns: Collection[str]) -> None:
+        """Prepare to encode the rows of many tasks. It takes the place of `open`.
+
+        Args:
+            first_batches: The first batch with records of each task.
+            text_columns: Results of `find_misfit_columns` that must become text.
+
+        """
+
+    def list_typed_columns(self, columns: list[str]) -> list[str]:  # noqa: ARG002 -- a hook
+        """Return the names of the columns that have a type, from a value of `self.columns`."""
+        return []
+
+    def find_misfit_columns(self, batch: Batch) -> list[str]:  # noqa: ARG002 -- a hook
+        """Return the columns that refuse a value of the batch, except those whose type the task names."""
+        return []
+
+    # ---- groups of tasks
+
+    def encode_rows(self, batch: Batch) -> EncodedBatch:
+        """Encode a batch of a group, and update `self.columns`. Raises as `write` does."""
+        if batch.records:
+            return self._encode_batch(batch)
+        self._announce_stream(batch)
+        return {}
+
+    def write_group(self, run: str, encoded: Sequence[EncodedBatch], name_temp: Callable[[], str]) -> list[PartFile]:
+        """Write the results of `encode_rows` as the hidden parts of this run."""
+        self._context = msgspec.structs.replace(self._context, run=run)
+        self._name_temp = name_temp
+        try:
+            for batch in encoded:
+                self._add_to_parts(batch)
+            self._drain_buffers()
+            for folder in list(self._parts):
+                self._finish_part(folder)
+        except BaseException:
+            self._discard_parts()
+            raise
+        return self._finished
+
+    def _create_encoder(self, context: PluginContext, shard: SinkContext, published: list[str]) -> Self:
+        """Return a new sink with the same store, for one attempt at a group."""
+        encoder: Self = type(self)()
+        encoder.context = context
+        encoder.options = self.options
+        encoder._path = self._path
+        encoder._store = self._store
+        encoder._partitions = Partitioner(self.options.partition) if self._partitions else None
+        encoder._context = shard
+        encoder._published_columns = published
+        encoder._newest_columns = published
+        return encoder
+
+    def _publish_group(self, commits: Sequence[RunCommit]) -> GroupRows | None:
+        """Publish tasks of one batch. Returns None if all are declined."""
+        self._store.close()  # the user may have moved the folder away since the last group
+        founder = None
+        if not self._store.has_file(OWNER_FILE):
+            founder = commits[0]
+            # A task outside a batch probably stays alone. A log without an owner needs the ordinary steps.
+            if not founder.batch or read_log(self._store).sequence or not founder.accepts_history(SinkHistory(), False):
+                return None
+            self._store.make_folder("")
+            claim = FolderOwner(task=founder.run.task, identity=founder.build_identity(""))
+            self._create_owner_file(msgspec.json.encode(claim))
+            if self._read_owner(self._store) != claim:
+                founder = None
+
+        owner = self._read_owner(self._store)
+        if not self._admits_guest(owner):
+            return None
+        group = FolderGroup(
+            store=self._store,
+            owner=owner,
+            founder=founder,
+            commits=commits,
+            create_encoder=self._create_encoder,
+            build_publisher=functools.partial(self._build_publisher, owner.task),
+        )
+        self._build_folder(owner.task).update_log(group.add_to_log, publishes=True)
+        return group.rows
+
     # ---- records
 
     def _encode_batch(self, batch: Batch) -> dict[str, tuple[Any, int]]:
@@ -462,6 +574,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             name = f"{run}~{shard}~{format_position(self._position)}{number}{SUFFIXES[self.format][0]}"
             self._parts[folder] = self._create_part_writer(f"{folder}/{name}".lstrip("/"))
             self._parts[folder].schema_hash = hash_columns(self.columns)
+            if self._name_temp is not None:
+                self._parts[folder].temp = self._name_temp()
         return self._parts[folder]
 
     def _finish_part(self, folder: str) -> None:
@@ -483,6 +597,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         if context.mode != "append":
             self.may_be_guest = False
         if self._claim_folder(context.task, replaces=context.mode == "replace") != context.task:
+            self._guest = context
             context = alias_run(read_log(self._store), context)
         self._context = context
         self._chain = CommitChain.for_shard(self._store, context.run, context.shard)
@@ -514,7 +629,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         if log.select_result().is_superseded(generation, name):
             remove_stray_folder(store, name)
             raise self._abort_as_superseded()
-        if (run := log.find_run(store, generation, name)) is None:
+        if (run := find_published_run(store, log, self._context, self._guest)) is None:
             if (is_new and log.may_have_forgotten(generation, name)) or is_forgotten_run(store, log, generation, name):
                 remove_stray_folder(store, name)
                 self._discard_parts()
@@ -615,12 +730,12 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         if owner.task in (task, "unknown"):
             return _build_history(log, owner, task)
         self._claim_folder(task)
-        identity = read_guest_identity(self._store, task)
-        others = {}
-        if not identity:
-            guests = [guest for guest in log.guests if guest != task][: MAX_LISTED_WRITERS - 1]
-            others = {owner.task: owner.identity} | {guest: read_guest_identity(self._store, guest) for guest in guests}
-        return msgspec.structs.replace(log.get_history(task), identity=identity, others=others)
+        # The history comes first: if it has a run, the guest has an identity.
+        history = find_guest_history(self._store, log, task) or SinkHistory()
+        receipts = FolderReceipts(self._store, log)
+        identity = read_guest_identity(self._store, task, receipts)
+        others = {} if identity else list_writers(self._store, log, owner, receipts, task)
+        return msgspec.structs.replace(history, identity=identity, others=others)
 
     def _read_content(self, task: str) -> SinkContent:
         self._refuse_lake_table(self._store)
@@ -641,7 +756,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         # A task with an identity here is a guest: it appends to the folder of another task.
         identity = "" if is_owner else read_guest_identity(self._store, task)
         if identity:
-            history = msgspec.structs.replace(log.guests.get(task, history), identity=identity)
+            history = msgspec.structs.replace(find_guest_history(self._store, log, task) or history, identity=identity)
 
         # The owner is "unknown" if the folder has no valid owner file, as a new one has none.
         has_unknown_file = has_file and not (log.runs and is_owner)
@@ -782,16 +897,19 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         owner = self._claim_folder(run.task)
         is_guest = owner != run.task
         summary = alias_run(read_log(self._store), run) if is_guest else run
-        RunPublisher(
+        self._build_publisher(owner, summary, run if is_guest else None).publish_run()
+
+    def _build_publisher(self, owner: str, summary: RunSummary, guest_run: RunSummary | None = None) -> RunPublisher:
+        return RunPublisher(
             folder=self._build_folder(owner),
             summary=summary,
-            guest_run=run if is_guest else None,
+            guest_run=guest_run,
             replace_by=(self.options.replace_by or "").replace(":", "_"),
             path=self._path,
             suffix=SUFFIXES[self.format][0],
             empty_partition=self._partitions.choose_folder({}) if self._partitions else "",
             compact=self.options.compact,
-        ).publish_run()
+        )
 
     def _build_folder(self, task: str) -> OutputFolder:
         def unify_columns(columns: list[list[str]]) -> list[str]:

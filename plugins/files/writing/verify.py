@@ -12,7 +12,7 @@ from typing import Any, cast
 
 import msgspec
 
-from collect_node.plugin import CollectError, Permanent, Position
+from collect_node.plugin import CollectError, Permanent, Position, SinkContext
 from collect_node.plugin.context import Roots
 from collect_node.plugin.data import FolderReport
 from collect_node.plugin.faults import UNLISTED_FILE
@@ -27,9 +27,10 @@ from plugins.files.writing.commits import (
     get_run_folder,
     read_folder_owner,
 )
-from plugins.files.writing.guests import read_guest_identity
+from plugins.files.writing.guests import find_published_run, read_guest_identity
 from plugins.files.writing.log import ALIAS_MARK, PageLost, PublishedPart, PublishLog, is_current_version, read_log
 from plugins.files.writing.manifest import MANIFEST_FILE, encode_manifest
+from plugins.files.writing.receipts import FolderReceipts
 
 MANY_FILES = 200
 """From this number on, listing a bucket is cheaper than asking for each file."""
@@ -93,9 +94,13 @@ def accept_missing_files(store: FileStore, log: PublishLog) -> bool:
 
 
 def verify_shards(
-    store: FileStore, generation: int, run: str, shards: Sequence[str], *, discard: bool
+    store: FileStore, context: SinkContext, guest: SinkContext | None, shards: Sequence[str], *, discard: bool
 ) -> dict[str, Position]:
-    """Return the positions of the shards whose parts all exist. `discard`: remove the other shards."""
+    """Return the positions of the shards whose parts all exist.
+
+    `guest`: the run whose alias `context` is. `discard`: remove the other shards.
+    """
+    run = context.run
     with store.cache_folder(get_run_folder(run)):
         chains = {shard: CommitChain.for_shard(store, run, shard) for shard in shards}
         store.prefetch_folders(chain.folder for chain in chains.values())
@@ -105,7 +110,7 @@ def verify_shards(
         lost = {shard for shard in shards if not all(store.has_file(part.temp) for part in parts[shard])}
 
     # read the log last: a publish changes it before it takes the chains and their parts away
-    published = read_log(store).find_run(store, generation, run)
+    published = find_published_run(store, read_log(store), context, guest)
     ends = published.shards if published else {}
     if discard:
         for shard in lost - ends.keys():
@@ -124,7 +129,7 @@ def verify_shards(
 def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: bool) -> FolderReport:
     """Check the manifest and the files against the publish log; see `WritesFiles.verify`."""
     store = FolderStore(roots, folder)
-    if read_guest_identity(store, task):  # the task only appends to the folder of another task
+    if _is_guest(store, task):
         raise Permanent("the folder is shared, and is checked with the task that has created it", code="folder-taken")
 
     repaired = False
@@ -152,6 +157,15 @@ def verify_folder(roots: Roots, folder: str, task: str, *, deep: bool, repair: b
         if owner.identity and owner.task != task:
             report["other_owner"] = (owner.task, owner.identity)
     return report
+
+
+def _is_guest(store: FileStore, task: str) -> bool:
+    """Check whether the task only appends to the folder of another task."""
+    try:
+        log = read_log(store)
+    except (CollectError, OSError):  # the check of the manifest reports the damage
+        log = PublishLog(version=1)
+    return bool(read_guest_identity(store, task, FolderReceipts(store, log)))
 
 
 def _check_manifest(store: FileStore, task: str) -> tuple[PublishLog | None, list[_Problem]]:

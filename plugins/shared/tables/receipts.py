@@ -38,6 +38,9 @@ class Receipts:
     def find_state(self, number: int) -> str | None:
         return next((state for state, bitmap in self._bitmaps.items() if bitmap >> number & 1), None)
 
+    def list_states(self) -> list[str]:
+        return list(self._bitmaps)
+
     def add_state(self, number: int, state: str) -> None:
         """Record the state of a task that has none yet."""
         self._bitmaps[state] = self._bitmaps.get(state, 0) | 1 << number
