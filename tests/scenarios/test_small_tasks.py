@@ -3,6 +3,7 @@
 SMALL_TASKS and SMALL_KILLS make the random test longer, and SCENARIO_SEED changes its moments.
 """
 
+import asyncio
 import contextlib
 import dataclasses
 import os
@@ -16,6 +17,7 @@ import psutil
 import pytest
 from aiohttp import web
 
+from node.execution.host.plugin_host import Cadence
 from tests.plugins.databases import ScratchDatabase, connect_session, postgres
 from tests.plugins.http_server import serve_api
 from tests.plugins.sql.test_pool import kill_sessions
@@ -191,3 +193,28 @@ async def test_small_tasks_in_a_row_need_few_transactions(small_tasks: SmallTask
         after = await wait_until(count_transactions, "the workers have closed their connections")
     assert 0 < (after[0] - before[0]) / 20 <= 2.5
     small_tasks.check_rows()
+
+
+@pytest.mark.core
+async def test_slow_and_retried_tasks_still_share_their_commits(small_tasks: SmallTasks) -> None:
+    """A task that takes the steps of a large run leaves its position in the sink."""
+    failed = set[str]()
+
+    async def answer_badly(request: web.Request) -> web.Response:
+        if int(request.path[1:]) % 2:
+            await asyncio.sleep(Cadence().commit_seconds + 0.5)
+        elif request.path not in failed:
+            failed.add(request.path)
+            return web.Response(status=503)
+        return await answer_item(request)
+
+    await small_tasks.submit(1)
+    await small_tasks.wait_for_success()
+    positions = small_tasks.base.fetch_rows("SELECT * FROM _collect._collect_positions")
+    async with serve_api() as api:
+        api.handler = answer_badly
+        small_tasks.api = api.build_url("/")
+        await small_tasks.submit(12)
+        await small_tasks.wait_for_success()
+    small_tasks.check_rows()
+    assert small_tasks.base.fetch_rows("SELECT * FROM _collect._collect_positions") == positions
