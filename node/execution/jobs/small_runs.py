@@ -486,7 +486,6 @@ class DeferredSinks(ShardSinks):
                 run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, end)),
                 is_full=plugins.facts.job.mode == "full",
                 allows_receipts=plugins.facts.is_mesh_upgraded,
-                batch=plugins.facts.job.batch.name if plugins.facts.job.batch else "",
                 needs_fingerprint=needs_fingerprint(plugins.facts, 0),
                 accepts_history=functools.partial(accepts_history, plugins),
                 build_identity=functools.partial(encode_published_identity, plugins, 0),

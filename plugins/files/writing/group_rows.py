@@ -50,7 +50,7 @@ class GroupRows:
     ) -> None:
         self.members = members
         self.encoded: list[EncodedBatch] = []
-        self._batch_name = members[0].batch
+        self._batch_name = members[0].plugin.task_batch
         self._create_encoder = create_encoder
         self._published = published
         self._guessed = guessed

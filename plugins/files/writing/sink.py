@@ -306,7 +306,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             return stored
 
         by_task = {commit.run.task: commit for commit in commits if may_join_group(commit)}
-        for alike in group_by(by_task.values(), lambda commit: (commit.batch, commit.plugin.infers_times)).values():
+        groups = group_by(by_task.values(), lambda commit: (commit.plugin.task_batch, commit.plugin.infers_times))
+        for alike in groups.values():
             try:
                 rows = await self._call_store(self._publish_group, alike)
             except CollectError:  # each task meets the error again, and reports it
@@ -526,7 +527,8 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
         if not self._store.has_file(OWNER_FILE):
             founder = commits[0]
             # A task outside a batch probably stays alone. A log without an owner needs the ordinary steps.
-            if not founder.batch or read_log(self._store).sequence or not founder.accepts_history(SinkHistory(), False):
+            starts_batch = bool(founder.plugin.task_batch) and not read_log(self._store).sequence
+            if not starts_batch or not founder.accepts_history(SinkHistory(), False):
                 return None
             self._store.make_folder("")
             claim = FolderOwner(task=founder.run.task, identity=founder.build_identity(""))

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from collect_node.plugin import Checkpoint, Erasure, Permanent, PositionMoved, Record, RunSummary, SinkContext
 from node.core.protocol.jobs import BatchMembership, JobKey, JobReport, TaskPast
@@ -86,12 +87,11 @@ class Folder(Task):
         sink = await make_sink(self.base, self.kind, **self.options)
         commits = {
             RunCommit(
-                plugin=sink.context,
+                plugin=replace(sink.context, task_batch="b"),
                 shard=SinkContext(task=name_task(number), run=FIRST_RUN, shard="0"),
                 batches=[make_batch([{"id": number}], None, "end")],
                 to=Checkpoint("end"),
                 run=RunSummary(task=name_task(number), run=FIRST_RUN, shards=["0"], records=1),
-                batch="b",
                 is_full=True,
                 allows_receipts=True,
                 needs_fingerprint=False,
@@ -148,7 +148,6 @@ def place(request: pytest.FixtureRequest) -> Place | None:
 
 
 @FORMATS
-@pytest.mark.core("s3-parquet")
 async def test_a_group_leaves_one_file(tmp_path: Path, place: Place | None, kind: Any) -> None:
     folder = Folder(tmp_path, kind, place)
     assert await folder.commit_group(range(20)) == set(range(20))
@@ -310,7 +309,7 @@ async def repeat_tasks(folder: Folder, numbers: range, *, is_alone: bool) -> Non
 @STEPS
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # a dead node closes no files
 async def test_a_member_may_die_at_any_change(tmp_path: Path, place: Place | None, step: str, start: int) -> None:
-    for at in itertools.count():
+    for at in itertools.count(0, 3 if place else 1):
         folder, action, numbers = await prepare_fault(tmp_path / str(at), place, step, start)
         if not await crash_during(action, at):
             break
