@@ -97,8 +97,8 @@ class FolderGroup:
         """Check whether the last attempt has created its version, although another node wrote the next one at once."""
         if self._run is None:
             return False
-        found = log.find_run(self.store, self._run.generation, self._run.run)
-        return found is not None and found.complete and found.shards == self._run.shards
+        published = log.find_run(self.store, self._run.generation, self._run.run)
+        return published is not None and published.complete and published.shards == self._run.shards
 
     def _admit_members(self, log: PublishLog, receipts: FolderReceipts) -> list[RunCommit]:
         """Return the commits of the tasks that have left no trace in the folder, and that may share it."""

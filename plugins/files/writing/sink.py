@@ -197,6 +197,7 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
     commits_plans = False
     commit_interval = 1.0
     format = ""
+    _context: SinkContext
 
     def __init__(self) -> None:
         self.columns: list[str] = []

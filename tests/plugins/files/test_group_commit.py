@@ -250,13 +250,14 @@ async def test_groups_join_the_tasks_from_before_an_upgrade(tmp_path: Path) -> N
 async def test_a_member_erases_rows_of_a_shared_file(tmp_path: Path, kind: Any) -> None:
     folder = Folder(tmp_path, kind)
     task = name_task(9)
-    await folder.commit_members([0])
+    await folder.run(0, [0])
     await folder.commit_members(range(1, 10))
     with pytest.raises(Permanent, match="shared"):
         await folder.call("erase_records", Erasure(task=task, field="id", values=("9",), spares_shared=True))
     with pytest.raises(Permanent, match="shared"):
         folder.verify(task)
     assert await folder.call("erase_records", Erasure(task=task, field="id", values=("9",))) == 1
+    assert await folder.call("find_remains", Erasure(task=task, field="id", values=("end",)))  # a position
     await folder.commit_members([9])
     folder.check(range(9))
 
