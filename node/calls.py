@@ -149,11 +149,11 @@ class CountUndelivered(Call[int | None], name="undelivered"):
 class SortedTasks(msgspec.Struct):
     """The tasks of one node that match a query, in order.
 
-    `more`: the node has version 3.2.0, and too many matching tasks to sort them all. `keys`: see `keys_only`.
+    `more`: always false, but version 3.3.0 requires the field. `keys`: see `keys_only`.
     """
 
     tasks: list[Task]
-    more: bool
+    more: bool = False
     keys: list[tuple[Any, str]] = []
 
 
@@ -175,7 +175,7 @@ class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):
     """Any service -> tasks: list the first matching tasks by the sort key `sort`.
 
     `keys_only`: give only the sort value and the id of each. `ids`: describe these tasks, in any order, and search for
-    none. Version 3.2.0 ignores both, and describes the first tasks.
+    none.
     """
 
     sort: str

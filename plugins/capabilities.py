@@ -508,15 +508,6 @@ class ChoosesOptions(Capability):
         """List the forms of a task's source that lack some of the options which could have been chosen."""
 
 
-class HasNewOptions(Capability):
-    """The plugin takes option values that the previous release would reject or misread."""
-
-    @staticmethod
-    @abstractmethod
-    def find_new_options(options: Any) -> dict[str, str]:
-        """Return the name of each option with such a value, and what it asks for, as in "a header of several rows"."""
-
-
 class HandlesFutureTimes(Capability):
     """The source itself keeps a cursor value in the future from hiding later rows.
 

@@ -116,3 +116,8 @@ def get_traits(table: Mapping[str, Any]) -> PluginTraits:
 def is_download(table: Mapping[str, Any]) -> bool:
     """Check whether the source of a task reads a file from a web server."""
     return get_traits(table).is_file and str(table.get("path")).startswith(("http://", "https://"))
+
+
+def takes_turns_with_key(table: Mapping[str, Any]) -> bool:
+    """Check whether the rate of a source counts rows, but requests or calls if its task has a `rate_key`."""
+    return is_download(table) or get_traits(table).runs_function

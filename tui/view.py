@@ -82,7 +82,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
 
     `task`, `streams`, `shards`: the open task. `history`: records/s of the last answers, oldest first.
     `url`: the node that answered. `trouble`: why the last attempt failed; None if it succeeded.
-    `lines`: the text of `page`. `unsorted`: the nodes have too many tasks to sort them all.
+    `lines`: the text of `page`.
     `sites`: those of the open task, or else all, with problems first.
     `batches`: the first ones of their list; `are_batches_complete` is false if a node has not answered.
     `batch`: the open one. `tasks_of`: the `task_scope` for which `tasks` were fetched.
@@ -101,7 +101,6 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str | None = None
     page: TextPage | None = None
     lines: tuple[str, ...] = ()
-    unsorted: bool = False
     sites: tuple[Site, ...] = ()
     batches: tuple[BatchStatus, ...] = ()
     are_batches_complete: bool = True
@@ -408,8 +407,7 @@ def _concerns_node(task: Task, node: str, name: str) -> bool:
 def format_list_title(snapshot: Snapshot, shown: int) -> str:
     """Say how many tasks the list has, and how many the mesh has."""
     total = sum(snapshot.cluster.tasks.values()) if snapshot.cluster else 0
-    partly = "  too many to sort them all: add a filter" if snapshot.unsorted else ""
-    return f"tasks  {shown:,} of {max(shown, total):,}{partly}"
+    return f"tasks  {shown:,} of {max(shown, total):,}"
 
 
 def name_task(task: Task) -> str:

@@ -14,7 +14,6 @@ import msgspec
 from collect_node import AsyncClient, ProblemError, Unconfirmed, Unreachable
 from collect_node.plugin.faults import name_hosts
 from collect_node.plurals import format_count
-from collect_node.schema.batches import BatchList
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TASK_STATES, Task
 from collect_node.site_status import sort_sites
@@ -71,8 +70,8 @@ class MeshWatcher:
             **visible,
         )
 
-    async def _fetch_tasks(self, ui: UiState, cluster: Cluster, rows: int) -> tuple[list[Task], bool]:
-        """Fetch the tasks, and whether there were too many to sort. The nodes filter by state, name and tenant.
+    async def _fetch_tasks(self, ui: UiState, cluster: Cluster, rows: int) -> list[Task]:
+        """Fetch the tasks. The nodes filter by state, name and tenant.
 
         They cannot filter by id or steward, so a whole page of tasks is fetched and searched here.
         """
@@ -83,23 +82,20 @@ class MeshWatcher:
         cursor = ui.cursor if ui.focus == "tasks" else 0
         wanted = (cursor + rows) * (len(cluster.nodes) if ui.screen == "node" else 1)
 
-        by_id, unsorted = await self._fetch_task_pages(ui, states, name and f"*{name}*", wanted)
+        by_id = await self._fetch_task_pages(ui, states, name and f"*{name}*", wanted)
         # The word may be a task's id or the name of its steward instead.
         if name and (not by_id or any(name in node.name.lower() for node in cluster.nodes)):
-            by_id |= (await self._fetch_task_pages(ui, states, None, max(wanted, PAGE_SIZE)))[0]
-        return list(by_id.values()), unsorted
+            by_id |= await self._fetch_task_pages(ui, states, None, max(wanted, PAGE_SIZE))
+        return list(by_id.values())
 
-    async def _fetch_task_pages(
-        self, ui: UiState, states: list[str], name: str | None, wanted: int
-    ) -> tuple[dict[str, Task], bool]:
-        """Fetch up to `wanted` tasks by id, and whether the nodes had too many to sort."""
+    async def _fetch_task_pages(self, ui: UiState, states: list[str], name: str | None, wanted: int) -> dict[str, Task]:
+        """Fetch up to `wanted` tasks by id."""
         sort = {"state": None, "name": "name"}.get(ui.sort, f"-{ui.sort}")
         # To sort by state, each group of states is asked for in turn.
         state_groups = [states] if states or sort or ui.cause else STATE_ORDER
         tenant, batch = ui.batch or (ui.tenant, None)
 
         by_id = dict[str, Task]()
-        unsorted = False
         for state_group in state_groups:
             cursor = None
             while (limit := min(PAGE_SIZE, wanted - len(by_id))) > 0:
@@ -115,10 +111,9 @@ class MeshWatcher:
                 )
                 by_id |= {task.id: task for task in page.items}
                 cursor = page.next
-                unsorted = unsorted or page.unsorted
                 if cursor is None:
                     break
-        return by_id, unsorted
+        return by_id
 
     async def _fetch_visible_fields(self, ui: UiState, cluster: Cluster, rows: int) -> dict[str, Any]:
         """Fetch the fields of the snapshot that are on the screen."""
@@ -148,16 +143,11 @@ class MeshWatcher:
         elif ui.screen == "cluster":
             fields |= await self._fetch_batches(ui, FIRST_BATCHES + (ui.cursor if ui.focus == "batches" else 0))
             fields |= await self._fetch_rate_keys(ui.tenant)
-        tasks, unsorted = await self._fetch_tasks(ui, cluster, rows)
-        return fields | {"tasks": tuple(tasks), "tasks_of": ui.task_scope, "unsorted": unsorted}
+        tasks = await self._fetch_tasks(ui, cluster, rows)
+        return fields | {"tasks": tuple(tasks), "tasks_of": ui.task_scope}
 
     async def _fetch_batches(self, ui: UiState, wanted: int) -> dict[str, Any]:
-        try:
-            page = await self.client.list_batches(tenant=ui.tenant, limit=min(PAGE_SIZE, wanted))
-        except ProblemError as error:
-            if error.problem.status != 404:
-                raise
-            page = BatchList(items=[])  # a node of version 3.2.0 has no batches
+        page = await self.client.list_batches(tenant=ui.tenant, limit=min(PAGE_SIZE, wanted))
         return {"batches": tuple(page.items), "are_batches_complete": page.complete}
 
     async def _fetch_rate_keys(self, tenant: str | None) -> dict[str, Any]:

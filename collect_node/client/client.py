@@ -359,7 +359,7 @@ class AsyncClient(Connection):
         on the error names the `key` with which a repeated call adds only the missing tasks.
         """
         query: Query = {"batch": batch, "durability": durability, "force": force, "yes": yes}
-        path = "/v1/tasks/batch"  # the former name of /v1/tasks/bulk, which nodes of version 3.2.0 know too
+        path = "/v1/tasks/bulk"
         key = key or uuid.uuid4().hex
         factor = math.ceil(max(1, body.count(b"\n")) / BULK_LINES_PER_TIMEOUT)
         timeout = self._timeout * min(factor, MAX_BULK_TIMEOUT_FACTOR)

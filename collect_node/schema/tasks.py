@@ -479,7 +479,7 @@ class ResultPage(msgspec.Struct, kw_only=True):
 
     - `next`: the cursor for the next page, or null on the last page.
     - `partial`: items may be absent, because no node answered for the slots (partitions) in `missing`.
-    - `unsorted`: a node of version 3.2.0 has too many matching items, and sorted only 2000 of them.
+    - `unsorted`: there are too many items to sort them all. Only a list of tables sets it.
     """
 
     items: list[Any]

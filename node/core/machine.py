@@ -41,7 +41,7 @@ from state.ledger import FactChange
 from state.replication.antientropy import FAR_INTERVAL, ROUTINE_DIGESTS, SyncSchedule
 from state.replication.copies import CopyTracker
 from state.replication.lag import ReplicationLag
-from state.replication.messages import ASKING_PROTOCOL, Send, WriteSettled
+from state.replication.messages import Send, WriteSettled
 from state.replication.replicator import Replicator
 from state.snapshot import StoredFact, parse_submission_id
 
@@ -114,7 +114,6 @@ class Core:
             slots=config.slots,
             rng=rng,
             founded=founded,
-            get_peer_protocol=self.get_peer_protocol,
         )
 
         owned_slots: dict[int, Token | None] = {}
@@ -257,7 +256,6 @@ class Core:
         self._stewards.clear()
         known = [member.meta for member in members.values() if member.state is not MemberState.LEFT]
         self.protocol = negotiate_protocol(known, self.config.protocol)
-        self.scheduler.has_outdated_members = self.protocol < PROTOCOL
         self.ownership.damping.observe_members(members, now)
         self.ownership.regions.observe_members(members, now)
 
@@ -269,15 +267,13 @@ class Core:
         live = self.ownership.get_live_nodes()
         self.leases.update_members(members, now)
         far = frozenset(node for node in live if members[node].meta.region != self.config.region)
-        outdated = frozenset(node for node in live if self.get_peer_protocol(node) < ASKING_PROTOCOL)
-        self.replicator.update_members(self.ownership.placement, live, now, far, outdated)
+        self.replicator.update_members(self.ownership.placement, live, now, far)
         self.scheduler.catch_up.update_members(live, now)
         self.copies.update_placement(self.ownership.placement, live)
-        self.executor.update_members(live, outdated)
+        self.executor.update_members(live)
         self.steward.on_members_changed(sorted(lost_nodes))
 
-        # Nodes of 3.2.0 place the slots only when the members change, and all nodes must agree on the placement.
-        self._next_replacement_at = math.inf if outdated else self._find_next_replacement(members, now)
+        self._next_replacement_at = self._find_next_replacement(members, now)
 
     def _find_next_replacement(self, members: Mapping[NodeId, Member], now: float) -> float:
         """Return when the next dead member stops counting as a replica; infinity if none counts."""

@@ -304,6 +304,8 @@ class NodeHealth:
         registry.list_versions()  # imports all plugins now; later that would hold up the first answers
         self._began = read_boottime()
         self.synced = False
+        self.outdated_nodes: list[str] = []
+        """Names of the members that run the previous version, or may return with it."""
         self.loop_lag = 0.0
         """The event loop's worst delay in the last `LoopLagMeter.WINDOW` seconds, in seconds."""
         self.keeps_slots = False
@@ -406,7 +408,7 @@ class NodeHealth:
             nodes=frozenset([*live, *names]),
             programs=programs | self.list_programs(),
             regions=regions,
-            outdated_nodes=self._core.scheduler.outdated_nodes,
+            outdated_nodes=self.outdated_nodes,
             voters=voters_in(self._config.node.region),
             voters_in={region: voters_in(region) for region in regions},
         )
@@ -513,16 +515,26 @@ class NodeHealth:
             log.info("this node accepts new tasks at full speed again")
         self.throttle.cause = cause
 
-    def _track_upgrade(self, now: float) -> None:
+    def prepare_for_tasks(self) -> None:
+        """Call this before tasks are stored. The first tasks of a new node would start before its next health check."""
+        if self._data.format < FORMAT:
+            self._track_upgrade(read_boottime(), gets_tasks=True)
+
+    def _track_upgrade(self, now: float, *, gets_tasks: bool = False) -> None:
         """Hold back new features while a member is outdated. Then raise the format, which keeps such nodes out."""
-        core = self._core
-        core.scheduler.outdated_nodes = self._list_outdated_nodes(now)
-        if self._data.format >= FORMAT or core.scheduler.outdated_nodes or not self.synced:
-            return
-        has_tasks = any(ledger.submissions for ledger in core.replicator.ledgers.values())
-        if has_tasks or len(core.ownership.members) > 1:  # otherwise it may be about to find an older mesh
+        self.outdated_nodes = self._list_outdated_nodes(now)
+        if self._data.format < FORMAT and not self.outdated_nodes and self._knows_own_mesh(gets_tasks=gets_tasks):
             with contextlib.suppress(OSError):  # the next check tries again
                 self._data.record_version(self._version)
+        self._core.scheduler.is_mesh_upgraded = self._data.format >= FORMAT and not self.outdated_nodes
+
+    def _knows_own_mesh(self, *, gets_tasks: bool) -> bool:
+        """Check whether this node has met its peers, or works alone. An unused node may yet find an older mesh."""
+        if len(self._core.ownership.members) > 1:
+            return self.synced
+        if gets_tasks:
+            return self.is_authoritative
+        return self.synced and any(ledger.submissions for ledger in self._core.replicator.ledgers.values())
 
     def _list_outdated_nodes(self, now: float) -> list[str]:
         """Name the members with an older protocol. A stopped one counts for a while, so that it can be restarted."""

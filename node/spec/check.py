@@ -54,7 +54,7 @@ from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import FindConnection, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
-from node.spec.rules import check_placement, check_rules, require_mode_section
+from node.spec.rules import check_new_features, check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
 from node.spec.steps import check_steps, check_task_of_steps
 from node.spec.stream_rules import check_streams
@@ -315,6 +315,7 @@ class SpecChecker:
             if spec.sites is not None:
                 load_extension("sites:check-task")(spec, problems)
             self._check_plugins(spec, problems, single=single)
+            check_new_features(spec, lambda: self.plugins.context, problems)
         if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
         problems.raise_if_invalid()

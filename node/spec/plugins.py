@@ -34,11 +34,9 @@ from node.spec.functions import DIGEST_MARK, get_function_name, pin_function
 from node.spec.model import DEFAULT_ROOT, SpecContext, split_path
 from node.spec.placeholders import check_placeholders
 from node.spec.problems import IGNORED_OPTION, MASK, SpecProblems, describe_type, redact_value, suggest_closest_word
-from node.spec.rules import require_upgraded_mesh
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import has_stream_keys
 from node.spec.tenant_grants import UPSTREAM, explain_grant, get_tenant_folder, owns_secret
-from plugins.capabilities import HasNewOptions
 from plugins.registry import Registry, UnknownPlugin
 from plugins.shared.options.decoding import (
     HOST_REMEDY,
@@ -143,8 +141,7 @@ class PluginChecker:
                 coded = msgspec.structs.replace(problem, code=problem.code or IGNORED_OPTION)
                 _report_option_problem(coded, pointer, problems)
 
-        if not self.at_sites:  # a site checks its own version, secrets and programs
-            self._check_new_options(plugin, options, pointer, problems)
+        if not self.at_sites:  # a site checks its own secrets and programs
             self._check_secrets(plugin, given, options, pointer, problems)
             self._check_program(get_program_name(table), f"{pointer}/program", problems)
         if "function" in table and get_function_name(table):
@@ -291,11 +288,6 @@ class PluginChecker:
                     remedy="correct or reinstall the plugin, then restart the node",
                 )
             return None
-
-    def _check_new_options(self, plugin: type[Plugin], options: Any, pointer: str, problems: SpecProblems) -> None:
-        if issubclass(plugin, HasNewOptions):
-            for name, feature in plugin.find_new_options(options).items():
-                require_upgraded_mesh(feature, f"{pointer}/{name}", self.context, problems)
 
     def _check_secrets(
         self, plugin: type[Plugin], given: PluginTable, options: Any, pointer: str, problems: SpecProblems

@@ -28,6 +28,7 @@ from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone, parse_instant
 from plugins.shared.options.texts import walk_texts
+from plugins.traits import takes_turns_with_key
 
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
@@ -42,13 +43,13 @@ MIN_PAUSE_REPLICAS = 3
 
 def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
     """Check everything except plugins."""
-    _check_timing(spec, context, problems)
+    _check_timing(spec, problems)
     if spec.data_timezone is not None:
-        _check_data_timezone(spec.data_timezone, context(), problems)
+        _check_data_timezone(spec.data_timezone, problems)
     if spec.batch is not None:
-        _check_batch(spec, context(), problems)
+        _check_batch(spec, problems)
     _check_mode(spec, problems)
-    _check_deletes(spec, context, problems)
+    _check_deletes(spec, problems)
 
     if spec.limit is not None and not context().policy.is_temporary:
         problems.add("/limit", "only `collect copy` takes a sample", value=spec.limit, remedy="remove it")
@@ -81,6 +82,12 @@ def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, prob
         problems.add(pointer, f"{feature} needs this version on all nodes", remedy=f"upgrade {names}")
 
 
+def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
+    """Refuse what needs an upgraded mesh. The source must be bound to its connection. A site checks for itself."""
+    if spec.limits.rate_key and spec.sites is None and takes_turns_with_key(spec.source):
+        require_upgraded_mesh("a rate_key for a file or a function", "/limits/rate_key", context(), problems)
+
+
 def find_recurring_key(spec: TaskSpec) -> str | None:
     """Return the pointer of a key because of which the task never ends; None if it runs once."""
     if spec.schedule is not None and not is_instant(spec.schedule):
@@ -92,13 +99,12 @@ def find_recurring_key(spec: TaskSpec) -> str | None:
     return "/source/idle_timeout" if spec.source.get("idle_timeout") == "never" else None
 
 
-def _check_batch(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
-    require_upgraded_mesh("a batch", "/batch", context, problems)
+def _check_batch(spec: TaskSpec, problems: SpecProblems) -> None:
     if pointer := find_recurring_key(spec):
         problems.add(pointer, NEVER_ENDS, remedy=LEAVE_BATCH_REMEDY)
 
 
-def _check_deletes(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
+def _check_deletes(spec: TaskSpec, problems: SpecProblems) -> None:
     if spec.source.get("allow_hidden_rows") is True and any(map(deletes_rows, spec.sink)):
         problems.add(
             "/source/allow_hidden_rows",
@@ -106,25 +112,23 @@ def _check_deletes(spec: TaskSpec, context: Callable[[], SpecContext], problems:
             remedy="remove one of them; a user with BYPASSRLS sees all rows",
         )
 
-    if spec.expect.hold_deletes_percent is not None:
-        pointer = "/expect/hold_deletes_percent"
-        require_upgraded_mesh("a limit for deletes", pointer, context(), problems)  # version 3.2.0 cannot decode it
-        if spec.sites is not None:
-            problems.add(pointer, "has no effect on a task with 'sites', which compares no keys", remedy="remove it")
+    if spec.expect.hold_deletes_percent is not None and spec.sites is not None:
+        message = "has no effect on a task with 'sites', which compares no keys"
+        problems.add("/expect/hold_deletes_percent", message, remedy="remove it")
 
 
-def _check_timing(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
+def _check_timing(spec: TaskSpec, problems: SpecProblems) -> None:
     """Check the keys that say when the task runs."""
     if spec.schedule == MANUAL:
         _check_manual_schedule(spec, problems)
     if is_instant(spec.schedule):
-        _check_start_time(spec, context(), problems)
+        _check_start_time(spec, problems)
     elif spec.schedule is not None or spec.timezone != "UTC" or spec.spread:
         _check_schedule(spec, problems)
 
-    if spec.after_batch is not None:
-        require_upgraded_mesh("a task after a batch", "/after_batch", context(), problems)
-        if spec.is_recurring and (pointer := find_recurring_key(spec)):
+    if spec.after_batch is not None and spec.is_recurring:
+        pointer = find_recurring_key(spec)
+        if pointer:
             problems.add(pointer, "cannot be combined with after_batch, which runs the task once", remedy="remove it")
 
 
@@ -134,9 +138,8 @@ def _check_manual_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/after", 'starts runs unasked, which schedule = "manual" forbids', remedy=remedy)
 
 
-def _check_start_time(spec: TaskSpec, context: SpecContext, problems: SpecProblems) -> None:
+def _check_start_time(spec: TaskSpec, problems: SpecProblems) -> None:
     """Check a task whose `schedule` is one instant."""
-    require_upgraded_mesh("a start at a stated time", "/schedule", context, problems)
     if _parse_value_or_report(load_timezone, spec.timezone, "/timezone", problems):
         _parse_value_or_report(lambda text: parse_instant(text, spec.timezone), spec.schedule, "/schedule", problems)
 
@@ -230,8 +233,7 @@ def _check_schedule(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/spread", "is too long", value=spec.spread, allowed="at most 366d")
 
 
-def _check_data_timezone(name: str, context: SpecContext, problems: SpecProblems) -> None:
-    require_upgraded_mesh("a time zone for the data", "/data_timezone", context, problems)
+def _check_data_timezone(name: str, problems: SpecProblems) -> None:
     try:
         load_zone(name)
     except Permanent:

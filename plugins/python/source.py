@@ -95,7 +95,7 @@ class PythonSource(Source[PythonSourceOptions]):
             checkpoint.rows = 0
         while not checkpoint.done:
             try:
-                async with contextlib.aclosing(self._read_batches(context, checkpoint)) as batches:
+                async with self._take_turn(), contextlib.aclosing(self._read_batches(context, checkpoint)) as batches:
                     async for batch in batches:
                         yield batch
                 checkpoint.done = True
@@ -104,6 +104,17 @@ class PythonSource(Source[PythonSourceOptions]):
                     raise
                 self.context.warn(f"up to {checkpoint.rows:,} rows are stored twice, because {error}")
                 checkpoint.rows = 0
+
+    @contextlib.asynccontextmanager
+    async def _take_turn(self) -> AsyncIterator[None]:
+        """Count one call of the function as one request of the task's `rate_key`, if it has one."""
+        if self.context.permit is None:
+            yield
+            return
+        async with self.context.permit() as permit:
+            self._began_at = self._committed_at = time.monotonic()  # the wait must not make a commit due
+            yield
+            permit.outcome = time.monotonic() - self._began_at, False
 
     async def _read_batches(self, context: CollectContext, start: ProgramCheckpoint) -> AsyncGenerator[Batch, None]:
         segments = RowSegments(context, start)

@@ -7,9 +7,6 @@ import msgspec
 from gossip.identity import NodeId
 from gossip.versions import OLDEST_PROTOCOL
 
-ASKING_PROTOCOL = 7
-"""From this protocol on, nodes ask for the digests and reports that they miss. Older ones expect them regularly."""
-
 
 class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
     """Base of the messages. since: the protocol that introduced the message. Nodes that speak an older one do
@@ -40,8 +37,7 @@ class Digest(ReplicaMessage, frozen=True, array_like=True):
     """16 bytes over all slots that the sender and the receiver hold; `antientropy` says when it is sent. If the
     receiver's digest differs, it answers SlotDigests.
 
-    asks: if the digests are equal, the receiver answers with its own. Nodes before `ASKING_PROTOCOL` neither ask nor
-    answer; they send a digest with every round, and expect the same.
+    asks: if the digests are equal, the receiver answers with its own.
     """
 
     root: bytes

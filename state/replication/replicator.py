@@ -169,7 +169,6 @@ class Replicator:
         self._shared_slots = SharedSlots(me, self.ledgers)
         self._peer_roots: dict[NodeId, bytes] = {}
         """The last digest of each peer, if it was equal to this node's when it arrived."""
-        self._outdated: frozenset[NodeId] = frozenset()
         self._heads_sent_at: dict[tuple[NodeId, int], float] = {}
         self._snapshot_offered_at: dict[tuple[NodeId, int], float] = {}
         self._now = 0.0
@@ -354,16 +353,14 @@ class Replicator:
         live: frozenset[NodeId],
         now: float,
         far: frozenset[NodeId] = frozenset(),
-        outdated: frozenset[NodeId] = frozenset(),
     ) -> None:
         """Record a change of the placement or the live members. New members get a digest at once, and writes that
         waited only for dead replicas settle.
 
-        far: the live nodes of other regions. outdated: the live nodes that do not speak `ASKING_PROTOCOL`.
+        far: the live nodes of other regions.
         """
         self.synced &= live
         self._peer_roots = {peer: root for peer, root in self._peer_roots.items() if peer in live}
-        self._outdated = outdated
         self._shared_slots.update_placement(placement)
         for peer in live - self.live:
             if self._shared_slots.collect_strays(peer):  # it may have missed offers while it was away
@@ -435,7 +432,7 @@ class Replicator:
         if now >= schedule.next_round_at:
             for peer in self._shared_slots.take_peers_with_new_strays():
                 schedule.activate_strays(peer, now)
-            urgent = [peer for peer in schedule.peers if peer in self._outdated or not self._is_confirmed(peer)]
+            urgent = [peer for peer in schedule.peers if not self._is_confirmed(peer)]
             schedule.start_round(urgent, now)
 
         for peer in schedule.take_due_peers(self.synced, now):

@@ -161,19 +161,6 @@ async def test_an_imported_task_keeps_its_batch(tmp_path: Path, client: AsyncCli
         assert await finish(target, "one") == status
 
 
-async def test_batches_wait_until_all_nodes_are_upgraded(
-    app: NodeApp, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(app.health, "_list_outdated_nodes", lambda _now: ["old"])
-    app.core.scheduler.outdated_nodes = ["old"]
-    answer = await client.submit_bulk(encode_lines(SPEC))
-    assert (answer.batch, list(answer.unbatched)) == (None, answer.ids)
-    with pytest.raises(ProblemError, match="upgrade old"):
-        await client.submit_bulk(encode_lines(SPEC), batch="one")
-    with pytest.raises(ProblemError, match="needs this version"):
-        await client.submit_task({**SPEC, "batch": "one"})
-
-
 async def test_a_tenant_sees_only_its_own_batches(app: NodeApp, client: AsyncClient) -> None:
     await client.create_tenant("sales", {})
     token = (await client.create_access_token("app", role="operator", tenant="sales")).token

@@ -5,7 +5,6 @@ from collections import Counter, deque
 
 from gossip.identity import Boot, NodeId
 from gossip.member import Member, MemberState, Meta
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.effects import SavePromises
 from node.core.protocol.leases import ElectorateState
@@ -25,8 +24,8 @@ class VoterMesh:
     `lists`: the messages with lists that each node has sent. `bytes`: the size of all its messages.
     """
 
-    def __init__(self, names: list[NodeId], *, outdated: frozenset[NodeId] = frozenset(), loss: float = 0.0) -> None:
-        self.rng, self.now, self.outdated, self.loss = random.Random(1), 0.0, outdated, loss
+    def __init__(self, names: list[NodeId], *, loss: float = 0.0) -> None:
+        self.rng, self.now, self.loss = random.Random(1), 0.0, loss
         self.members = {name: make_member(name) for name in names}
         self.lists, self.bytes = Counter[NodeId](), Counter[NodeId]()
         self.news_at: dict[NodeId, float] = {}
@@ -37,9 +36,8 @@ class VoterMesh:
     def add_node(self, name: NodeId, state: ElectorateState | None = None) -> None:
         self.members[name] = make_member(name)
         self.nodes[name] = node = QuorumLeases(
-            name, Boot(1), LeaseConfig(stable_after=3.0), replicas=3, slots=4, rng=self.rng,
-            get_peer_protocol=lambda peer: OLDEST_PROTOCOL if self.outdated & {name, peer} else PROTOCOL,
-        )  # fmt: skip
+            name, Boot(1), LeaseConfig(stable_after=3.0), replicas=3, slots=4, rng=self.rng
+        )
         if state is not None:
             node.electorates.load_state(state)
         node.update_members(self.members, self.now)
@@ -73,7 +71,6 @@ class VoterMesh:
                     busy.append(node)
                 elif isinstance(effect, Send) and effect.to in self.nodes and self.rng.random() >= self.loss:
                     has_lists = isinstance(effect.message, messages.ElectorateSync)
-                    assert has_lists or not self.outdated & {node.me, effect.to}
                     self.lists[node.me] += has_lists
                     self.bytes[node.me] += len(messages.encode_message(effect.message))
                     self.nodes[effect.to].handle_message(node.me, effect.message, self.now)

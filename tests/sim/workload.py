@@ -265,7 +265,7 @@ class Workload:
         """Give a random half of one submission's tasks the same command, in one fact."""
         chosen = [task for task in tasks if task.acked and not task.excused and self._bulk.random() < 0.5]
         node = self._pick_replica(chosen[0].slot) if chosen else None
-        if node is None or node.core.scheduler.has_outdated_members or self.find_entry(node, chosen[0]) is None:
+        if node is None or self.find_entry(node, chosen[0]) is None:
             return
 
         first = chosen[0]

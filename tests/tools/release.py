@@ -21,7 +21,6 @@ from pathlib import Path
 
 import pytest
 
-from collect_node import ProblemError
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase
@@ -29,7 +28,7 @@ from tests.scenarios.backlog import Backlog
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
-from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION, write_source_files
+from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION
 from tests.scenarios.versions import build_later_version
 from tests.tools.wheel import SOURCE, run_command
 
@@ -227,7 +226,7 @@ async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, programs: tuple[
     for node in mesh.nodes:
         own = tmp_path / f"own-{node.name}"
         own.mkdir()
-        node.use_setup(NodeSetup(["env", f"COLLECT_ROOTS__OWN__PATH={own}"], flags=()))
+        node.use_setup(NodeSetup(["env", f"COLLECT_ROOTS__OWN__PATH={own}"], flags=("--accept-code",)))
         node.program = programs[0]
     async with mesh:
         yield mesh
@@ -269,11 +268,11 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
     if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
         pytest.skip(f"these features are new only to version {PREVIOUS_VERSION}")
 
-    write_source_files(pair.root)
+    (tmp_path / "rows.py").write_text("def read():\n    yield {'id': 1}\n")
     commands = []
     for number, feature in enumerate(NEW_FEATURES):
         await run_task(a, PLAIN_TASK | {"name": f"edited-{number}"})
-        for name, command in ((f"new-{number}", "submit --wait"), (f"edited-{number}", "task apply --yes")):
+        for name, command in ((f"new-{number}", "submit"), (f"edited-{number}", "task apply --yes")):
             (tmp_path / f"{name}.json").write_text(json.dumps({"name": name, **PLAIN_TASK, **feature.settings}))
             commands.append((f"{command} {name}.json", feature.pointer))
 
@@ -285,20 +284,13 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
             await run_collect(a, line)
 
     await finish_upgrade(pair, b, programs[1])
-    for line, pointer in commands:
-        if pointer == "/batch" and line.startswith("task apply"):  # only a new task can join a batch
-            with pytest.raises(AssertionError, match="exists without a batch"):
-                await run_collect(a, line)
-        else:
-            await run_collect(a, line)
+    for line, _ in commands:
+        await run_collect(a, line)
 
 
 async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> None:
-    """A tenant's pause reaches both versions, and outlasts the upgrade. That of a batch is refused until then."""
+    """A tenant's pause reaches both versions, and outlasts the upgrade. So does that of a batch."""
     a, b = pair.nodes
-    if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
-        pytest.skip(f"only version {PREVIOUS_VERSION} lacks batches and the pause of a tenant")
-
     tasks = [await submit_task(b, PLAIN_TASK | {"tenant": "sales", "schedule": "0 0 1 1 *"}) for _ in range(12)]
 
     async def wait_for_state(state: str) -> None:
@@ -320,26 +312,24 @@ async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> 
         await wait_for_state("scheduled")
         await wait_until(has_shared_slots, "each version stewards some of the tasks")
 
-        # The old node would ignore the filter, and pause all its tasks.
-        with pytest.raises(ProblemError, match=f"upgrade {b.name}"):
-            await new.submit_bulk(json.dumps(PLAIN_TASK).encode(), batch="pages")
-        with pytest.raises(ProblemError, match=f"upgrade {b.name}"):
-            await new.control_tasks("pause", batch="pages")
+        later = PLAIN_TASK | {"schedule": "2099-01-01T00:00Z"}
+        await new.submit_bulk(json.dumps(later).encode(), batch="pages")
+        assert await new.control_tasks("pause", batch="pages") == 1
         await wait_for_state("scheduled")
 
-        # The old node does not know this action, so it must get an edit of each task.
         await run_collect(a, "task prioritize 9 --tenant sales --yes")
         assert {(await fetch_task(a, task.id)).priority for task in tasks} == {9}
 
         warnings: list[str] = []
         await new.control_tenant("sales", "pause", on_warning=warnings.append)
-        assert any("still start tasks that are submitted later" in warning for warning in warnings)
+        assert not warnings
         await wait_for_state("paused")
 
     await finish_upgrade(pair, b, programs[1])
     await wait_for_state("paused")
     async with b.open_client() as upgraded:
         await upgraded.control_tenant("sales", "resume")
+        assert [task.state for task in (await upgraded.list_tasks(batch="pages")).items] == ["paused"]
     await wait_for_state("scheduled")
 
 

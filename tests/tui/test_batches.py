@@ -208,20 +208,6 @@ async def test_a_batch_is_watched_paused_and_retried_by_cause(tmp_path: Path, *,
         assert (await shop.client.wait_for_batch("items")).tasks == {"succeeded": 3, "failed": 1}
 
 
-async def test_a_node_without_batches_is_no_trouble() -> None:
-    answers = {"/v1/cluster": make_cluster(nodes=[]), "/v1/resources": [], "/v1/tasks": {"items": [make_task("a")]}}
-
-    async def answer_as_old_node(request: web.BaseRequest) -> web.Response:
-        if request.path not in answers or "batch" in request.query:
-            raise web.HTTPNotFound
-        return web.Response(body=encode(answers[request.path]), content_type="application/json")
-
-    async with RawTestServer(answer_as_old_node) as node, AsyncClient([str(node.make_url(""))], "") as client:
-        watcher = MeshWatcher(client, lambda: 100.0)
-        await watcher.refresh_snapshot(UiState(), rows=24)
-    assert (watcher.snapshot.trouble, len(watcher.snapshot.tasks)) == (None, 1)
-
-
 def test_a_retry_does_not_count_tasks_with_only_rejected_rows() -> None:
     mixed = make_batch(tasks={"failed": 38, "partial": 9})
     ui, _ = handle_key(ON_BATCHES, "r", make_snapshot(batches=[mixed]))

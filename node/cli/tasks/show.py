@@ -106,8 +106,6 @@ def list_tasks(
     print_tasks(page.items, output)
     if page.next is not None:
         print(f"there are more than {format_count(limit, 'task')}; use --limit 0 to list all", file=sys.stderr)
-    if page.unsorted:
-        print("too many tasks match to sort them all; filter them to see the right order", file=sys.stderr)
     if page.missing:
         print(page.explain_missing(), file=sys.stderr)
 

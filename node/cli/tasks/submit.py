@@ -242,7 +242,7 @@ def _send_bulk_file(
                     client.submit_bulk, body, batch=name, durability=durability, force=force, yes=yes, key=chunk_key
                 )
             )
-            if name is None and answer.batches:  # a node of version 3.2.0 would refuse the parameter
+            if name is None and answer.batches:
                 name = derive_batch_name(chunk_key)
             _add_bulk_result(total, answer, list(chunk))
 

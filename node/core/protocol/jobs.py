@@ -255,8 +255,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `targets`: the run collects only those with these ids. `target_resets`: like `stream_resets`, by id.
     `target_reloads`: like `reload`, by id.
     `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
-    `has_outdated_nodes`: a node of the previous version may run other jobs of the task.
     `batch`: None unless the task belongs to a batch.
+    `is_mesh_upgraded`: see `SchedulerState.is_mesh_upgraded`. Only a lease has it.
     """
 
     key: JobKey
@@ -309,8 +309,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     target: str = ""
     host: str = ""
     target_reloads: dict[str, int] = {}
-    has_outdated_nodes: bool = False
     batch: BatchMembership | None = None
+    is_mesh_upgraded: bool = False
 
     @property
     def run_policy(self) -> RunPolicy:

@@ -5,7 +5,7 @@ never by the content. `gossip.versions` says what may change between versions.
 """
 
 import zlib
-from typing import Annotated, Any, ClassVar, get_args
+from typing import Annotated, Any, get_args
 
 import msgspec
 
@@ -15,7 +15,6 @@ from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRe
 from node.core.protocol.wire import WireBundle, WireJob, WireReport
 from sharding.slots import REGION_PATTERN
 from state.replication.messages import (
-    ASKING_PROTOCOL,
     ArchivedRows,
     CopyQuery,
     CopyReply,
@@ -78,8 +77,6 @@ class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
 
 class FactsReceived(ReplicaMessage, frozen=True, array_like=True):
     """The answer to NodeFacts. `boot`: of the node that answers. `digest`: a hash of the facts that it has now."""
-
-    since: ClassVar[int] = 7
 
     boot: int
     digest: bytes
@@ -160,8 +157,6 @@ class HeldJobs(ReplicaMessage, frozen=True, array_like=True, tag="Holding"):
 class HeldJobsQuery(ReplicaMessage, frozen=True, array_like=True):
     """Steward -> executor from which it has not heard as expected. Answer: HeldJobs, and Reports with the credit."""
 
-    since: ClassVar[int] = ASKING_PROTOCOL
-
 
 class Acknowledged(ReplicaMessage, frozen=True, array_like=True, tag="Noted"):
     """Steward -> executor: these final reports are recorded, or no longer needed."""
@@ -239,8 +234,6 @@ class ElectorateDigest(ReplicaMessage, frozen=True, array_like=True, tag="Maps")
     """An `ElectorateSync` with hashes in place of its lists. `versions`: of its `maps`. `status_hash`: of its
     `forgotten` and `statuses`. An answer with a hash that the receiver does not know counts as lost.
     """
-
-    since: ClassVar[int] = 7
 
     number: int
     asks: bool

@@ -61,7 +61,7 @@ Electorates
 
 Hashes in place of lists
 - Each member asks every other to confirm a change. With lists of all members in these messages, the traffic of a node
-  would grow with the square of the mesh. So they carry hashes (`ElectorateDigest`), except to nodes of 3.2.0.
+  would grow with the square of the mesh. So they carry hashes (`ElectorateDigest`).
 - An answer counts only if the receiver knows all its hashes, and then exactly as its lists would. Otherwise it counts
   as lost, so the rules above are unchanged. A query needs only the hash of the newest electorate to be answered.
 - If an answer has an unknown hash, or shows that its sender may lack news, the query is repeated with lists. The
@@ -72,7 +72,7 @@ Adding a node while another is absent
   majorities of the new electorate, but could not vote. So a settled node admits no member until the absent ones are
   back or forgotten. Drains and resignations still add electorates, without the new members.
 - This is safe whatever gossip says, because I3 does not depend on which electorates are added, or when. It depends on
-  how old ones are dropped. For the same reason, nodes of 3.2.0 may admit a member earlier than others.
+  how old ones are dropped.
 - An unsettled node asks with the electorates that a settled member sent it last. This is as safe as a delayed request
   of that member. A proposer keeps no promises, and only settled voters grant. If an electorate has been replaced,
   each of its majorities includes a voter that names a later one, and the request then needs a majority there too.

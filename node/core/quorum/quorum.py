@@ -8,7 +8,6 @@ import msgspec
 
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE, Member, MemberState, PeerRotation
-from gossip.versions import PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, SavePromises
 from node.core.protocol.jobs import JobKey
@@ -138,7 +137,6 @@ class QuorumLeases:
     """One node's part in all majority leases.
 
     `founded`: this node founds a new mesh, so it votes without hearing from other members first.
-    `get_peer_protocol(node)`: the newest protocol version that both nodes speak.
     """
 
     def __init__(
@@ -151,7 +149,6 @@ class QuorumLeases:
         slots: int,
         rng: random.Random,
         founded: bool = False,
-        get_peer_protocol: Callable[[NodeId], int] = lambda _: PROTOCOL,
     ) -> None:
         self.me = me
         self.boot = boot
@@ -162,7 +159,6 @@ class QuorumLeases:
         self._peer_versions: dict[NodeId, bytes] = {}
         """The electorates that other nodes have reported since this node began to stop."""
         self._asked_again: set[NodeId] = set()
-        self._get_peer_protocol = get_peer_protocol
         self._pacer = QueryPacer(me)
         self._poll_rotation = PeerRotation(me, MAX_REPEATED_QUERIES)
 
@@ -500,13 +496,10 @@ class QuorumLeases:
             for node in sorted(others) if self._is_stopping else self._poll_rotation.take_turn(others):
                 self._send_query(node, POLL_NUMBER)
 
-    def _reads_digests(self, node: NodeId) -> bool:
-        return self._get_peer_protocol(node) >= messages.ElectorateDigest.since
-
     def _send_query(self, node: NodeId, number: int, *, lists: bool = False) -> None:
-        """Ask a node for its electorates. `lists`: send lists even if it reads digests, and so ask for its lists."""
+        """Ask a node for its electorates. `lists`: send lists instead of a digest, and so ask for its lists."""
         query: SyncMessage
-        if lists or not self._reads_digests(node):
+        if lists:
             query = self._build_lists(number, asks=True)
             if number == POLL_NUMBER:
                 query = msgspec.structs.replace(query, maps=[], statuses={})
@@ -575,10 +568,7 @@ class QuorumLeases:
 
     def _answer_query(self, sender: NodeId, number: int, *, lists: bool, promises: bool) -> None:
         answer: SyncMessage
-        if lists or not self._reads_digests(sender):
-            answer = self._build_lists(number, asks=False)
-        else:
-            answer = self._build_digest(number, asks=False)
+        answer = self._build_lists(number, asks=False) if lists else self._build_digest(number, asks=False)
         if promises:
             answer = msgspec.structs.replace(answer, promises=self.voter.export_promises(self.now))
         self._replies.append(Send(sender, answer))

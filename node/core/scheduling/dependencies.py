@@ -28,7 +28,7 @@ class UpstreamTask(msgspec.Struct, frozen=True):
     """A task that another one waits for.
 
     `run`, `finished_ms`: its last successful run, if it has one. `status`: its present state, for users.
-    `id`: empty in the answer of a node of version 3.2.0.
+    `id`: empty if the task could not be read.
     """
 
     name: str

@@ -144,8 +144,7 @@ def hash_node_facts(facts: NodeFacts) -> bytes:
 class FactsRecipients:
     """Decides which peers are sent the facts of this node: all that have not confirmed them, and a few others in turn.
 
-    Nodes of 3.2.0 never confirm, so they get the facts each time, as they expect. The turns repair what reordered
-    messages have left wrong.
+    The turns repair what reordered messages have left wrong.
     """
 
     def __init__(self, me: NodeId) -> None:

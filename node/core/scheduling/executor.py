@@ -162,7 +162,6 @@ class Executor:
         self._effects: list[Effect] = []
         self._jobs_to_start: list[Job] = []
         self._peers: frozenset[NodeId] = frozenset()
-        self._outdated_peers: frozenset[NodeId] = frozenset()
         self._rotation = PeerRotation(me, REPORTS_PER_TURN)
         self._reported_credit: dict[NodeId, Credit] = {}
         """What each peer was told last."""
@@ -478,10 +477,9 @@ class Executor:
             if tenant in (None, lease.job.tenant) and not lease.stopping:
                 self._stop_job(key, lease, drain=True)
 
-    def update_members(self, live: frozenset[NodeId], outdated: frozenset[NodeId] = frozenset()) -> None:
-        """Record the live nodes. `outdated`: those that never ask for a report, and so must get every one."""
+    def update_members(self, live: frozenset[NodeId]) -> None:
+        """Record the live nodes."""
         self._peers = live - {self.me}
-        self._outdated_peers = outdated - {self.me}
         self._reported_credit = {peer: credit for peer, credit in self._reported_credit.items() if peer in live}
 
     def handle_query(self, steward: NodeId) -> None:
@@ -547,7 +545,7 @@ class Executor:
 
     def _choose_peers_to_inform(self) -> set[NodeId]:
         """Return the peers that get this report even if they have no jobs here."""
-        peers = {*self._outdated_peers, *self._queried_by, *self._rotation.take_turn(self._peers)}
+        peers = {*self._queried_by, *self._rotation.take_turn(self._peers)}
         self._queried_by.clear()
 
         if self.failing_endpoints != self._reported_failures:

@@ -621,7 +621,7 @@ class Leasing:
             is_first_run=True,
             load_ms=self.scheduler.wall_ms,
             is_command=self.scheduler.is_command,
-            has_outdated_nodes=bool(self.scheduler.outdated_nodes),
+            is_mesh_upgraded=self.scheduler.is_mesh_upgraded,
             past=build_initial_past(submission, self.scheduler.mesh_id),
             checkpoint_key=self._choose_checkpoint_key(submission) if spec.transform else "",
             batch=_find_batch_membership(submission),
@@ -674,7 +674,7 @@ class Leasing:
             job,
             checkpoint_key=self._choose_checkpoint_key(task.submission, task.desired.checkpoint_key),
             host=self.scheduler.get_node_name(node),
-            has_outdated_nodes=bool(self.scheduler.outdated_nodes),
+            is_mesh_upgraded=self.scheduler.is_mesh_upgraded,
             batch=_find_batch_membership(task.submission),
         )
         job = self._route_job(job, task.needs, node, partial(self.avoidance.select_nodes, task, shard, side="sink"))
@@ -692,8 +692,7 @@ class Leasing:
     def _send_jobs(self, node: NodeId, jobs: Jobs) -> None:
         if node == self.scheduler.me:
             self._executor.accept_jobs(node, jobs, self.scheduler.now)
-        # Version 3.2.0 would run the members of a bundle without their secrets and limits.
-        elif isinstance(jobs, JobBundle) and not self.scheduler.has_outdated_members:
+        elif isinstance(jobs, JobBundle):
             self.scheduler.effects.append(Send(node, messages.LeaseBundle(pack_bundle(jobs))))
         else:
             self.scheduler.effects.append(Send(node, messages.LeaseJobs(list(map(pack_job, jobs)))))

@@ -225,8 +225,7 @@ class ResultRecorder:
         if not (counts.fields or counts.names):
             return True
         # A named task is likely to run again, and its forecasts need a full record of the first run.
-        # Version 3.2.0 would overlook the accepted columns in an outcome, and a later run would let new ones pass.
-        return not (group.spec.name or self.scheduler.has_outdated_members)
+        return not group.spec.name
 
     def _record_bulk_success(self, group: BulkGroup, indices: list[int], counts: JobCounts) -> None:
         group.mark_tasks_succeeded(indices, counts)

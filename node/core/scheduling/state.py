@@ -48,8 +48,8 @@ class SchedulerState:
 
     is_command = False
     """Set by the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
-    has_outdated_members = False
-    """Whether there are `outdated_nodes`. It follows gossip at once, while the health checks take a moment."""
+    is_mesh_upgraded = False
+    """Whether no node has the previous version or can go back to it. Never true in a command, which can go back."""
     paused_tenants: Mapping[str, str] = MappingProxyType({})
     """Tenant -> who has paused it. Change it with `Core.set_paused_tenants`."""
     request_upstream: Callable[[TaskKey], None] | None = None
@@ -91,8 +91,6 @@ class SchedulerState:
         self.keep_runs = KEEP_RUNS
         self.default_retry = Retry()
         """For tasks that have no retry policy of their own."""
-        self.outdated_nodes: list[str] = []
-        """Names of the members that run the previous version, or may return with it. The health checks set it."""
         self.default_attempts = DEFAULT_ATTEMPTS
         """For a retry policy without `attempts`."""
 

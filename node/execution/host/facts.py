@@ -33,7 +33,7 @@ from node.spec.tenant_grants import UPSTREAM
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.registry import PluginRegistry
 from plugins.shared.tables.scopes import add_scope_to_key, name_main_task
-from plugins.traits import is_download
+from plugins.traits import takes_turns_with_key
 from state.facts import split_shard_key
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
@@ -140,12 +140,14 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @property
     def is_mesh_upgraded(self) -> bool:
         """Whether no node of the previous version may meet what this job stores."""
-        return not self.job.has_outdated_nodes
+        return self.job.is_mesh_upgraded
 
     @property
     def counts_requests(self) -> bool:
-        """Whether the source applies the rate to its requests. A download counts rows, unless it has a `rate_key`."""
-        return self.source_class.limits_own_rate or (bool(self.spec.limits.rate_key) and is_download(self.spec.source))
+        """Whether the source applies the rate to its requests, or to the calls of its function."""
+        if self.source_class.limits_own_rate:
+            return True
+        return bool(self.spec.limits.rate_key) and takes_turns_with_key(self.spec.source)
 
     @property
     def discards_records(self) -> bool:

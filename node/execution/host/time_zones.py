@@ -4,8 +4,7 @@ A new table gets the zones of the servers, or the one that `data_timezone` state
 that the task stores in the sink, and from then on every job takes them from there. So a table never mixes two zones,
 even if a server gets another one. Only `data_timezone` changes them, in a run that replaces all rows.
 
-The default of the record is UTC, which is what version 3.2.0 has used. So these cases need no rule of their own: a
-table that it has written keeps UTC, and so does one that is begun while it runs on a node of the mesh.
+The default of the record is UTC, which is what version 3.2.0 has used. So a table that it has written keeps UTC.
 
 Sites and targets have no common record, although they share a table. They use UTC unless the task states a zone.
 """
@@ -172,8 +171,6 @@ class JobTimeZones(TimeZones):
             self._record = NO_RECORD
         elif stored is not None:
             self._record = stored if self._facts.job.past is None else self._review_record(stored, history)
-        elif self._facts.job.has_outdated_nodes:
-            self._record = self._review_record(NO_RECORD, history)
         elif self._record is None or self._record.kept is None:  # otherwise it has joined the table of another task
             self._record = ZoneRecord(self._choose_server_zones())
         return self._record.zones

@@ -5,7 +5,7 @@ import re
 from collections.abc import Callable
 
 from collect_node.plugin import Permanent, Retryable, Sink, Verifiable
-from collect_node.plugin.time_zones import UTC, normalize_zone
+from collect_node.plugin.time_zones import normalize_zone
 from collect_node.schema.spec import StepSpec
 from node.core.protocol.jobs import JobReport, ProgressReport, StepsInput
 from node.error_summary import OUTPUT_SEPARATOR
@@ -83,10 +83,8 @@ class StepRunner:
         facts = plugins.facts
         if facts.spec.data_timezone:
             return normalize_zone(facts.spec.data_timezone)
-        if "mysql" not in sink.options.dialect.schemes:
+        if "mysql" not in sink.options.dialect.schemes or step.database:
             return ""
-        if step.database:
-            return UTC if facts.job.has_outdated_nodes else ""
 
         index = list_sql_sinks(facts.spec, facts.registry)[0]
         table = facts.spec.sink[index]

@@ -270,8 +270,6 @@ class AdmissionRequests:
         try:
             answer = await self._rates.call_coordinator(key, call, timeout=3 * POLL_TIMEOUT)
         except Refused as refused:
-            if refused.problem.status == 501:  # under a coordinator of 3.2.0, tasks wait in their places
-                return demand.jobs, ""
             # Tasks start one by one. If the trouble lasts they fail, so the user is told.
             await asyncio.sleep(POLL_TIMEOUT)
             return 1, f", which gives no turns: {refused}"

@@ -63,17 +63,6 @@ class GiveTurns(RequestTurns, name="rate.give-many"):
     """The node of a shard -> the coordinator of the key."""
 
 
-class GiveTurn(Call[tuple[bool, float, float]], name="rate.give"):
-    """The same for one turn, from or to a node of 3.2.0.
-
-    Answer: whether a turn was given, the seconds until it or until the next try, and the seconds between two turns.
-    """
-
-    key: str
-    amount: float
-    rate: float | None = None
-
-
 class RecordResponse(ReportResponse, name="rate.record"):
     """The node of a shard -> the coordinator of the key."""
 
@@ -235,21 +224,7 @@ class SharedRates:
     @handles
     async def request_turns(self, call: RequestTurns) -> Turns:
         """Get turns for the shards of a process on this node."""
-        try:
-            return await self.call_coordinator(call.key, GiveTurns(*msgspec.structs.astuple(call)))
-        except Refused as refused:
-            if refused.problem.status != 501:
-                raise
-        return await self._request_single_turns(call)
-
-    async def _request_single_turns(self, call: RequestTurns) -> Turns:
-        """Get the turns from a coordinator of 3.2.0. It never closes a key."""
-        if self._find_rate(call) is None:
-            return Turns(now=read_boottime(), delays=[0.0] * call.count)
-        single = GiveTurn(call.key, call.amount, call.rate)
-        answers = await asyncio.gather(*(self.call_coordinator(call.key, single) for _ in range(call.count)))
-        delays = [wait for granted, wait, _ in answers if granted]
-        return Turns(now=read_boottime(), delays=delays, interval=answers[0][2], retry_after=_choose_retry_delay())
+        return await self.call_coordinator(call.key, GiveTurns(*msgspec.structs.astuple(call)))
 
     def _find_rate(self, call: RequestTurns) -> float | None:
         if call.needs_rate:
@@ -300,15 +275,6 @@ class SharedRates:
             return Turns(now=now, delays=[0.0] * call.count)
         delays, retry_after = schedule.take_tokens(call, rate * USABLE_SHARE, now)
         return Turns(now=now, delays=delays, interval=1 / rate, retry_after=retry_after)
-
-    @handles
-    async def give_turn(self, call: GiveTurn) -> tuple[bool, float, float]:
-        turns = await self.give_turns(GiveTurns(call.key, 1, call.amount, call.rate))
-        if turns.probe:  # a node of 3.2.0 reports no response
-            self._closures[call.key].end_probe(turns.probe, turns.now)
-        if turns.delays:
-            return True, turns.delays[0], turns.interval
-        return False, min(turns.retry_after, GRANT_AHEAD), turns.interval
 
     @handles
     async def record_response(self, call: RecordResponse) -> None:

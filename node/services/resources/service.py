@@ -15,7 +15,7 @@ from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
 from node.spec.effective import decode_spec
-from plugins.traits import is_download
+from plugins.traits import takes_turns_with_key
 
 
 class ResourceService(Service):
@@ -42,7 +42,7 @@ class ResourceService(Service):
                     self._rates.get_rate(name, spec.limits.rate)
                 source = spec.source["plugin"]
                 source_class = self.host.registry.find_source(source) or Source
-                if not (source_class.limits_own_rate or is_download(spec.source)):
+                if not (source_class.limits_own_rate or takes_turns_with_key(spec.source)):
                     raise build_refusal(
                         422,
                         "invalid",

@@ -195,11 +195,8 @@ class BatchReads:
         async def ask_node(node: NodeId) -> list[T] | None:
             try:
                 return await self._host.rpc.call_node(node, call, timeout=CALL_TIMEOUT)
-            except NoAnswer:
+            except (NoAnswer, Refused):
                 return None
-            except Refused as refused:
-                is_outdated = refused.problem.status == 501  # version 3.2.0 has no batches
-                return [] if is_outdated else None
 
         if nodes is None:
             nodes = sorted({self._core.me, *self._core.ownership.get_live_nodes()})

@@ -29,7 +29,6 @@ from node.api.request import BODY_TIMEOUT, Confirmed, IdempotencyKey
 from node.api.response import NDJSON, Reply
 from node.api.route import post
 from node.api.signature import Param
-from node.core.machine import Core
 from node.problems import Refused, build_refusal, build_validation_error
 from node.runtime.health import SubmitThrottle
 from node.services.tasks.addresses import Destination
@@ -92,7 +91,7 @@ class BulkSubmit:
         batch: str,
     ) -> None:
         self._batch = batch
-        self._is_batch_stated = bool(batch) and not is_generated_batch(batch)
+        self._is_batch_stated = not is_generated_batch(batch)
         self._batches = defaultdict[str, set[str]](set)
         self._unbatched: dict[str, str | None] = {}
         self._tasks = tasks
@@ -267,7 +266,6 @@ class BulkSubmits:
     tag = "tasks"
 
     submits: TaskSubmits
-    core: Core
     throttle: SubmitThrottle
 
     @post("/v1/tasks/batch", name="create_tasks_by_older_route", **_BULK_ROUTE)
@@ -293,7 +291,7 @@ class BulkSubmits:
         self.throttle.admit_submit()
         submit = BulkSubmit(
             self.submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant,
-            batch=self._choose_batch(batch, key),
+            batch=batch or derive_batch_name(key),
         )  # fmt: skip
         try:
             async with contextlib.aclosing(read_line_groups(request)) as groups:
@@ -303,16 +301,6 @@ class BulkSubmits:
             return Reply(await submit.collect_results(), {"Idempotency-Key": key})
         finally:
             await submit.finish_pending_submits()
-
-    def _choose_batch(self, stated: str | None, key: str) -> str:
-        """Return the batch of a request; "" while a node of version 3.2.0 would drop it. Raises Refused."""
-        scheduler = self.core.scheduler
-        if not scheduler.outdated_nodes:
-            return stated or derive_batch_name(key)
-        if stated and not is_generated_batch(stated):
-            names = ", ".join(sorted(scheduler.outdated_nodes))
-            raise build_refusal(409, "outdated", f"a batch needs this version on all nodes; upgrade {names}")
-        return ""
 
 
 async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:

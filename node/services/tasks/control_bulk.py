@@ -88,7 +88,7 @@ class BulkSender:
 
     def can_send(self, action: str, selection: TaskSelector) -> bool:
         """Check whether an action can go by submission. The other filters select tasks that are read one by one."""
-        if action not in BULK_ACTIONS or self.host.core.scheduler.has_outdated_members:
+        if action not in BULK_ACTIONS:
             return False
         return not any(selection._replace(state=(), tenant=None, batch=None))
 

@@ -112,7 +112,7 @@ class BulkControls:
         """Ask a tenant to {action}. Its pause holds back later tasks too, and leaves each task's own pause as it is."""
         options = await read_control_options(request, action, confirmed=False)
         paused = action == "pause"
-        each_task = self._pauses.needs_command_per_task(tenant, paused=paused)
+        each_task = not paused and self._pauses.has_paused_each_task(tenant)
         result = await self._pauses.set_paused(tenant, paused=paused, who=caller.name, each_task=each_task)
         if each_task:
             changed = await self._change_matching_tasks(action, options, TaskSelector(tenant=tenant), key)

@@ -52,14 +52,10 @@ class TenantPauses:
         self._host.core.set_paused_tenants(tenants, read_boottime(), read_wall_ms())
         self._host.driver.flush_soon()
 
-    def needs_command_per_task(self, tenant: str, *, paused: bool) -> bool:
-        """Check whether each task must be paused or resumed too, because version 3.2.0 knows no other way."""
+    def has_paused_each_task(self, tenant: str) -> bool:
+        """Check whether the pause of a tenant may be stored in each of its tasks, as version 3.2.0 has done it."""
         settings = self._host.settings
         settings.refresh()
-        if self._host.core.scheduler.has_outdated_members:
-            return True
-        if paused:
-            return False
         if (pause := settings.get(PAUSED_TENANTS, tenant)) is not None:
             return pause.each_task
         # If the setting was never used, only that version can have paused the tenant. Otherwise the request is a
@@ -69,30 +65,22 @@ class TenantPauses:
     async def set_paused(self, tenant: str, *, paused: bool, who: str, each_task: bool) -> MatchCount:
         """Pause or resume a tenant, and wait until the nodes have applied that. Raises Refused.
 
-        `each_task`: the caller also sends the command to each task.
+        `each_task`: the caller also resumes each task.
         """
         host = self._host
+        host.settings.refresh()
         earlier = host.settings.get(PAUSED_TENANTS, tenant) or TenantPause()
-        pause = TenantPause(by=who, each_task=each_task or earlier.each_task) if paused else None
+        pause = TenantPause(by=who, each_task=earlier.each_task) if paused else None
         await host.settings.update({PAUSED_TENANTS.prefix + tenant: pause}, who=who)
 
-        core = host.core
-        upgraded = [
-            node for node in core.ownership.get_live_nodes() if core.get_peer_protocol(node) == core.config.protocol
-        ]
-        answers = await host.collect_outcomes(
-            ConfirmTenantPause(tenant, paused), within=CONFIRM_TIMEOUT, nodes=upgraded
-        )
+        nodes = list(host.core.ownership.get_live_nodes())
+        answers = await host.collect_outcomes(ConfirmTenantPause(tenant, paused), within=CONFIRM_TIMEOUT, nodes=nodes)
         confirmed = [answer for _, answer in answers if isinstance(answer, TenantTasks)]
         result = MatchCount(told=sum(tasks.following for tasks in confirmed))
         if paused:
             result.unconfirmed = [name for name, answer in answers if isinstance(answer, Exception)]
         if not each_task:
             result.warnings = await self._list_warnings(tenant, confirmed, paused=paused)
-        elif paused:
-            result.warnings = [
-                "nodes of version 3.2.0 still start tasks that are submitted later; resume through an upgraded node"
-            ]
         return result
 
     async def _list_warnings(self, tenant: str, confirmed: list[TenantTasks], *, paused: bool) -> list[str]:

@@ -126,7 +126,7 @@ class UpstreamReader:
     def _watch_for_successes(self, dependent: TaskKey, tasks: Iterable[UpstreamTask], calls: asyncio.TaskGroup) -> None:
         for upstream in tasks:
             task = parse_task_id(upstream.id)
-            if task is None:  # it could not be read, or its replica runs version 3.2.0
+            if task is None:  # it could not be read
                 continue
             if (task, upstream.run) not in self._watched:
                 calls.create_task(self._wait_for_success(task, upstream.run))

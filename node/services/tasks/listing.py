@@ -242,18 +242,11 @@ class TaskLists:
             next=str(end) if len(keys) > end else None,
             partial=bool(missing),
             missing=missing,
-            unsorted=any(answer.more for answer in answers),
         )
 
     async def search_mesh(self, search: TaskSearch[R], *, first_slot: int = 0) -> tuple[list[R], list[str]]:
         """Return the nodes' answers for the slots from `first_slot` on, and the slots for which no node answered."""
         self._replicas.require_node_caught_up()
-        # Version 3.2.0 ignores these filters. It would answer with all its tasks, and a cancel would hit them.
-        if (search.batch or search.error) and self._core.scheduler.has_outdated_members:
-            names = ", ".join(sorted(self._core.scheduler.outdated_nodes)) or "the other nodes"
-            detail = f"the filters 'batch' and 'error' need this version on all nodes; upgrade {names}"
-            raise build_refusal(409, "outdated", detail)
-
         by_node, missing = self._replicas.routes.group_slots_by_node()
 
         async def search_node(node: NodeId, slots: list[int]) -> R:
@@ -526,15 +519,15 @@ class SlotSearch:
         if call.ids is not None:
             slots = set(call.slots)
             ids = [task for task in map(parse_task_id, call.ids) if task and task.slot in slots]
-            return SortedTasks(await self._describe_by_id(ids, wall_ms), more=False)
+            return SortedTasks(await self._describe_by_id(ids, wall_ms))
 
         first = _FirstTasks(call.sort, call.limit + 1)
         await run_paced(self._rank_matches(call, first))
         if call.keys_only:
             keys = (_build_sort_key(call.sort, *task, wall_ms) for task in first.iter_tasks())
-            return SortedTasks([], more=False, keys=await run_paced(keys))
+            return SortedTasks([], keys=await run_paced(keys))
         ids = [TaskId(entry.slot, entry.submission, index) for _, entry, index in first.iter_tasks()]
-        return SortedTasks(sort_tasks(await self._describe_by_id(ids, wall_ms), call.sort), more=False)
+        return SortedTasks(sort_tasks(await self._describe_by_id(ids, wall_ms), call.sort))
 
     def _rank_matches(self, call: ListSortedTasks, first: _FirstTasks) -> Iterator[None]:
         key = call.sort.removeprefix("-")

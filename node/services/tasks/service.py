@@ -108,7 +108,7 @@ class TaskService(Service):
             LogReads(host, replicas, store, self.reads),
             self._log_expiry,
             self.lists,
-            BulkSubmits(self.submits, host.core, host.health.throttle),
+            BulkSubmits(self.submits, host.health.throttle),
             BatchReads(host),
             TaskPreviews(host, replicas, self.submits),
             TaskTexts(),

@@ -503,6 +503,7 @@ class TaskCreator:
                 facts += self._build_creation_facts(submission, call)
 
         if facts:
+            self._store.health.prepare_for_tasks()
             level = await self._store.write_facts(slot, facts, durability=call.durability)
         else:
             level = await self._count_disks(slot, [group.ids[-1] for group in call.submissions], call.durability)

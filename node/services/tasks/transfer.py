@@ -201,10 +201,6 @@ class HistoryTransfer:
         slot = call.slot
         submission = call.submission
         history = SubmissionHistory(slot, submission, decompress_facts(call.facts))
-        # Version 3.2.0 would overlook these commands, and run the cancelled tasks.
-        if history.submission.bulk_commands and self._core.scheduler.has_outdated_members:
-            detail = "tasks that were changed in bulk need this version on all nodes; finish the upgrade first"
-            raise build_refusal(409, "outdated", detail)
 
         known = self._load_history(slot, submission)
         if known is not None and (

@@ -96,7 +96,7 @@ class RunWaits:
         seconds = min(REREAD_INTERVAL, deadline - time.monotonic())
         call = WaitForChange(task, run, _summarize_state(seen), seconds)
         if not await self.replicas.wait_at_replica(task.slot, call, seconds):
-            # The replica is out of reach, has deleted the task, or runs version 3.2.0, which does not know the call.
+            # The replica is out of reach, or has deleted the task.
             await asyncio.sleep(min(POLL_INTERVAL, deadline - time.monotonic()))
 
     async def _read_with_retries(self, task: TaskRef, run: str | None, deadline: float) -> Task:

@@ -39,7 +39,6 @@ from collect_node.plugin.remedies import Phrase
 from collect_node.plugin.tree import is_pattern
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
-from plugins.capabilities import HasNewOptions
 from plugins.files.formats import excel_process
 from plugins.files.formats.csv_dialect import DELIMITERS
 from plugins.files.formats.csv_reader import number_repeated_names
@@ -470,7 +469,7 @@ def _format_title(cell: Any) -> str:
     return str(int(cell) if is_whole else to_json_value(cell)).replace(excel_process.NO_RESULT, "")
 
 
-class ExcelSource(SequenceSource[ExcelOptions], HasNewOptions):
+class ExcelSource(SequenceSource[ExcelOptions]):
     """Sheets of Excel and LibreOffice workbooks."""
 
     defining_options = SequenceSource.defining_options | {"types", "sheet", "header_row", "skip_footer", "null"}
@@ -487,15 +486,6 @@ class ExcelSource(SequenceSource[ExcelOptions], HasNewOptions):
     @staticmethod
     def has_streams(options: ExcelOptions) -> bool:
         return is_pattern(options.sheet)
-
-    @staticmethod
-    def find_new_options(options: ExcelOptions) -> dict[str, str]:
-        features = {}
-        if any(isinstance(rows, list) for rows in _list_sheet_values(options.header_row)):
-            features["header_row"] = "a header of several rows"
-        if isinstance(options.skip_footer, dict):
-            features["skip_footer"] = "a footer for each sheet"
-        return features
 
     async def check_connection(self) -> None:
         await self.list_streams()

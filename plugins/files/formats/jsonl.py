@@ -19,14 +19,14 @@ from collect_node.plugin.duplicate_keys import has_all_members, has_lost_member
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.nesting import check_json_depth, may_have_deep_line
 from collect_node.plugin.options import about
-from plugins.capabilities import AcceptsStructs, HasNewOptions
+from plugins.capabilities import AcceptsStructs
 from plugins.files.formats.json_types import TypedJsonOptions, TypedJsonReader
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
 from plugins.files.reading.blocks import BlockReader, count_lines
 from plugins.files.reading.lines import BOM, join_blocks
 from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FilterFactory, ReadResult
-from plugins.files.stores.charset import check_encoding_name, detect_wide_encoding
+from plugins.files.stores.charset import check_encoding_name
 from plugins.files.stores.inputs import InputFile
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
@@ -129,7 +129,7 @@ class JsonlReader(LineReader, TypedJsonReader, BlockReader):
             return None
 
 
-class JsonlSource(LineSource[JsonlOptions], HasNewOptions):
+class JsonlSource(LineSource[JsonlOptions]):
     """Rows of JSON Lines files, plain or compressed."""
 
     defining_options = LineSource.defining_options | {"types", "encoding"}
@@ -139,14 +139,6 @@ class JsonlSource(LineSource[JsonlOptions], HasNewOptions):
     log_modes = frozenset({"incremental", "range"})
     has_types = True
     columnar = True
-
-    @staticmethod
-    def find_new_options(options: JsonlOptions) -> dict[str, str]:
-        # Version 3.2.0 accepts any encoding, but takes those that are based on ASCII for UTF-8.
-        is_utf8 = codecs.lookup(options.encoding).name.startswith(("utf-8", "ascii"))
-        if is_utf8 or detect_wide_encoding(options.encoding, b""):
-            return {}
-        return {"encoding": f"JSON Lines in {options.encoding}"}
 
     def _samples_types(self) -> bool:
         return True

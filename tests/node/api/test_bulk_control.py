@@ -156,19 +156,6 @@ async def test_a_wrong_priority_is_refused(client: AsyncClient, body: dict[str, 
         await client.control_tasks("prioritize", body, batch="any")
 
 
-async def test_beside_the_previous_version_each_task_gets_its_own_command(
-    node: RunningNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await client.control_tenant("mixed", "pause")
-    ids = node.run(store_batch(node.app, "mixed", "old", [QUICK] * 3))
-    monkeypatch.setattr(node.app.core.scheduler, "has_outdated_members", True)
-    assert await client.control_tasks("prioritize", {"priority": 2}, tenant="mixed") == 3
-    first = parse_task_id(ids[0])
-    assert first is not None
-    stored = node.app.core.replicator.ledgers[first.slot].submissions[first.submission]
-    assert (stored.bulk_commands, len(stored.tasks)) == ((), 3)
-
-
 @pytest.mark.costly
 async def test_a_replica_keeps_the_pause_for_a_silent_steward_and_the_answer_names_it(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:

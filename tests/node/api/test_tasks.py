@@ -383,16 +383,6 @@ async def test_failures_are_grouped_by_cause(node: RunningNode, client: AsyncCli
     assert await list_names(batch="unknown") == []
 
 
-@pytest.mark.parametrize("query", ["batch=b", "error=e"])
-async def test_new_filters_are_refused_beside_an_outdated_node(
-    node: RunningNode, http: ClientSession, monkeypatch: pytest.MonkeyPatch, query: str
-) -> None:
-    monkeypatch.setattr(node.app.core.scheduler, "has_outdated_members", True)
-    async with http.post(f"/v1/tasks:cancel?{query}") as response:
-        assert response.status == 409
-        assert "need this version on all nodes" in await response.text()
-
-
 @pytest.mark.parametrize(
     ("query", "words"),
     [

@@ -9,7 +9,7 @@ import pytest
 from collect_node import AsyncClient
 from collect_node.schema.cluster import MatchCount
 from node.app import NodeApp
-from tests.node.running import RunningNode, get_join_token, make_local_config, wait_for_task, wait_until_ready
+from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
 
 QUICK: dict[str, Any] = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}
 YEARLY = {**QUICK, "schedule": "0 0 1 1 *"}
@@ -45,18 +45,6 @@ async def test_a_tenant_that_the_previous_version_paused_is_resumed(client: Asyn
     task = await client.submit_task({**YEARLY, "tenant": "held-earlier"})
     await client.control_task(task.id, "pause")  # all that such a pause did
     assert await client.control_tenant("held-earlier", "resume") == 1
-    assert await read_states(client, task.id) == ["scheduled"]
-
-
-async def test_beside_the_previous_version_each_task_is_paused_too(
-    node: RunningNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    task = await client.submit_task({**YEARLY, "tenant": "held-mixed"})
-    with monkeypatch.context() as patch:
-        patch.setattr(node.app.core.scheduler, "has_outdated_members", True)
-        assert await client.control_tenant("held-mixed", "pause") == 1
-    assert (await client.get_task(task.id)).revision == 1
-    await client.control_tenant("held-mixed", "resume")
     assert await read_states(client, task.id) == ["scheduled"]
 
 

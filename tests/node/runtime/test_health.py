@@ -224,8 +224,8 @@ def test_other_key_conflicts_are_logged_and_no_more(conditions: StopConditions, 
     assert stopped == []
 
 
-@pytest.mark.parametrize(("version", "protocol"), [("3.0.0", 4), ("3.1.0", 5)])
-def test_a_node_before_version_3_2_and_this_one_do_not_share_a_mesh(
+@pytest.mark.parametrize(("version", "protocol"), [("3.0.0", 4), ("3.1.0", 5), ("3.2.0", 6)])
+def test_a_node_before_version_3_3_and_this_one_do_not_share_a_mesh(
     tmp_path: Path, stopped: list[int], version: str, protocol: int
 ) -> None:
     harness = CoreHarness()
@@ -239,7 +239,7 @@ def test_a_node_before_version_3_2_and_this_one_do_not_share_a_mesh(
     assert len(stopped) == 1
 
 
-@pytest.mark.parametrize(("version", "protocol"), [("3.0.0", 4), ("3.1.0", 5)])
+@pytest.mark.parametrize(("version", "protocol"), [("3.0.0", 4), ("3.1.0", 5), ("3.2.0", 6)])
 async def test_an_old_directory_does_not_let_its_version_join(tmp_path: Path, version: str, protocol: int) -> None:
     """That version stops when it joins a member whose oldest protocol is above its own, which is also its format."""
     (tmp_path / ".a").mkdir()
@@ -258,7 +258,9 @@ def check_upgrade(host: ServiceHost) -> tuple[list[str], bool]:
     """Return the nodes that hold back new features, and whether this node keeps the previous version out."""
     host.health.synced = True
     meta = host.health.run_checks(read_boottime())
-    return [*host.health.build_spec_context().outdated_nodes], meta.oldest == FORMAT_PROTOCOL
+    is_final = meta.oldest == FORMAT_PROTOCOL
+    assert host.core.scheduler.is_mesh_upgraded == is_final
+    return list(host.health.build_spec_context().outdated_nodes), is_final
 
 
 @pytest.mark.usefixtures("new_protocol")
@@ -290,3 +292,15 @@ async def test_a_restarted_node_waits_for_the_versions_of_absent_members(tmp_pat
         assert check_upgrade(host) == (["b"], False)
         host.roster.merge_entries([absent.with_verdicts(1)])
         assert check_upgrade(host) == ([], True)
+
+
+@pytest.mark.parametrize("has_peer", [False, True])
+async def test_the_first_task_of_a_single_node_may_use_new_forms(tmp_path: Path, *, has_peer: bool) -> None:
+    """No health check has run yet. A node that is still joining may not know of the older members."""
+    harness = CoreHarness()
+    harness.set_members(*map(make_member, "ab" if has_peer else "a"))
+    async with open_host(harness, tmp_path) as host:
+        host.health.synced = False
+        host.health.prepare_for_tasks()
+        assert harness.core.scheduler.is_mesh_upgraded != has_peer
+        assert (host.health.build_gossip_meta().oldest == FORMAT_PROTOCOL) != has_peer

@@ -20,11 +20,3 @@ def test_hidden_rows_are_refused_if_the_task_removes_rows(on_delete: str) -> Non
     with pytest.raises(InvalidSpec) as refused:
         check_task(build_task(on_delete))
     assert [item.pointer for item in refused.value.items] == ["/source/allow_hidden_rows"]
-
-
-def test_a_limit_for_deletes_needs_an_upgraded_mesh() -> None:
-    task = LOAD | {"expect": {"hold_deletes_percent": 90}}
-    check_task(task)
-    with pytest.raises(InvalidSpec) as refused:
-        check_task(task, outdated_nodes=["berlin"])
-    assert [item.remedy for item in refused.value.items] == ["upgrade berlin"]

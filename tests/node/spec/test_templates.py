@@ -262,6 +262,7 @@ def change_connection(key: str, **changes: Any) -> dict[str, Any]:
     return {"connections": others | ({key: replace(CONNECTIONS[key], **changes)} if changes else {})}
 
 
+PYTHON = {"plugin": "python", "function": "clean:rows"}
 SECRET_SINK = SHAPES["secret"][1]
 CHANGES = {
     "source removed": (make_line(API, REAL), change_connection("api@default")),
@@ -276,7 +277,7 @@ CHANGES = {
     "root removed": (make_line(BENCH, sink={"plugin": "jsonl", "path": "out"}), {"roots": {}}),
     "node left": (make_line(BENCH, placement={"nodes": ["a"]}), {"nodes": frozenset("b")}),
     "voters left": (make_line(BENCH, on_partition="pause"), {"voters": 1}),
-    "outdated node joined": (make_line(BENCH, data_timezone="Asia/Tokyo"), {"outdated_nodes": ["old"]}),
+    "outdated node joined": (make_line(PYTHON, limits={"rate_key": "shop"}), {"outdated_nodes": ["old"]}),
 }
 
 

@@ -7,7 +7,6 @@ from msgspec.structs import replace
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from state.replication.antientropy import FAR_INTERVAL, STRAY_ACTIVE_TIME, STRAY_INTERVAL
-from state.replication.messages import ASKING_PROTOCOL
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.state.replication.test_replicator import are_equal, list_sent
 
@@ -40,13 +39,6 @@ def test_confirmed_peers_get_no_digests_and_silence_adds_to_the_staleness() -> N
     staleness = a.core.measure_staleness(a.now)
     assert staleness is not None
     assert staleness >= 5.0
-
-
-def test_a_node_of_the_previous_version_gets_a_digest_with_every_round() -> None:
-    a, b, c = harnesses = make_quiet_mesh("abc")
-    a.set_members(make_member("a"), make_member("b"), make_member("c", protocol=ASKING_PROTOCOL - 1))
-    counts = count_sent(harnesses, 5.0)
-    assert (counts[b.name, messages.Digest], counts[c.name, messages.Digest]) == (0, 10)
 
 
 def test_a_restart_that_nobody_has_noticed_ends_in_sync() -> None:

@@ -99,15 +99,7 @@ const renderBatchTable = (items) => {
   return table(columns, items.map(toRow));
 };
 
-/** Behind a load balancer, a node of version 3.2.0 may answer. It has no batches. */
-const fetchBatches = async (limit) => {
-  try {
-    return await get('/v1/batches', { limit });
-  } catch (error) {
-    if (error.status !== 404) throw error;
-    return { items: [], complete: true };
-  }
-};
+const fetchBatches = (limit) => get('/v1/batches', { limit });
 
 /** Show the rate keys for which tasks wait, if there are any. `tenant`: only its keys. */
 const renderRateKeys = async (tenant) => {

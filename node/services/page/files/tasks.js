@@ -176,7 +176,6 @@ export const tasks = async ({ mesh, query, refresh }) => {
     title,
     renderFilters(mesh, filter, go),
     (cause || groups.length > 0) && renderCauses(groups, cause, go),
-    page.unsorted && h('p.notice', null, 'Too many tasks match to sort them all. Filter them to see the right order.'),
     page.partial && h('p.notice', null, 'Tasks may be missing, because some nodes did not answer.'),
     renderList(page, { mesh, filter: selection, sort, go, refresh }),
     renderPaging(page, query, go),

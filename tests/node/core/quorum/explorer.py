@@ -11,7 +11,6 @@ import msgspec
 
 from gossip.identity import Boot, NodeId
 from gossip.member import Member, MemberState, Meta
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.effects import SavePromises
 from node.core.protocol.leases import LeaseToken
@@ -73,7 +72,6 @@ class SimulatedNode:
         rng = random.Random(self.world.rng.random())
         self.leases = QuorumLeases(
             self.name, Boot(self.boot), CONFIG, replicas=3, slots=SLOTS, rng=rng,
-            get_peer_protocol=lambda peer: OLDEST_PROTOCOL if self.world.outdated & {self.name, peer} else PROTOCOL,
         )  # fmt: skip
         for item in self.disk:
             self.leases.load_record(item)
@@ -196,7 +194,6 @@ class LeaseSimulation:
         self.peers = {NodeId(name): SimulatedNode(name, self) for name in names[:size]}
         self.spare = [NodeId(name) for name in names[size : size + 2]]
         self.members = {name: self.make_member(name) for name in self.peers}
-        self.outdated = {NodeId(name) for name in self.rng.sample(names, self.rng.choice((0, 0, 2)))}
         """Nodes that send and get lists of voters, never their hashes."""
         self.sides: dict[NodeId, int] = {}
         self.busy_until: dict[NodeId, float] = {}

@@ -27,9 +27,8 @@ def test_no_node_sends_lists_to_more_than_a_few_others(change: str) -> None:
     assert max(mesh.lists.values()) <= SIZE / 4
 
 
-@pytest.mark.parametrize("outdated", [0, 3])
-def test_a_join_completes_despite_losses_and_nodes_of_the_previous_version(outdated: int) -> None:
-    mesh = VoterMesh(FOUNDERS[:20], outdated=frozenset(FOUNDERS[:outdated]), loss=0.2)
+def test_a_join_completes_despite_losses() -> None:
+    mesh = VoterMesh(FOUNDERS[:20], loss=0.2)
     mesh.nodes[FOUNDERS[5]].voter.merge_promises([Promise("slot/1", (7, "a", 1))], 0.0)
     mesh.add_node(NEWCOMER)
     mesh.spread_members(2.0)

@@ -9,7 +9,7 @@ from gossip.member import MemberState
 from node.core.protocol import messages
 from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.wire import pack_bundle
-from node.core.scheduling.bound_names import collect_bound_names, merge_task_names
+from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.executor import SMALL_LEASE
 from node.core.task_view import TaskReader
 from node.spec.effective import decode_spec
@@ -162,18 +162,6 @@ def test_what_a_member_has_found_stays_its_own(harness: CoreHarness) -> None:
     assert (task.get_state()[0], task.submission.tasks, harness.core.executor.active_count) == ("succeeded", {}, 0)
     assert collect_bound_names(task.live_task) == FINDINGS.names
     assert task.live_task.collect_seen_fields(0) == task.list_runs()[0].new_fields == FINDINGS.fields
-
-
-def test_beside_an_older_node_findings_go_into_the_run(harness: CoreHarness) -> None:
-    bundle, keys = submit_bundle(harness)
-    harness.core.scheduler.has_outdated_members = True
-    harness.core.handle_runner_reports(
-        [BundleReport(bundle, [(FINDINGS, keys)], 1.0, False)], harness.now, harness.wall
-    )
-    harness.flush()
-
-    task = TaskReader(harness.core, parse_task_id(keys[0].task) or pytest.fail("no id"), harness.wall)
-    assert (task.get_state()[0], merge_task_names(task.facts)) == ("succeeded", FINDINGS.names)
 
 
 @pytest.mark.parametrize(("has_waited", "size"), [(True, SMALL_LEASE), (False, 100)])

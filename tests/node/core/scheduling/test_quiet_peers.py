@@ -1,11 +1,9 @@
 """In a large mesh, nodes repeat their reports seldom. A lost message must still hold up nothing for long."""
 
-import pytest
 from msgspec.structs import replace
 
 from gossip.identity import NodeId
 from gossip.member import Member, PeerRotation
-from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.core.protocol import messages
 from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.eligibility import FACTS_REPEATED_PER_TURN, FactsRecipients, hash_node_facts
@@ -16,12 +14,12 @@ BYSTANDERS = 200
 """So many that the turn of the steward does not come within a test."""
 
 
-def make_members(*, protocol: int = PROTOCOL) -> list[Member]:
+def make_members() -> list[Member]:
     """The steward `a`, the executor `b`, and many others. `protocol`: of the steward."""
     bystanders = [make_member(f"c{number}", ready=False) for number in range(BYSTANDERS)]
     members = [make_member("b", ready=False), *bystanders]
     without_slots = [replace(member, meta=replace(member.meta, weight=0.0)) for member in members]
-    return [make_member("a", protocol=protocol), *without_slots]
+    return [make_member("a"), *without_slots]
 
 
 def start_pair(*, lose: type[messages.ReplicaMessage] | None = None) -> list[CoreHarness]:
@@ -63,12 +61,11 @@ def test_work_does_not_wait_long_for_a_node_whose_new_credit_was_lost() -> None:
     assert executor.jobs
 
 
-@pytest.mark.parametrize(("protocol", "reports"), [(OLDEST_PROTOCOL, 3), (PROTOCOL, 1)])
-def test_a_steward_that_cannot_ask_gets_every_report(protocol: int, reports: int) -> None:
+def test_an_idle_steward_gets_only_the_first_report() -> None:
     executor = CoreHarness("b")
-    executor.set_members(*make_members(protocol=protocol))
+    executor.set_members(*make_members())
     executor.advance(3 * HOLDING_INTERVAL, pace=HOLDING_INTERVAL)
-    assert sum(to == "a" and isinstance(message, messages.HeldJobs) for to, message in executor.outbox) == reports
+    assert sum(to == "a" and isinstance(message, messages.HeldJobs) for to, message in executor.outbox) == 1
 
 
 def test_facts_are_repeated_until_the_peer_confirms_them() -> None:

@@ -322,14 +322,3 @@ def test_each_dead_replica_is_replaced_in_time_although_gossip_has_no_further_ne
 
     assert get_ledger_hashes(live[0].core) == get_ledger_hashes(live[1].core) == get_ledger_hashes(live[2].core)
     assert not any(harness.core.copies.count_missing_copies().slots for harness in live)
-
-
-def test_beside_the_previous_release_a_dead_replica_is_replaced_only_when_the_members_change() -> None:
-    harness = CoreHarness("a", ownership=OWNERSHIP)
-    dead = make_member("d", state=MemberState.DEAD, since=harness.now - OWNERSHIP.replace_after + 1)
-    harness.set_members(make_member("a"), make_member("b", protocol=6), dead)
-    harness.advance(2.0)
-    assert len(harness.core.ownership.placement.candidates) == 3
-
-    harness.set_members(make_member("a"), make_member("b", boot=2), dead)
-    assert len(harness.core.ownership.placement.candidates) == 2

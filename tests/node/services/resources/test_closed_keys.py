@@ -12,10 +12,7 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
 from node.execution.host.plugin_calls import ReportResponse, RequestTurns
-from node.problems import build_refusal
-from node.runtime.calls import Rpc
-from node.services.resources.admissions import AdmitJobs
-from node.services.resources.rates import PROBE_TIMEOUT, GiveTurn, GiveTurns, KeyClosure, RecordResponse
+from node.services.resources.rates import PROBE_TIMEOUT, KeyClosure
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios import mesh
 from tests.support.waiting import NEVER, wait_until
@@ -195,45 +192,10 @@ async def test_only_a_rate_limit_closes_the_key(client: AsyncClient, node: Runni
 
 
 @pytest.mark.costly
-async def test_older_nodes_and_api_clients_get_no_turn_of_a_closed_key(client: AsyncClient, node: RunningNode) -> None:
+async def test_api_clients_get_no_turn_of_a_closed_key(client: AsyncClient, node: RunningNode) -> None:
     await set_limit(client, "rates.mixed", "50/s")
     node.run(node.app.driver.rpc.call_local(ReportResponse("mixed", "", is_rate_limited=True, retry_after=600)))
 
-    granted, _, _ = node.run(node.app.driver.rpc.call_local(GiveTurn("mixed", 1)))
-    assert not granted
     with pytest.raises(ProblemError, match="is closed") as refused:
         await client.request("PUT", "/v1/resources/mixed/permits/script", dict, json={})
     assert refused.value.problem.status == 409
-
-
-@pytest.mark.costly
-async def test_an_older_node_opens_the_key_after_its_period(client: AsyncClient, node: RunningNode) -> None:
-    await set_limit(client, "rates.reopened", "50/s")
-    node.run(node.app.driver.rpc.call_local(ReportResponse("reopened", "", is_rate_limited=True, retry_after=0)))
-    assert is_closed(node, "reopened")
-    granted, _, _ = node.run(node.app.driver.rpc.call_local(GiveTurn("reopened", 1)))
-    assert granted
-    assert not is_closed(node, "reopened")
-
-
-@pytest.mark.costly
-@pytest.mark.parametrize(("setting", "limit"), [("rates", "50/s"), ("concurrency", {"max": 1})])
-async def test_tasks_run_under_an_older_coordinator(
-    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, setting: str, limit: object
-) -> None:
-    find_handler = Rpc._find_handler
-    statuses = [200, 429]
-
-    def find_older_handler(rpc: Rpc, name: str) -> Any:
-        if name in (AdmitJobs.wire_name, GiveTurns.wire_name, RecordResponse.wire_name):
-            raise build_refusal(501, "not-known-here", name)
-        return find_handler(rpc, name)
-
-    async def answer(_: web.BaseRequest) -> web.Response:
-        return web.json_response([], status=statuses.pop(), headers={"Retry-After": "0"})
-
-    monkeypatch.setattr(Rpc, "_find_handler", find_older_handler)
-    await set_limit(client, f"{setting}.older-{setting}", limit)
-    async with RawTestServer(answer) as api:
-        task = await submit(client, {"url": str(api.make_url("/"))}, f"older-{setting}")
-        assert (await wait_for_task(client, task)).state == "succeeded"
