@@ -23,6 +23,7 @@ from node.app import NodeApp
 from node.clock import read_wall_ms
 from node.services.tasks import batches
 from node.services.tasks.batches import ReadBatch
+from node.services.tasks.bulk_sinks import MANY_TASKS
 from sharding.ids import parse_task_id
 from state.replication.replicator import Replicator
 from tests.integration.test_waits import hold_back_jobs
@@ -380,3 +381,23 @@ async def test_a_submit_to_a_paused_batch_says_that_its_tasks_run(client: AsyncC
     assert await list_warnings("one") == []
     await client.control_tenant("default", "pause")
     assert await list_warnings("one") == []
+
+
+@pytest.mark.core
+async def test_many_tasks_for_a_sink_without_shared_commits_get_advice(client: AsyncClient) -> None:
+    await client.control_tenant("default", "pause")
+
+    async def count_warnings(sinks: list[dict[str, Any]]) -> int:
+        answer = await client.submit_bulk(encode_lines(*(SPEC | {"sink": sink} for sink in sinks)))
+        assert not answer.rejected
+        return sum("commits each task separately" in warning for warning in answer.warnings)
+
+    lake = {"plugin": "delta", "path": "lake", "mode": "append"}
+    assert await count_warnings([lake] * MANY_TASKS) == 1
+    assert await count_warnings([lake] * (MANY_TASKS - 1) + [lake | {"path": "other"}]) == 0
+    for sink in (
+        {"plugin": "sql", "path": "out.db", "table": "rows", "mode": "append"},
+        {"plugin": "webhook", "url": "https://example.org/"},
+        {"plugin": "discard"},
+    ):
+        assert await count_warnings([sink] * MANY_TASKS) == 0

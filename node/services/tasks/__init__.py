@@ -3,6 +3,7 @@
 service.py       joins these parts
 submit.py        creates tasks
 bulk_routes.py   creates many tasks from one request
+bulk_sinks.py    advises against many tasks for a sink that shares no commits
 group_commit.py  stores single submits that arrive together as one submission
 home_region.py   chooses the region of a new task
 roots.py         finds the folders that a task uses

@@ -32,6 +32,7 @@ from node.api.signature import Param
 from node.problems import Refused, build_refusal, build_validation_error
 from node.runtime.health import SubmitThrottle
 from node.services.tasks.addresses import Destination
+from node.services.tasks.bulk_sinks import UnsharedCommits
 from node.services.tasks.roots import may_have_paths
 from node.services.tasks.submit import Durability, Force, TaskSubmits
 from node.spec.check import CheckedSpec
@@ -95,7 +96,9 @@ class BulkSubmit:
         self._batches = defaultdict[str, set[str]](set)
         self._unbatched: dict[str, str | None] = {}
         self._tasks = tasks
-        self._checker = TemplateChecker(tasks.build_checker(own))
+        checker = tasks.build_checker(own)
+        self._checker = TemplateChecker(checker)
+        self._unshared_commits = UnsharedCommits(checker.plugins.registry)
         self._queue = tasks.check_queues[own]
         self._key = key
         self._durability = durability
@@ -133,6 +136,7 @@ class BulkSubmit:
             if spec is not None:
                 checked.append((index, spec))
                 self._page_tasks.add_source(spec.spec.source)
+                self._unshared_commits.add_task(spec.spec)
 
         for batch, members in self._split_by_batch(checked).items():
             batch_suffix = "" if batch == self._batch else f"/in-{batch}"
@@ -182,6 +186,7 @@ class BulkSubmit:
             raise Refused(details, retry_after=self._refused.retry_after)
 
         self._warnings.update(await self._tasks.addresses.check_destinations(list(self._destinations)))
+        self._warnings.update(self._unshared_commits.list_warnings())
         if self._page_tasks.warning:
             self._warnings.add(self._page_tasks.warning)
         names = set[str]().union(*self._batches.values())
