@@ -26,7 +26,9 @@ CODE_OFFER = f"{DIGEST_MARK}accept-code"
 """The offer of each node that accepts code."""
 NO_NODE_ACCEPTS_CODE = "no live node accepts code"
 ACCEPT_REMEDY = "start the nodes with --accept-code, or set accept_code = true in [exec] of their node.toml"
-SEND_REMEDY = "an admin sends it with `collect task apply`, from a task file without `digest` and `code`"
+SEND_REMEDY = (
+    "an admin sends it with `collect submit` or `collect task apply`, from a task file without `digest` and `code`"
+)
 _SENT_OFFER = re.compile(rf"{DIGEST_MARK}.*/({CODE_ID_PATTERN})\Z")
 
 

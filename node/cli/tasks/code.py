@@ -8,6 +8,8 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from collect_node import AsyncClient, ProblemError
 from collect_node.plugin.functions import InvalidFunction
 from collect_node.schema.code import CodeBundle, FunctionList
@@ -31,12 +33,7 @@ def pin_code(specs: Specs, arguments: Sequence[str], endpoint: Endpoint) -> Bund
     """
     warn_of_unsent_edits(specs, arguments)
 
-    unpinned = [
-        (label, spec, table)
-        for label, spec in specs
-        for table in list_function_tables(spec)
-        if "sites" not in spec and not (table.get("digest") or table.get("code"))
-    ]
+    unpinned = [(label, spec, table) for label, spec in specs for table in _list_unpinned_tables(spec)]
     if not unpinned:
         return {}
 
@@ -44,7 +41,7 @@ def pin_code(specs: Specs, arguments: Sequence[str], endpoint: Endpoint) -> Bund
     unsent = {}
     for label, spec, table in unpinned:
         reference = str(table["function"])
-        if not functions.accepts_code or reference in functions.allowed or not REFERENCE.fullmatch(reference):
+        if not _should_send(reference, functions):
             continue  # the node decides, and words any refusal
 
         try:
@@ -55,6 +52,68 @@ def pin_code(specs: Specs, arguments: Sequence[str], endpoint: Endpoint) -> Bund
         if table["code"] not in functions.stored:
             unsent[table["code"]] = bundle
     return unsent
+
+
+def _list_unpinned_tables(spec: dict[str, Any]) -> list[dict[str, Any]]:
+    if "sites" in spec:
+        return []
+    return [table for table in list_function_tables(spec) if not (table.get("digest") or table.get("code"))]
+
+
+def _should_send(reference: str, functions: FunctionList) -> bool:
+    return functions.accepts_code and reference not in functions.allowed and bool(REFERENCE.fullmatch(reference))
+
+
+class BulkCode:
+    """Pins the functions in the lines of a bulk file. Each is read and sent once, so all lines get the same code."""
+
+    def __init__(self, path: Path, client: AsyncClient) -> None:
+        self._label = str(path)
+        self._client = client
+        self._functions: FunctionList | None = None
+        self._pins: dict[tuple[str, str], dict[str, str]] = {}
+        """(function, tenant) -> its options `digest` and `code`; empty if its code does not travel."""
+
+    async def pin_line(self, line: bytes) -> bytes:
+        """Return the line as the mesh gets it. An invalid line stays as it is, and the node explains its error."""
+        if b'"function"' not in line:  # most files need not be parsed
+            return line
+        try:
+            spec = msgspec.json.decode(line, type=dict[str, Any])
+        except (msgspec.DecodeError, ValueError, RecursionError):
+            return line
+
+        is_changed = False
+        for table in _list_unpinned_tables(spec):
+            key = str(table["function"]), get_tenant(spec)
+            if key not in self._pins:
+                self._pins[key] = await self._send_function(*key)
+            if self._pins[key]:
+                table.update(self._pins[key])
+                is_changed = True
+        return msgspec.json.encode(spec) if is_changed else line
+
+    async def _send_function(self, reference: str, tenant: str) -> dict[str, str]:
+        if self._functions is None:
+            self._functions = await _fetch_functions(self._client)
+        if not _should_send(reference, self._functions):
+            return {}
+
+        # The node refuses the lines of a function that cannot be sent. They must not block the other lines.
+        try:
+            bundle = build_bundle(reference, tenant, _list_folders(self._label, ()))
+            code_id = bundle.compute_id()
+            if code_id not in self._functions.stored:
+                await _send_bundle(self._client, bundle)
+        except (InvalidFunction, OSError) as error:
+            print_warning(f"{self._label}: function {reference}: {error}")
+            return {}
+        except ProblemError as error:
+            if error.problem.status not in (403, 422):  # it may pass, and a repeated command must send equal lines
+                raise
+            print_warning(_explain_refusal(reference, error))
+            return {}
+        return {"digest": bundle.digest, "code": code_id}
 
 
 def warn_of_unsent_edits(specs: Specs, arguments: Sequence[str]) -> None:
@@ -137,13 +196,21 @@ def send_bundles(unsent: Bundles, endpoint: Endpoint) -> None:
     async def send_each(client: AsyncClient) -> None:
         for bundle in unsent.values():
             try:
-                await client.send_code(bundle)
+                await _send_bundle(client, bundle)
             except ProblemError as error:
-                reason = error.problem.detail
-                if error.problem.status == 403:
-                    reason = "only an admin of the whole mesh may send code; use such a token"
-                raise CommandError(sanitize_text(f"the code of {bundle.function} was not sent: {reason}")) from None
-            print(sanitize_text(f"sent the code of {bundle.function}"), file=sys.stderr)
+                raise CommandError(_explain_refusal(bundle.function, error)) from None
 
     if unsent:
         call_mesh(endpoint, send_each)
+
+
+async def _send_bundle(client: AsyncClient, bundle: CodeBundle) -> None:
+    await client.send_code(bundle)
+    print(sanitize_text(f"sent the code of {bundle.function}"), file=sys.stderr)
+
+
+def _explain_refusal(function: str, error: ProblemError) -> str:
+    reason = error.problem.detail
+    if error.problem.status == 403:
+        reason = "only an admin of the whole mesh may send code; use such a token"
+    return sanitize_text(f"the code of {function} was not sent: {reason}")

@@ -35,7 +35,7 @@ from node.cli.session import (
 )
 from node.cli.tasks.batches import follow_batch, judge_batch
 from node.cli.tasks.change import expand_sinks, print_task_warnings, send_each_spec, warn_of_page_tasks
-from node.cli.tasks.code import pin_code, send_bundles
+from node.cli.tasks.code import BulkCode, pin_code, send_bundles
 from node.cli.tasks.show import print_tasks
 from node.cli.tasks.sites import fetch_site_summaries, refuse_waiting
 from node.cli.tasks.watch import follow_runs, get_task_label, parse_timeout
@@ -88,7 +88,7 @@ def submit_tasks(
 ) -> int:
     """Submit tasks: files in TOML, YAML or JSON, or many tasks from one file.
 
-    The code of their Python functions is sent to nodes with --accept-code, except with --bulk.
+    The code of their Python functions is sent to nodes with --accept-code.
     For example:
 
         collect submit weather.toml --wait
@@ -233,10 +233,12 @@ def _send_bulk_file(
 
     async def send_chunks(client: AsyncClient) -> None:
         name = batch
+        code = BulkCode(path, client)
         for chunk in _read_line_chunks(path):
+            lines = [await code.pin_line(line) for line in chunk.values()]
             _show_status(f"submitting {path}: {total.accepted:,} accepted, {len(total.rejected):,} refused")
             chunk_key = f"{key}+{min(chunk)}"
-            body = b"\n".join([*chunk.values(), b""])
+            body = b"\n".join([*lines, b""])
             answer = await _repeat_while_slow(
                 partial(
                     client.submit_bulk, body, batch=name, durability=durability, force=force, yes=yes, key=chunk_key
