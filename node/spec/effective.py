@@ -30,7 +30,7 @@ from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
 
 
-class _SourceNeeds(msgspec.Struct):
+class _SourceNeeds(msgspec.Struct, omit_defaults=True):
     """The keys of a source that decide which nodes can run it. All others are its plain options."""
 
     plugin: str = ""
@@ -38,6 +38,8 @@ class _SourceNeeds(msgspec.Struct):
     placement: Any = None
     program: Any = None
     function: Any = None
+    digest: Any = None
+    code: Any = None
 
 
 _TemplateSpec = msgspec.defstruct(
@@ -122,7 +124,7 @@ def can_queue_in_bulk(spec: TaskSpec) -> bool:
         return False
 
     for table in (spec.source, *spec.sink):
-        if "placement" in table or "program" in table or "function" in table:
+        if "placement" in table or "program" in table:
             return False
     return STREAM_PLACEHOLDER not in str(spec.sink)
 

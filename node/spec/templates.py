@@ -48,9 +48,11 @@ MAX_SOURCE_BYTES = 2048
 """Longest source that is checked by itself. That check has no limit on its time."""
 
 _FULL_CHECK_OPTIONS = frozenset({
-    "placement", "path", "program", "function", "connection_url", "idle_timeout", "temporary_slot", "allow_hidden_rows",
+    "placement", "path", "program", "connection_url", "idle_timeout", "temporary_slot", "allow_hidden_rows",
 })  # fmt: skip
 """The options of a source that are not plain, because the checks of other sections or of the services read them."""
+_TEMPLATE_OPTIONS = ("plugin", "connection", "function", "digest", "code")
+"""The options of a source that belong to the template."""
 _PLAIN_URL = re.compile(r"(https?://[\w.:\[\]-]+/|/?)([\w~-][\w~./,@-]*(?:\?[\w~./,@:=&+-]*)?)", re.ASCII)
 """The start of a URL, and a path and query without placeholders and escapes."""
 _PRIORITY = next(field for field in msgspec.structs.fields(TaskSpec) if field.name == "priority")
@@ -186,10 +188,9 @@ class TemplateChecker:
         source = task.pop("source", None)
         if type(source) is not dict or not _FULL_CHECK_OPTIONS.isdisjoint(source):
             return None
-        # The key is text, because Python treats 1, 1.0 and true as equal. An empty list stands for a missing option.
-        plugin = [source["plugin"]] if "plugin" in source else []
-        connection = [source["connection"]] if "connection" in source else []
-        return _encode((self._checker.token_tenant, plugin, connection, task)), source, priority
+        # The key is text, because Python treats 1, 1.0 and true as equal.
+        common = {name: source[name] for name in _TEMPLATE_OPTIONS if name in source}
+        return _encode((self._checker.token_tenant, common, task)), source, priority
 
     def _find_template(self, key: bytes) -> Template | None:
         templates = self._cache.templates
@@ -314,4 +315,4 @@ def _needs_only_types(source: type[Source], table: PluginTable) -> bool:
         source.Options.find_ignored is not PluginOptions.find_ignored
     )
     names_places = not CHECKED_OPTIONS.isdisjoint(source.Options.__struct_encode_fields__)
-    return not (has_own_checks or names_places or "connection" in table)
+    return not (has_own_checks or names_places or "connection" in table or "function" in table)

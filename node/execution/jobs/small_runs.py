@@ -63,6 +63,7 @@ from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
 from plugins.capabilities import CommitsGroups, RunCommit, require_capability
 from plugins.shared.records.json_batches import to_json_batch
+from plugins.traits import get_traits
 from state.facts import merge_fields
 
 MAX_RECORDS = 10_000
@@ -134,12 +135,23 @@ def may_commit_at_once(facts: JobFacts) -> bool:
         return False
 
     source = facts.registry.get_source(facts.source)
-    # A source that `acknowledges` expects a call after each commit. A target is exempt, because its source may be a
-    # Python function, which uses that call only to time its commits.
-    is_repeatable = source.replayable and not ((source.acknowledges and not job.target) or facts.captures_changes)
+    expects_each_commit = source.acknowledges and not _may_call_function_again(facts)
+    is_repeatable = source.replayable and not (expects_each_commit or facts.captures_changes)
     # A shared commit can apply `on_delete` only from the second run on, when the sink has its table of keys.
     needs_key_table = deletes_rows(facts.spec.sink[0]) and not job.past.last_run
     return is_repeatable and not (needs_key_table or has_placeholder(facts.spec.sink[0]))
+
+
+def _may_call_function_again(facts: JobFacts) -> bool:
+    """Check for a target, or the first full run of a Python function, which `acknowledges` only to time its commits.
+
+    Other runs ask the sink for the function's state before they call it. A command may read an iterator of its caller.
+    """
+    job = facts.job
+    if job.target:
+        return True
+    is_new_task = job.is_first_run and job.mode == "full" and not job.is_command
+    return is_new_task and get_traits(facts.spec.source).runs_function
 
 
 def may_run_in_plan(facts: JobFacts) -> bool:

@@ -15,6 +15,7 @@ from collect_node.plugin.nesting import MAX_DOCUMENT_DEPTH, MAX_TASK_DEPTH
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from node.spec.check import CheckedSpec, SpecChecker
+from node.spec.effective import derive_templates
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from node.spec.templates import MAX_TEMPLATES, TemplateCache, TemplateChecker, pick_samples
@@ -48,6 +49,7 @@ REAL = {
     "transform": [{"plugin": "fields", "rename": {"note": "text"}, "drop": ["email"]}],
     "limits": {"rate_key": "api", "timeout": "1m"},
 }
+PYTHON = {"plugin": "python", "function": "clean:rows"}
 FUNCTION = {"transform": [{"plugin": "python", "function": "clean:rows"}]}
 
 
@@ -262,7 +264,6 @@ def change_connection(key: str, **changes: Any) -> dict[str, Any]:
     return {"connections": others | ({key: replace(CONNECTIONS[key], **changes)} if changes else {})}
 
 
-PYTHON = {"plugin": "python", "function": "clean:rows"}
 SECRET_SINK = SHAPES["secret"][1]
 CHANGES = {
     "source removed": (make_line(API, REAL), change_connection("api@default")),
@@ -274,6 +275,7 @@ CHANGES = {
     "secret bound to another host": (make_line(BOUND), {"bindings": [("bound", ("other.org",))]}),
     "function changed": (make_line(API, FUNCTION), {"programs": frozenset({"clean:rows#2"})}),
     "function withdrawn": (make_line(API, FUNCTION), {"programs": frozenset()}),
+    "source function changed": (make_line(PYTHON), {"programs": frozenset({"clean:rows#2"})}),
     "root removed": (make_line(BENCH, sink={"plugin": "jsonl", "path": "out"}), {"roots": {}}),
     "node left": (make_line(BENCH, placement={"nodes": ["a"]}), {"nodes": frozenset("b")}),
     "voters left": (make_line(BENCH, on_partition="pause"), {"voters": 1}),
@@ -304,6 +306,22 @@ def test_a_withdrawn_right_reaches_the_next_request(line: bytes) -> None:
 
     mesh.tenants = {"acme": TenantPolicy()}
     assert isinstance(mesh.compare(line, "acme"), list)
+
+
+def test_the_calls_of_one_function_share_a_template() -> None:
+    mesh = Mesh()
+    for options in ({}, {}, {"config": {"n": 1}}):
+        assert mesh.compare(make_line(PYTHON | options)).spec.source["digest"] == "1"
+    assert mesh.counts["templates"] == 2
+
+    for fault in ({"function": "a:b"}, {"digest": "2"}, {"code": "0" * 64}, {"config": {"key": {"secret": "bound"}}}):
+        assert isinstance(mesh.compare(make_line(PYTHON | fault)), list)
+
+
+def test_other_code_needs_other_nodes() -> None:
+    changes: list[dict[str, Any]] = [{}, {"config": {"n": 1}}, {"digest": "2"}, {"code": "2"}]
+    first, *others = derive_templates([make_line(PYTHON | change) for change in changes])
+    assert [template == first for template in others] == [True, False, False]
 
 
 def test_a_tenant_that_an_admin_creates_is_isolated_at_once() -> None:
