@@ -397,7 +397,7 @@ async def test_many_tasks_for_a_sink_without_shared_commits_get_advice(client: A
     assert await count_warnings([lake] * (MANY_TASKS - 1) + [lake | {"path": "other"}]) == 0
     for sink in (
         {"plugin": "sql", "path": "out.db", "table": "rows", "mode": "append"},
-        {"plugin": "webhook", "url": "https://example.org/"},
+        {"plugin": "http", "url": "https://example.org/"},
         {"plugin": "discard"},
     ):
         assert await count_warnings([sink] * MANY_TASKS) == 0

@@ -11,7 +11,7 @@ import pytest
 
 from collect_node import AsyncClient, Client, ProblemError
 from node.services.resources.service import ResourceService
-from node.terminal.failures import PARTLY
+from node.terminal.failures import FAILED, PARTLY
 from tests.node.cli.test_commands import Capture, run_cli
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
@@ -99,7 +99,7 @@ def test_a_faulty_line_blocks_no_other(project: Project) -> None:
 def test_a_function_that_crashes_its_worker_fails_alone(project: Project, host: RunningNode) -> None:
     tasks = [project.build_task(n) for n in range(20)]
     tasks.insert(10, project.build_task(-1, crash=True))
-    project.submit_tasks([task | {"retry": {"attempts": 1}} for task in tasks], "--batch=crash", code=PARTLY)
+    project.submit_tasks([task | {"retry": {"attempts": 1}} for task in tasks], "--batch=crash", code=FAILED)
     with Client(host.url) as client:
         assert client.get_batch("crash").tasks == {"succeeded": 20, "failed": 1}
     project.check_rows(20)

@@ -19,6 +19,7 @@ import tomllib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import psycopg
 import pytest
 
 from node.backup.objects import generate_keys
@@ -286,6 +287,27 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
     await finish_upgrade(pair, b, programs[1])
     for line, _ in commands:
         await run_collect(a, line)
+
+
+async def test_upgrade_with_batches_of_functions(
+    tmp_path: Path, pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str
+) -> None:
+    """Both versions append to one table, also after a node has gone back. Each row is stored once."""
+    old, new = programs
+    a, b = pair.nodes
+    url = ScratchDatabase(postgresql_logical).url
+    sink = {"plugin": "sql", "url": url, "table": "numbers", "mode": "append"}
+    source = {"plugin": "python", "function": "rows.py:read"}
+    (tmp_path / "rows.py").write_text("def read(config):\n    yield config\n")
+
+    for step, (node, program) in enumerate([(a, new), (a, old), (a, new), (b, new)]):
+        await replace_program(pair, node, program)
+        numbers = range(150 * step, 150 * (step + 1))
+        lines = [json.dumps({"source": source | {"config": {"id": n}}, "sink": sink}) for n in numbers]
+        (tmp_path / "tasks.jsonl").write_text("\n".join(lines))
+        await run_collect(a, "submit --bulk tasks.jsonl --wait", new)
+        with psycopg.connect(url) as db:
+            assert [n for (n,) in db.execute("SELECT id FROM numbers ORDER BY id")] == list(range(numbers.stop))
 
 
 async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> None:
