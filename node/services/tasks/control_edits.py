@@ -67,7 +67,7 @@ def patch_spec(options: ControlOptions) -> Iterator[Command]:
 
 def check_patched_limits(reader: TaskReader, options: ControlOptions, context: Callable[[], SpecContext]) -> None:
     """Raise Refused 422 if the new limits need an upgraded mesh."""
-    if options.limits is UNSET:
+    if options.limits is UNSET or options.limits is None:
         return
     limits = merge_section(reader.effective.limits, options.limits)
     if limits.rate_key != reader.effective.limits.rate_key:
