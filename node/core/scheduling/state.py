@@ -55,7 +55,7 @@ class SchedulerState:
     request_upstream: Callable[[TaskKey], None] | None = None
     """Asks the node to set `LiveTask.upstream` of a task that has begun to wait for its upstream tasks."""
 
-    def __init__(  # noqa: PLR0915 -- one statement for each attribute, and one for its docstring
+    def __init__(
         self,
         replicator: Replicator,
         ownership: Ownership,
