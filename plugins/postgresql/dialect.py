@@ -701,8 +701,10 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
         ]
 
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
-        [[columns, unique, triggers]] = await self._db.fetch_rows(_WRITE_RULES, self._db.quote_table(schema, name))
-        return WriteRules.from_rows(msgspec.json.decode(columns), unique, [(code,) for code in triggers])
+        quoted = self._db.quote_table(schema, name)
+        [[columns, unique, triggers, has_hidden_defaults]] = await self._db.fetch_rows(_WRITE_RULES, quoted)
+        rules = WriteRules.from_rows(msgspec.json.decode(columns), unique, [(code,) for code in triggers])
+        return msgspec.structs.replace(rules, has_hidden_defaults=has_hidden_defaults)
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
@@ -1235,7 +1237,8 @@ _PLAIN_TABLES = StableStatement(f"""
 SELECT place FROM unnest({PLACEHOLDER}::text[]) WITH ORDINALITY AS given(name, place)
 JOIN pg_class ON oid = to_regclass(name)
 WHERE relkind = 'r' AND NOT (relhastriggers OR relhasrules OR relhassubclass OR relispartition OR relrowsecurity)
-  AND NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = oid AND (atthasdef OR attidentity <> ''))
+  AND NOT EXISTS (SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid
+                  WHERE attrelid = pg_class.oid AND (atthasdef OR attidentity <> '' OR typdefault IS NOT NULL))
   AND NOT EXISTS (SELECT FROM pg_extension WHERE pg_class.oid = ANY(extconfig))""")
 """A foreign key gives triggers to both of its tables. A default may come from a sequence."""
 _TAKES_COPY = StableStatement(f"""
@@ -1276,9 +1279,11 @@ SELECT to_json(ARRAY(
           AND code ~* '(now|_timestamp)[(][)]|current_(time|date)|localtime'))
     FROM pg_attribute WHERE attrelid = own AND attnum > 0 AND NOT attisdropped))::text,
   (SELECT count(*) FROM pg_index WHERE indrelid = own AND (indisunique OR indisexclusion)),
-  ARRAY(SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = own AND tgtype & 7 = 7)
+  ARRAY(SELECT prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid WHERE tgrelid = own AND tgtype & 7 = 7),
+  EXISTS (SELECT FROM pg_class WHERE oid = own AND relkind = 'v') OR EXISTS (
+    SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid WHERE attrelid = own AND typdefault IS NOT NULL)
 FROM CAST({PLACEHOLDER}::text AS regclass) AS own""")
-"""The arguments of `WriteRules.from_rows`. The triggers are those that run BEFORE INSERT FOR EACH ROW."""
+"""The arguments of `WriteRules.from_rows`, and `has_hidden_defaults`. The triggers run BEFORE INSERT FOR EACH ROW."""
 _ALL_TRIGGERS = StableStatement(f"""
 SELECT DISTINCT tgname::text, prosrc FROM to_regclass({PLACEHOLDER}::text) AS own
 JOIN pg_trigger ON tgrelid IN (SELECT own UNION SELECT relid FROM pg_partition_tree(own))

@@ -250,6 +250,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     unique and exclusion constraints the table has, including those on expressions. `has_triggers`: a trigger may change
     or refuse a new row. `assigned`: the code of such a trigger appears to set it; these names are in lower case.
     `local_clocks`: it has no time zone, and its default is the time in the zone of the session.
+    `has_hidden_defaults`: other columns may get a default too, from a domain or from the table behind a view.
     """
 
     not_null: frozenset[str] = frozenset()
@@ -259,6 +260,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     local_clocks: frozenset[str] = frozenset()
     unique_indexes: int = 0
     has_triggers: bool = False
+    has_hidden_defaults: bool = False
     assigned: frozenset[str] = frozenset()
 
     @classmethod

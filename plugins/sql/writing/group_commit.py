@@ -8,6 +8,9 @@ A run that cannot be stored as it is leaves the group: it is *declined*. It then
 change columns, make dead letters and report errors. If the database refuses something, the group is cut in halves until
 the run concerned is alone.
 
+Tasks that join a table of other tasks share one load; see `members`. If they need a new or wider column, the group
+ends its transaction, changes the table, and begins again.
+
 A replaced table is emptied, unless rows outside of the group refer to it, such as those of a large child table. It is
 then updated in place, from a staging table that exists only within the transaction.
 
@@ -26,10 +29,19 @@ from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from collect_node.grouping import group_pairs
-from collect_node.plugin import Checkpoint, CollectError, Field, Permanent, RecordError, RecordsRefused, Retryable
+from collect_node.plugin import (
+    Batch,
+    Checkpoint,
+    CollectError,
+    Field,
+    Permanent,
+    RecordError,
+    RecordsRefused,
+    Retryable,
+)
 from collect_node.plugin.bookmarks import advance_bookmarks
 from collect_node.plugin.context import NO_SCOPE, Scope
-from collect_node.plugin.data import MAX_VERIFIED_ROWS, list_batch_fields
+from collect_node.plugin.data import MAX_VERIFIED_ROWS
 from collect_node.plugin.runs import Publication, decide_publication
 from collect_node.plugin.tables import OnDelete, choose_on_delete
 from plugins.capabilities import RunCommit
@@ -45,6 +57,16 @@ from plugins.sql.connection import name_target
 from plugins.sql.database import Database, Row, SqlCondition, TableSchema, WriteRules
 from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
+from plugins.sql.writing.fitting import TableFitter
+from plugins.sql.writing.members import (
+    Member,
+    describe_member,
+    find_owners,
+    is_empty_stream,
+    merge_batches,
+    plan_rounds,
+    split_round,
+)
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.newest_rows import (
     MarkedRows,
@@ -76,6 +98,8 @@ from plugins.sql.writing.writer import (
 
 _Part = tuple[str, Scope]
 """The rows that a run counts and replaces: a table, or one scope of it."""
+MIN_SHAPES_FOR_LOOKUP = 3
+"""With fewer sets of fields among its members, an upsert saves no statement by asking whether their keys are new."""
 
 
 class WriteKind(enum.Enum):
@@ -179,7 +203,7 @@ class _KnownClaims(TableOwnership):
         self._remember_claims(rows)
 
     async def _refresh_other_claims(self, name: str) -> None:
-        """A group widens no column."""
+        """The transaction widens no column."""
 
     async def _refuse_case_twin(self, name: str) -> None:
         """`_create_tables` compares the names of all tables at once."""
@@ -187,6 +211,14 @@ class _KnownClaims(TableOwnership):
 
 class _TableMissing(Exception):
     """The writer would now create its table."""
+
+
+class _TableUnfit(Exception):
+    """Ends a transaction, because these members of a load may need other columns."""
+
+    def __init__(self, load: "_SharedLoad", members: Sequence[Member]) -> None:
+        self.load = load
+        self.members = members
 
 
 class _KnownTable(SchemaManager):
@@ -234,6 +266,8 @@ class _GroupWriter(ShardWriter):
     """A writer that leaves the state and the locks to the group."""
 
     schemas: _KnownTable
+    members: Sequence[Member] = ()
+    """Set if it writes one batch that has the records of all these."""
 
     async def open_destination(self, name: str) -> Destination:
         return self._destinations.setdefault(name, Destination(name, triggers_checked=self.schemas.is_plain))
@@ -241,9 +275,34 @@ class _GroupWriter(ShardWriter):
     async def _require_unchanged_tables(self, writes: Sequence[TableWrite]) -> None:
         """The transaction has described the table itself."""
 
+    async def _arrange_rows(self, write: TableWrite) -> list[TableWrite]:
+        if len(self.members) <= 1:
+            return await super()._arrange_rows(write)
+
+        first, *later = plan_rounds(write, self.members, self._key, self.db.fold_case)
+        padded = await self._find_padded_fields(write)
+        if not self._key:
+            return split_round(write, first, padded)
+
+        has_many_shapes = len({row.absent & padded for row in first}) >= MIN_SHAPES_FOR_LOOKUP
+        if has_many_shapes and not await self._has_stored_key(write.name, write.values):
+            # If another transaction stores one of the keys meanwhile, an INSERT fails, and so clears no column.
+            writes = split_round(replace(write, expects_new_keys=True), first, padded)
+        else:
+            writes = split_round(write, first)
+        return writes + [part for rows in later for part in split_round(write, rows)]
+
+    async def _find_padded_fields(self, write: TableWrite) -> frozenset[str]:
+        """Find the fields for which NULL in a new row is the same as no value."""
+        rules = await self.schemas.read_write_rules(write.name)
+        if rules.has_hidden_defaults:
+            return frozenset()
+        special = set(map(self.db.fold_case, rules.defaulted | rules.not_null))
+        return frozenset(field for field in write.values if self.db.fold_case(field) not in special)
+
 
 class _Load:
-    """The rows of one run for its table. Runs that join a table with the same fields share a load."""
+    """The rows of one run for its table."""
 
     def __init__(self, group: "GroupCommit", commit: RunCommit, state: StoredState, kind: WriteKind) -> None:
         task, self.name = _get_state_key(commit)
@@ -339,21 +398,106 @@ class _Load:
         """Convert the rows, or find the columns of a missing table. Raises an error if a row does not fit."""
         self.schemas.check_column_names(self.name, ())
         pending = PendingRecords()
-        for batch in (batch for commit in self.commits for batch in commit.batches):
+        for batch in self._list_batches():
             if self.schemas.scope:
                 check_scope_batch(self.schemas.scope, batch)
-            pending.add_batch(replace(batch, records=list(batch.records)) if self.kind is WriteKind.JOIN else batch)
+            pending.add_batch(batch)
         for batch in pending.batches:
             self.writer.validate_batch(batch)
 
         with contextlib.suppress(_TableMissing):
             for batch in self.commits[0].batches:
-                if batch.schema.fields and not batch.records and batch.start == batch.end:
+                if is_empty_stream(batch):
                     await self.writer.create_empty_table(self.name, batch.schema)
             self.writes = await self.writer.prepare_writes(self.name, pending)
 
         if self.writer.has_changed_values and len(self.commits) > 1:
             raise Permanent("each task must count its own changed values", code="value")
+
+    def _list_batches(self) -> Sequence[Batch]:
+        return self.commits[0].batches
+
+    def blame_members(self, error: Permanent | RecordError | RecordsRefused) -> None:
+        """Raise _TableUnfit if the error of `prepare_writes` concerns members. A single run has none."""
+
+
+class _SharedLoad(_Load):
+    """The rows of the runs that join a table and have the same `Member.shape`."""
+
+    def __init__(self, group: "GroupCommit", first: Member, state: StoredState) -> None:
+        # Only `change_columns` chooses types, and it tells the member concerned.
+        context = replace(first.commit.plugin, report_columns=self._report_columns, report_times=lambda _: None)
+        super().__init__(group, dataclasses.replace(first.commit, plugin=context), state, WriteKind.JOIN)
+        self.commits = [first.commit]
+        self.members = [first]
+        if first.schema is not None:
+            self.writer.members = self.members
+
+    def add_member(self, member: Member) -> None:
+        self.members.append(member)
+        self.commits.append(member.commit)
+
+    def _list_batches(self) -> Sequence[Batch]:
+        return merge_batches(self.members)
+
+    def _report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
+        for member in self.members:
+            if member.batches:
+                member.commit.plugin.report_columns([name for name in missing if name in member.fields], present)
+
+    def list_written_columns(self, member: Member) -> list[str]:
+        written = self.claims.get((self.name, TableClaim.WROTE), set())
+        if member.schema is None:  # all members have the same fields
+            return sorted(written)
+        return sorted(written.intersection(map(self.writer.db.fold_case, member.fields)))
+
+    def blame_members(self, error: Permanent | RecordError | RecordsRefused) -> None:
+        if isinstance(error, RecordsRefused):
+            suspects = find_owners(self.members, error.errors)
+        elif isinstance(error, RecordError) or error.code == "column":  # it names at most the first of them
+            suspects = self.members
+        else:
+            return
+        if suspects:
+            raise _TableUnfit(self, suspects)
+
+    def open_shared_claims(self, schemas: SchemaManager) -> TableOwnership:
+        """Return the claims that the tasks with a `CompactState` hold together."""
+        state = StateTables(self.writer.db, self.writer.state.place, COMPACT_TASKS, self.name)
+        return TableOwnership(self.writer.db, state, schemas, COMPACT_TASKS)
+
+    async def change_columns(self, members: Sequence[Member]) -> set[RunCommit]:
+        """Add and widen columns as each member would alone. Call it outside of transactions.
+
+        Returns the runs whose records still do not fit.
+        """
+        db = self.writer.db
+        name = self.name
+        schemas = SchemaManager(db, self.schemas.context)
+        schemas.zones = self.schemas.zones
+        ownership = self.open_shared_claims(schemas)
+        await ownership.state.insert_missing_row(build_table_row("", name))  # so other tasks see the claims
+        await self.writer.open_destination(name)
+        plan = self.writer.plan_shared_table(name)
+
+        unfit = set()
+        for member in members:
+            schemas.context = member.commit.plugin
+            fitter = TableFitter(db, ownership.state, schemas, ownership)
+            pending = PendingRecords()
+            for batch in member.batches:
+                pending.add_batch(batch)
+            try:
+                for batch in pending.batches:
+                    self.writer.validate_batch(batch)
+                    schemas.check_column_names(name, member.fields)
+                    columns = index_columns(db, await schemas.track_table(name))
+                    missing = set(map(db.fold_case, member.fields)) - columns.keys()
+                    await ownership.store_claims(name, {TableClaim.CREATED: missing})
+                    await fitter.fit_batch(plan, batch, columnar=False)
+            except (Permanent, RecordError, RecordsRefused):
+                unfit.add(member.commit)
+        return unfit
 
 
 @dataclasses.dataclass
@@ -372,6 +516,8 @@ class GroupCommit:
     _created: set[str] = dataclasses.field(default_factory=set)
     _rows: Counter[_Part] = dataclasses.field(default_factory=Counter)
     """The rows of each part, as far as `count_rows` counts."""
+    _fitted: set[RunCommit] = dataclasses.field(default_factory=set)
+    """The runs for which `change_columns` was called."""
 
     async def store_runs(self, commits: Sequence[RunCommit]) -> None:
         """Store the runs that the database accepts. Raises Retryable."""
@@ -387,6 +533,10 @@ class GroupCommit:
                     loads = await self._write_rows(loads)
                     is_reported = True  # another attempt would count the changed values twice
                     await self._write_state(loads)
+            except _TableUnfit as unfit:
+                declined = await self._fit_members(unfit.load, unfit.members)
+                commits = [commit for commit in commits if commit not in declined]
+                continue
             except CollectError as error:
                 if isinstance(error, Retryable) and error.code != "conflict":
                     raise
@@ -401,36 +551,57 @@ class GroupCommit:
             self.stored.update(commit for load in loads for commit in load.commits)
             commits = later
 
+    async def _fit_members(self, load: _SharedLoad, members: Sequence[Member]) -> set[RunCommit]:
+        """Change the table once for each member. Returns the runs to decline, because that has not helped."""
+        untried = [member for member in members if member.commit not in self._fitted and member.schema is not None]
+        if not untried:
+            return {member.commit for member in members}
+        self._fitted.update(member.commit for member in untried)
+        return await load.change_columns(untried)
+
     async def _plan_loads(self, commits: Sequence[RunCommit]) -> tuple[list[_Load], list[RunCommit]]:
         """Read and decide. Also returns the runs that must wait, because another one is the first in their table."""
         by_key = {_get_state_key(commit): commit for commit in commits}
         has_scopes = bool(commits[0].plugin.scope)
         states, tables = await self._read_states(by_key, has_scopes=has_scopes)
+        columns = {name: index_columns(self.db, table) for name, table in tables.items()}
 
-        loads: dict[Hashable, _Load] = {}
+        loads: list[_Load] = []
+        shared: dict[Hashable, _SharedLoad] = {}
         later = []
         occupied = set()
         for (task, name), state in states.items():
             commit = by_key[task, name]
-            table = tables.get(name)
-            kind = choose_write_kind(commit, state, index_columns(self.db, table), self._rows[_get_part(commit)])
-            shape = _describe_shape(commit) if kind is WriteKind.JOIN else commit
-            has_staging_table = not tables.keys().isdisjoint(state.staging)
-            belongs_to_extension = table and table.user_rows
-
             if name in occupied:
                 later.append(commit)
-            elif shape in loads:
-                loads[shape].commits.append(commit)
-            elif kind and not has_staging_table and not belongs_to_extension:
-                loads[shape] = load = _Load(self, commit, state, kind)
-                load.schemas.table = table
-                is_shared_already = table and (state.has_other_writer or has_scopes)
-                if not is_shared_already:
-                    occupied.add(name)
+                continue
 
-        await self._describe_rules([load for load in loads.values() if load.schemas.table])
-        return list(loads.values()), later
+            table = tables.get(name)
+            kind = choose_write_kind(commit, state, columns.get(name, ()), self._rows[_get_part(commit)])
+            has_staging_table = not tables.keys().isdisjoint(state.staging)
+            belongs_to_extension = table and table.user_rows
+            if not kind or has_staging_table or belongs_to_extension:
+                continue
+
+            if kind is WriteKind.JOIN:
+                member = describe_member(commit, tables[name].columns)
+                shape = member.shape
+                if shape in shared:
+                    shared[shape].add_member(member)
+                else:
+                    shared[shape] = _SharedLoad(self, member, state)
+                    loads.append(shared[shape])
+            else:
+                loads.append(_Load(self, commit, state, kind))
+
+            is_shared_already = table and (state.has_other_writer or has_scopes)
+            if not is_shared_already:
+                occupied.add(name)
+
+        for load in loads:
+            load.schemas.table = tables.get(load.name)
+        await self._describe_rules([load for load in loads if load.schemas.table])
+        return loads, later
 
     async def _drop_restored(self, loads: Sequence[_Load]) -> list[_Load]:
         """Decline the runs that add to a table whose newest row is gone or has changed."""
@@ -498,7 +669,7 @@ class GroupCommit:
                 load.schemas.key_table = tables.get(name)
 
     async def _prepare_load(self, load: _Load) -> bool:
-        """Return False if its rows or its table need the steps of a large run."""
+        """Return False if its rows or its table need the steps of a large run. Raises _TableUnfit."""
         name = load.name
         catalog = self.db.catalog
         replaces = load.kind is WriteKind.REPLACE
@@ -524,7 +695,8 @@ class GroupCommit:
                 return False
             await load.prepare_writes()
         except (Permanent, RecordError, RecordsRefused) as error:
-            if len(load.commits) > 1 and error.code != "column":
+            load.blame_members(error)
+            if len(load.commits) > 1:
                 raise  # one of its runs may be at fault, which `store_runs` finds by cutting the group in halves
             return False
         return True
@@ -696,35 +868,41 @@ class GroupCommit:
             await stored.forget_runs(published)
         for load in loads:
             load.writer.report_changed_values()
-            for commit in load.commits:
-                identity = commit.build_identity(digests.get(load.name, ""))
-                _add_state(stored, load, commit, identity, rows.get(load.part, 0))
+            if isinstance(load, _SharedLoad):
+                _add_compact_states(stored, load)
+            else:
+                _add_state(stored, load, digests.get(load.name, ""), rows.get(load.part, 0))
         await stored.flush_rows()
 
 
-def _describe_shape(commit: RunCommit) -> Hashable:
-    """Return what is equal for the runs whose records one writer can take together."""
-    fields = frozenset(field for batch in commit.batches for field in list_batch_fields(batch))
-    schemas = frozenset((batch.schema, bool(batch.records)) for batch in commit.batches)
-    shard = commit.shard
-    return commit.plugin.options.table, fields, schemas, shard.reports_deletes, shard.mode, *shard.key
+def _build_checkpoints(commit: RunCommit) -> dict[str, Checkpoint]:
+    shards = {commit.shard.shard: Checkpoint(commit.to.position, commit.run.records, commit.to.max_cursor)}
+    if (plan := commit.build_plan()) is not None:
+        shards["plan"] = Checkpoint(plan, 0)
+    return shards
 
 
-def _add_state(stored: StoredStates, load: _Load, commit: RunCommit, identity: str, rows: int) -> None:
+def _add_compact_states(stored: StoredStates, load: _SharedLoad) -> None:
+    for member in load.members:
+        commit = member.commit
+        identity = commit.build_identity("")
+        ends = {shard: (end.position, end.committed_records or 0) for shard, end in _build_checkpoints(commit).items()}
+        state = CompactState(identity, commit.run.generation, commit.run.run, ends, load.list_written_columns(member))
+        stored.add_compact_state(_get_state_key(commit), state)
+
+    stored.add_row((COMPACT_TASKS, load.name), build_table_row("", load.name))
+    warned = (load.name, TableClaim.UTC_DEFAULT)
+    stored.add_claims(load.open_shared_claims(load.schemas), {warned: load.claims.get(warned, set())}, {})
+
+
+def _add_state(stored: StoredStates, load: _Load, fingerprint: str, rows: int) -> None:
     """Add the state of a published run. `rows`: those that its table has afterwards."""
+    [commit] = load.commits
     run = commit.run
     name = load.name
     state_key = _get_state_key(commit)
-    shards = {commit.shard.shard: Checkpoint(commit.to.position, run.records, commit.to.max_cursor)}
-    if (plan := commit.build_plan()) is not None:
-        shards["plan"] = Checkpoint(plan, 0)
-
-    if load.kind is WriteKind.JOIN:
-        ends = {shard: (end.position, end.committed_records or 0) for shard, end in shards.items()}
-        fields = sorted(load.claims.get((name, TableClaim.WROTE), ()))
-        stored.add_compact_state(state_key, CompactState(identity, run.generation, run.run, ends, fields))
-        stored.add_row((COMPACT_TASKS, name), build_table_row("", name))
-        return
+    identity = commit.build_identity(fingerprint)
+    shards = _build_checkpoints(commit)
 
     stored.add_row(state_key, build_identity_row(identity), is_new=not load.state.history.identity)
     stored.add_run(state_key, (run.generation, run.run), shards, is_first=not load.state.published)

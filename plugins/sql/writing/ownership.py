@@ -71,7 +71,7 @@ class TableOwnership(SinkPart):
     _seen: dict[str, TableSchema | None] = dataclasses.field(default_factory=dict)
     """The description of each table after which the claims were last read."""
     _other_claims: Claims = dataclasses.field(default_factory=dict)
-    """`CREATED` and `DECLARED` of the other writers. Any task may widen a column that one of them has created."""
+    """The claims of the other writers on columns. Any task may widen a column that one of them has created."""
 
     @property
     def owner(self) -> str:
@@ -295,10 +295,16 @@ class TableOwnership(SinkPart):
 
     async def warn_of_utc_defaults(self, name: str, columns: Collection[str]) -> None:
         """Warn once that these columns get UTC from our session, while the server's other clients store local times."""
-        noted = self.get_claimed_columns(name, TableClaim.UTC_DEFAULT)
+        noted = self._merge_claims(name, TableClaim.UTC_DEFAULT)
         new = sorted(column for column in columns if self.db.fold_case(column) not in noted)
         if not new or self.db.server_zone == UTC:
             return
+
+        # The user of a shared table is told by only one of its tasks.
+        told = await self._select_other_claims(name, "field", TableClaim.UTC_DEFAULT)
+        noted = self._other_claims.setdefault((name, TableClaim.UTC_DEFAULT), set())
+        noted.update(field for (field,) in told)
+        new = [column for column in new if self.db.fold_case(column) not in noted]
 
         await self.store_claims(name, {TableClaim.UTC_DEFAULT: new})
         for column in new:

@@ -111,6 +111,7 @@ class TableWrite(msgspec.Struct, frozen=True):
         removes: The rows are deleted even if the sink keeps those that the source deletes.
         encoded_fields: If not empty, the records are `EncodedRows` with these fields.
         expects_new_keys: The rows of an upsert are only inserted, so the database refuses a key that it has.
+        kept: Fields that only other members of a group write. An update leaves their columns alone.
 
     """
 
@@ -124,6 +125,7 @@ class TableWrite(msgspec.Struct, frozen=True):
     removes: bool = False
     encoded_fields: Sequence[str] = ()
     expects_new_keys: bool = False
+    kept: frozenset[str] = frozenset()
 
     def select_rows(self, indexes: Sequence[int]) -> "TableWrite":
         """Return the same write with some of its rows."""
@@ -313,6 +315,10 @@ class ShardWriter(SinkPart):
         if has_types and set(self._key) <= set(names) and all(map(is_column_name, names)):
             await self._fit_batch(name, Batch("", [], None, None, schema=schema))
 
+    def plan_shared_table(self, name: str) -> TablePlan:
+        """Return the form that an existing table needs for rows that are written without staging."""
+        return self._plan_table(name, tuple(self._key), ())
+
     async def prepare_writes(self, name: str, pending: PendingRecords, *, columnar: bool = True) -> list[TableWrite]:
         """Make the tables fit the records, and return the writes in their order. Call it outside of transactions.
 
@@ -398,8 +404,11 @@ class ShardWriter(SinkPart):
         return await self._prepare_deletions(name, batch)
 
     async def _has_any_key(self, name: str, batch: Batch) -> bool:
+        return await self._has_stored_key(name, (await self._fit_batch(name, batch, partial=True)).values)
+
+    async def _has_stored_key(self, name: str, values: ColumnValues) -> bool:
         select = f"SELECT 1 FROM {self.schemas.quote_table(name)}"
-        for where in await self._match_rows(name, (await self._fit_batch(name, batch, partial=True)).values):
+        for where in await self._match_rows(name, values):
             if await self.db.fetch_rows(f"{select} WHERE {where.text} LIMIT 1", *where.values):
                 return True
         return False
@@ -518,13 +527,16 @@ class ShardWriter(SinkPart):
             return await self._prepare_rows(name, batch)
 
         values = {field: fitted.values.get(field, [None] * len(batch.records)) for field in fields}
-        write = replace(write, values=values)
-        if self._key:
-            write = _keep_last_record_per_key(write, self._key)
-        parts = _split_write_by_fields(write, [field for field in optional if None in write.values[field]])
-        omitted = {fields[field].name for part in parts for field in optional if field not in part.values}
+        parts = []
+        for part in await self._arrange_rows(replace(write, values=values)):
+            parts += _split_write_by_fields(part, [field for field in optional if None in part.values.get(field, ())])
+        omitted = {fields[field].name for part in parts for field in fields.keys() - part.values.keys()}
         await self.ownership.warn_of_utc_defaults(name, rules.local_clocks & omitted)
         return parts
+
+    async def _arrange_rows(self, write: TableWrite) -> list[TableWrite]:
+        """Return the rows of a batch as writes in which no key occurs twice."""
+        return [_keep_last_record_per_key(write, self._key) if self._key else write]
 
     def _should_track_keys(self, name: str, fields: Collection[str]) -> bool:
         """Whether only the key table can tell which rows have vanished, because the source does not report deletes."""
@@ -815,6 +827,7 @@ class ShardWriter(SinkPart):
 
         rules = await self.schemas.read_write_rules(write.name)
         written = self.ownership.get_claimed_columns(write.name, TableClaim.WROTE)
+        written = written - set(map(self.db.fold_case, write.kept))
         reset = [column for column in rules.not_null & rules.defaulted if self.db.fold_case(column) in written]
         names = await self._insert_values(destination.table, write, constants, reset=reset, frozen=rules.frozen)
 
@@ -1021,16 +1034,23 @@ def _refuse_null_keys(records: Sequence[Record], key: Sequence[str]) -> None:
 
 
 def _keep_last_record_per_key(write: TableWrite, key: Sequence[str]) -> TableWrite:
-    """Keep the last record of each key. They are sorted, so two shards lock rows in the same order."""
-    row_keys = (
-        write.values[key[0]] if len(key) == 1 else list(zip(*(write.values[field] for field in key), strict=True))
-    )
+    row_keys = list_row_keys(write, key)
     with contextlib.suppress(TypeError, ArithmeticError):
         if all(map(operator.lt, row_keys, row_keys[1:])):  # as most sources give them
             return write
+    return write.select_rows(find_last_rows(row_keys, range(len(row_keys))))
 
-    last = {row_key: index for index, row_key in enumerate(row_keys)}
+
+def list_row_keys(write: TableWrite, key: Sequence[str]) -> Sequence[Any]:
+    if len(key) == 1:
+        return write.values[key[0]]
+    return list(zip(*(write.values[field] for field in key), strict=True))
+
+
+def find_last_rows(row_keys: Sequence[Any], indexes: Iterable[int]) -> list[int]:
+    """Return the last index of each key. They are sorted by key, so two shards lock rows in the same order."""
+    last = {row_keys[index]: index for index in indexes}
     try:
-        return write.select_rows([last[row_key] for row_key in sorted(last)])
+        return [last[row_key] for row_key in sorted(last)]
     except (TypeError, ArithmeticError):  # values of different types, or NaN
-        return write.select_rows([last[row_key] for row_key in sorted(last, key=repr)])
+        return [last[row_key] for row_key in sorted(last, key=repr)]

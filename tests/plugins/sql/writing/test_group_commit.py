@@ -107,9 +107,7 @@ def session(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Session]
         yield opened
 
 
-@pytest.fixture
-async def worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Worker:
-    """Its table has the row 0 of the task "first"."""
+def create_worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Worker:
     registry = Registry()
     registry.add("source", "pages", PagesSource)
     registry.add("sink", "sql", SqlSink)
@@ -122,7 +120,13 @@ async def worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Wo
         turn=TimeSlice(time.monotonic),
         shared=shared,
     )
-    made = Worker(session, host)
+    return Worker(session, host)
+
+
+@pytest.fixture
+async def worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Worker:
+    """Its table has the row 0 of the task "first"."""
+    made = create_worker(session, shared, tmp_path)
     assert (await made.run("first", [{"id": 0}])).state == "done"
     PagesSource.reads.clear()
     return made

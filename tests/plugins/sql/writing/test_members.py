@@ -1,0 +1,157 @@
+"""The tasks of a bulk submit in one table. Real jobs write, and a plain SELECT is the judge."""
+
+import asyncio
+import random
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node.plugin import Record
+from node.core.protocol.jobs import JobReport
+from plugins.capabilities import RunCommit
+from plugins.sql.writing.group_commit import GroupCommit
+from plugins.sql.writing.sink import SqlSink
+from plugins.sql.writing.writer import ShardWriter
+from tests.plugins.databases import Session, open_session, query_file, shared
+from tests.plugins.sql.writing.test_group_commit import Worker, count_stored, create_worker
+
+__all__ = ["shared"]
+
+pytestmark = pytest.mark.slow
+
+APPEND: dict[str, Any] = {"mode": "append", "key": []}
+MODES = pytest.mark.parametrize("sink", [{}, APPEND], ids=["upsert", "append"])
+ON_POSTGRESQL = pytest.mark.parametrize("worker", ["postgresql"], indirect=True)
+
+
+@pytest.fixture(params=["postgresql", "mariadb", "sqlite", "duckdb"])
+def worker(request: pytest.FixtureRequest, shared: dict[Any, Any], tmp_path: Path) -> Iterator[Worker]:
+    if request.param == "duckdb":
+        session = Session("duckdb:copy.duckdb", lambda statement: query_file(tmp_path / "copy.duckdb", statement))
+        yield create_worker(session, shared, tmp_path)
+        return
+    with open_session(request, request.param, tmp_path) as session:
+        yield create_worker(session, shared, tmp_path)
+
+
+@pytest.fixture
+def groups(monkeypatch: pytest.MonkeyPatch) -> list[list[RunCommit]]:
+    """The runs that each group has stored, in the order of their arrival."""
+    noted = []
+    commit_many = SqlSink.commit_many
+
+    async def note_group(sink: SqlSink, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
+        stored = await commit_many(sink, commits)
+        noted.append([commit for commit in commits if commit in stored])
+        return stored
+
+    monkeypatch.setattr(SqlSink, "commit_many", note_group)
+    return noted
+
+
+def name_task(number: int) -> str:
+    return f"local-1f8-alwfuau3wyvr6{number:03x}"
+
+
+async def run_tasks(worker: Worker, first: int, pages: Sequence[list[Record]], **fields: Any) -> list[JobReport]:
+    return await asyncio.gather(*(worker.run(name_task(n), page, **fields) for n, page in enumerate(pages, first)))
+
+
+@MODES
+@pytest.mark.core("postgresql-*", "sqlite-upsert")
+async def test_members_end_as_if_each_had_written_alone(
+    worker: Worker, sink: dict[str, Any], groups: list[list[RunCommit]]
+) -> None:
+    """The first round has new keys, the second also stored ones. The columns `e` and `f` are new."""
+    defaults = {"a": None, "b": None, "c": 7, "d": 8, "e": None, "f": None}
+    columns = "a bigint, b bigint, c bigint DEFAULT 7, d bigint NOT NULL DEFAULT 8"
+    worker.session.run(f"CREATE TABLE items (id bigint {'' if sink else 'PRIMARY KEY'}, {columns})")
+    await worker.run("first", [{"id": -1}], sink=sink)
+    rng = random.Random(5)
+
+    def draw_row(keys: int) -> Record:
+        values = {name: rng.choice([None, *range(10, 14)]) for name in defaults} | {"d": rng.randrange(5)}
+        return {"id": rng.randrange(keys)} | {name: value for name, value in values.items() if rng.random() < 0.4}
+
+    for first, keys in ((0, 25), (30, 40)):
+        await run_tasks(worker, first, [[draw_row(keys) for _ in range(n % 4)] for n in range(30)], sink=sink)
+
+    commits = [commit for group in groups for commit in group]
+    assert len(commits) == 61
+    expected: dict[int, Record] = {}
+    for commit in commits:
+        records = [record for batch in commit.batches for record in batch.records]
+        cleared = {name: 8 if name == "d" else None for record in records for name in record}
+        for record in records:
+            key = len(expected) if sink else record["id"]
+            expected[key] = expected.get(key, {"id": None, **defaults}) | cleared | record
+    stored = worker.session.run("SELECT id, a, b, c, d, e, f FROM items")
+    assert sorted(map(tuple, stored), key=repr) == sorted((tuple(row.values()) for row in expected.values()), key=repr)
+
+
+@MODES
+@pytest.mark.core("sqlite-*")
+async def test_documents_with_different_fields_share_a_statement(
+    worker: Worker, sink: dict[str, Any], groups: list[list[RunCommit]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await worker.run("first", [{"id": -1}], sink=sink)
+    statements = []
+    write = ShardWriter.write
+
+    async def note_writes(writer: ShardWriter, writes: Any, *, search: bool) -> Any:
+        statements.extend(writes)
+        return await write(writer, writes, search=search)
+
+    monkeypatch.setattr(ShardWriter, "write", note_writes)
+    pages: list[list[Record]] = [[{"id": n} | {f"c{bit}": n for bit in range(5) if n >> bit & 1}] for n in range(32)]
+    reports = await run_tasks(worker, 0, pages, sink=sink)
+    assert len(statements) <= 2 * len(groups)
+    assert worker.select("SELECT count(*), count(c0), sum(c4) FROM items") == [(33, 16, sum(range(16, 32)))]
+    assert [n for n, report in enumerate(reports) if report.counts.schema_changes] == [1, 2, 4, 8, 16]
+
+
+@ON_POSTGRESQL
+@pytest.mark.core
+async def test_a_key_that_is_stored_meanwhile_keeps_its_columns(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await worker.run("first", [{"id": -1, "c0": 0, "c1": 0, "c2": 0}])
+    write_rows = GroupCommit._write_rows
+
+    async def write_late(group: GroupCommit, loads: Any) -> Any:
+        worker.session.run("INSERT INTO items VALUES (0, 9, 9, 9) ON CONFLICT DO NOTHING")
+        return await write_rows(group, loads)
+
+    monkeypatch.setattr(GroupCommit, "_write_rows", write_late)
+    reports = await run_tasks(worker, 0, [[{"id": n, f"c{n}": 1}] for n in range(3)])
+    assert list(map(count_stored, reports)) == [1] * 3
+    assert worker.select("SELECT * FROM items WHERE id = 0") == [(0, 1, 9, 9)]
+
+
+@ON_POSTGRESQL
+@pytest.mark.parametrize(
+    "definition",
+    [
+        "CREATE DOMAIN seven AS bigint DEFAULT 7; CREATE TABLE items (id bigint, n seven)",
+        "CREATE TABLE base (id bigint, n bigint DEFAULT 7); CREATE VIEW items AS TABLE base",
+    ],
+    ids=["domain", "view"],
+)
+async def test_a_member_gets_a_default_that_its_column_does_not_show(worker: Worker, definition: str) -> None:
+    worker.session.run(definition)
+    await run_tasks(worker, 0, [[{"id": 0}], [{"id": 1, "n": 1}], [{"id": 2}]], sink=APPEND)
+    assert worker.select("SELECT * FROM items") == [(0, 7), (1, 1), (2, 7)]
+
+
+@ON_POSTGRESQL
+@pytest.mark.parametrize("first", [{}, {"at": "2020-01-01T00:00:00"}], ids=["first-task", "member"])
+async def test_a_shared_table_warns_once_of_a_default_in_utc(worker: Worker, first: Record) -> None:
+    [(database,)] = worker.select("SELECT current_database()")
+    worker.session.run(f"ALTER DATABASE {database} SET timezone = 'Europe/Berlin'")
+    worker.session.run("CREATE TABLE items (id bigint PRIMARY KEY, at timestamp DEFAULT now())")
+    reports = [await worker.run("first", [{"id": -1, **first}])]
+    for start in (0, 2, 4):
+        reports += await run_tasks(worker, start, [[{"id": start}], [{"id": start + 1}]])
+    assert sum("gives the time in UTC" in text for report in reports for text in report.counts.warnings) == 1
