@@ -402,7 +402,9 @@ class Postgresql(ServerDatabase):
         calls = [format_settings(self._choose_variables(), is_local=True)]
         if self._lock_key:
             calls.append(f"pg_try_advisory_xact_lock_shared({self._lock_key})")
-        await self._begin(f"BEGIN {'READ ONLY' if read_only else ''}; SELECT {', '.join(calls)}", read_only=read_only)
+        # A writer that has waited for a lock must see what its holder has stored, whatever the server's default is.
+        mode = "READ ONLY" if read_only else "ISOLATION LEVEL READ COMMITTED"
+        await self._begin(f"BEGIN {mode}; SELECT {', '.join(calls)}", read_only=read_only)
 
     def _choose_variables(self, lock_wait: float = 0) -> dict[str, object]:
         """Return the settings that statements need; see `session`. `lock_wait`: by default the present one."""

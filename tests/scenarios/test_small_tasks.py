@@ -30,7 +30,7 @@ HOLD = """
 CREATE FUNCTION hold() RETURNS trigger AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END'
 LANGUAGE plpgsql"""
 HOLD_COMMITS = """
-CREATE CONSTRAINT TRIGGER hold AFTER INSERT ON _collect._collect_identities DEFERRABLE INITIALLY DEFERRED
+CREATE CONSTRAINT TRIGGER hold AFTER INSERT OR UPDATE ON _collect._collect_identities DEFERRABLE INITIALLY DEFERRED
 FOR EACH ROW EXECUTE FUNCTION hold()"""
 
 pytestmark = pytest.mark.processes

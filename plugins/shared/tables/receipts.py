@@ -8,6 +8,7 @@ any time from storing a task's rows again.
 import base64
 import re
 import zlib
+from collections.abc import Iterable
 from typing import NamedTuple, Self
 
 import msgspec
@@ -41,6 +42,20 @@ class Receipts:
     def add_state(self, number: int, state: str) -> None:
         """Record the state of a task that has none yet."""
         self._bitmaps[state] = self._bitmaps.get(state, 0) | 1 << number
+
+    def add_parts(self, number: int, parts: Iterable[str]) -> None:
+        """Record a state whose parts vary independently, such as optional fields. Each part then costs one bit."""
+        for part in parts:
+            self.add_state(number, part)
+
+    def pop_parts(self, number: int) -> list[str]:
+        """Forget a task, and return the parts of its state."""
+        parts = [part for part, bitmap in self._bitmaps.items() if bitmap >> number & 1]
+        for part in parts:
+            self._bitmaps[part] ^= 1 << number
+            if not self._bitmaps[part]:
+                del self._bitmaps[part]
+        return parts
 
     def encode(self) -> str:
         """Return ASCII text. It is compressed, because states that differ still have most of their text in common."""

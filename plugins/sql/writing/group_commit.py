@@ -531,8 +531,9 @@ class GroupCommit:
                     if not await self._create_tables(loads):
                         continue  # the tables exist now, so the next transaction can fill them
                     loads = await self._write_rows(loads)
+                    stored = await self._fence_members(loads)
                     is_reported = True  # another attempt would count the changed values twice
-                    await self._write_state(loads)
+                    await self._write_state(stored, loads)
             except _TableUnfit as unfit:
                 declined = await self._fit_members(unfit.load, unfit.members)
                 commits = [commit for commit in commits if commit not in declined]
@@ -842,9 +843,15 @@ class GroupCommit:
                     await load.create_staging_table()
         return loads
 
-    async def _write_state(self, loads: Sequence[_Load]) -> None:
-        """Count and digest the written tables, and store the state that says that the runs are published."""
+    async def _fence_members(self, loads: Sequence[_Load]) -> StoredStates:
+        """Call it after the rows are written, because the other groups of a submission wait from now on."""
         stored = StoredStates(self.db, self.place)
+        new = [commit for load in loads if not load.state.history.identity for commit in load.commits]
+        await stored.fence_new_members(list(map(_get_state_key, new)))
+        return stored
+
+    async def _write_state(self, stored: StoredStates, loads: Sequence[_Load]) -> None:
+        """Count and digest the written tables, and store the state that says that the runs are published."""
         own = [load for load in loads if load.kind is not WriteKind.JOIN and load.schemas.table]  # JOIN stores no count
         changed = {load.part for load in own if load.changes_rows}
         rows = {**self._rows, **await self._count_parts(changed)}
@@ -888,7 +895,7 @@ def _add_compact_states(stored: StoredStates, load: _SharedLoad) -> None:
         identity = commit.build_identity("")
         ends = {shard: (end.position, end.committed_records or 0) for shard, end in _build_checkpoints(commit).items()}
         state = CompactState(identity, commit.run.generation, commit.run.run, ends, load.list_written_columns(member))
-        stored.add_compact_state(_get_state_key(commit), state)
+        stored.add_compact_state(_get_state_key(commit), state, allows_receipt=commit.allows_receipts)
 
     stored.add_row((COMPACT_TASKS, load.name), build_table_row("", load.name))
     warned = (load.name, TableClaim.UTC_DEFAULT)

@@ -123,7 +123,7 @@ from plugins.sql.writing.state import (
     StateTables,
     build_identity_row,
 )
-from plugins.sql.writing.table_states import COMPACT_TASKS, StoredStates, expand_state, is_compact
+from plugins.sql.writing.table_states import COMPACT_TASKS, StoredStates, insert_first_identity, load_expanded_state
 from plugins.sql.writing.transfer import RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite, list_other_key_tables
@@ -658,14 +658,13 @@ class SqlSink(
 
     async def write_identity(self, task: str, identity: str) -> None:
         await self._ensure_connected(task)
-        row = build_identity_row(identity)
         if not self._history.identity:
             # A group may have stored a `CompactState` since we looked, which must be expanded before it is overwritten.
-            await self._state.insert_missing_row(row)
+            await insert_first_identity(self._ownership, self.options.table, identity)
             await self._load_state()
             if self._history.identity == identity:
                 return
-        await self._state.upsert_row(row)
+        await self._state.upsert_row(build_identity_row(identity))
         self._history = msgspec.structs.replace(self._history, identity=identity)
 
     async def verify_published(self, task: str, *, accept: bool) -> str:
@@ -789,10 +788,7 @@ class SqlSink(
 
     async def _load_state(self) -> None:
         """Raise Permanent (code "source-missing") if the tables of the state do not exist yet."""
-        self._history = await self._ownership.load_state()
-        if is_compact(self._history.identity):
-            await expand_state(self._ownership, self.options.table)
-            self._history = await self._ownership.load_state()
+        self._history = await load_expanded_state(self._ownership, self.options.table)
 
     async def _try_commit(self, expected: Position, to: Checkpoint, *, search: bool) -> None:
         """Store records and position in one transaction. `search`: find each row that the database refuses.

@@ -7,18 +7,23 @@ Most tasks that write into a shared table run only once. Such a task stores a `C
 identity, which stands for a dozen rows. These are written when the task returns: to repeat a run whose report was
 lost, to run again, or to erase records. It is never deleted, because the database cannot know that the mesh has
 recorded the run.
+
+The tasks of a bulk submit store their `CompactState` in the `Receipts` of their submission, which is one row of
+`IDENTITIES`. Such a task has either a receipt or a row of its own. A transaction that gives it one of them first locks
+the row of the submission, and then looks for both. So of two executors of a run, only one stores its rows.
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
 import dataclasses
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 
-from collect_node.plugin import Checkpoint, SinkHistory
+from collect_node.plugin import Checkpoint, Retryable, SinkHistory
 from collect_node.plugin.state_format import STATE_FORMAT
+from plugins.shared.tables.receipts import Receipts, parse_member
 from plugins.shared.tables.row_marks import (
     RowMark,
     decode_marks,
@@ -50,6 +55,7 @@ StateKey = tuple[str, str]
 COMPACT_PREFIX = "receipt:"
 COMPACT_TASKS = "(several tasks)"
 """Stands for the tasks with a `CompactState` in `TABLES`, so that no other task takes the table for its own."""
+_FIELD_PREFIX = "field:"
 
 
 class CompactState(msgspec.Struct, frozen=True, array_like=True):
@@ -60,6 +66,36 @@ class CompactState(msgspec.Struct, frozen=True, array_like=True):
     run: str
     shards: dict[str, tuple[Any, int]]
     fields: list[str]
+
+    def encode(self) -> str:
+        return COMPACT_PREFIX + msgspec.json.encode(self, order="deterministic").decode()
+
+    @classmethod
+    def decode(cls, text: str) -> Self:
+        return msgspec.json.decode(text.removeprefix(COMPACT_PREFIX), type=cls)
+
+    def list_parts(self) -> list[str]:
+        """Divide it for `Receipts.add_parts`."""
+        return [msgspec.structs.replace(self, fields=[]).encode(), *(_FIELD_PREFIX + field for field in self.fields)]
+
+    @classmethod
+    def join_parts(cls, parts: Sequence[str]) -> Self:
+        [rest] = filter(is_compact, parts)
+        fields = sorted(part.removeprefix(_FIELD_PREFIX) for part in parts if part != rest)
+        return msgspec.structs.replace(cls.decode(rest), fields=fields)
+
+
+def _locate_receipts(keys: Collection[StateKey]) -> dict[StateKey, tuple[StateKey, int]]:
+    """Return the row of the submission and the number there, for each task that may have a receipt.
+
+    The first task of a submission never has one. So a task that is submitted alone needs no second row.
+    """
+    places = {}
+    for task, name in keys:
+        member = parse_member(task)
+        if member and member.number:
+            places[task, name] = (f"(receipts of {member.submission})", name), member.number
+    return places
 
 
 @dataclasses.dataclass
@@ -95,6 +131,10 @@ class StoredStates:
     place: StatePlace
     _rows: dict[tuple[str, bool], dict[tuple[str, ...], Mapping[str, Any]]] = dataclasses.field(default_factory=dict)
     """For each table and value of `is_new`, the added rows by their primary key."""
+    _places: dict[StateKey, tuple[StateKey, int]] = dataclasses.field(default_factory=dict)
+    _receipts: dict[StateKey, Receipts] = dataclasses.field(default_factory=dict)
+    """The locked rows of submissions. `_places` locates their tasks."""
+    _changed_receipts: set[StateKey] = dataclasses.field(default_factory=set)
 
     async def list_sink_tables(self, task: str) -> list[str]:
         """List all sink tables of a task, whatever their state."""
@@ -120,6 +160,7 @@ class StoredStates:
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
         staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
         identities = await self._select_rows(IDENTITIES, "identity", keys)
+        with_receipt = await self.find_known_members([key for key in keys if not identities[key]])
         claims = await self._select_claims(keys, has_scopes=has_scopes)
         writers = group_rows([]) if has_scopes else await self._select_writers({name for _, name in keys})
 
@@ -129,7 +170,7 @@ class StoredStates:
             history = _build_settled_history(fences[key], identities[key], positions[key])
             # Another value of the option `table`, such as one with `{stream}`, also leads to this table.
             has_other_sink_table = any(sink_table != name for sink_table, *_ in writers[name])
-            if history is None or has_other_sink_table:
+            if history is None or has_other_sink_table or key in with_receipt:
                 continue
             states[key] = StoredState(
                 add_server_zone(self.db, history),
@@ -140,6 +181,52 @@ class StoredStates:
                 marks=decode_marks(next((high for run, _, high in positions[key] if run == MARKS_RUN), "")),
             )
         return states
+
+    async def find_known_members(self, keys: Collection[StateKey]) -> set[StateKey]:
+        """Find the tasks of bulk submits that have a receipt or an identity.
+
+        One statement reads both, because a receipt may become an identity at any time.
+        """
+        places = _locate_receipts(keys)
+        submissions = {row for row, _ in places.values()}
+        stored = await self._select_rows(IDENTITIES, "identity", [*places, *submissions])
+        receipts = {row: Receipts.decode(text) for row in submissions for (text,) in stored[row]}
+        return {
+            key
+            for key, (row, number) in places.items()
+            if stored[key] or (row in receipts and receipts[row].find_state(number))
+        }
+
+    async def _lock_receipts(self, keys: Collection[StateKey]) -> None:
+        """Lock and read the rows of the tasks' submissions. A missing row is created, so that it can be locked."""
+        self._places = _locate_receipts(keys)
+        rows = sorted({row for row, _ in self._places.values()})
+        if not rows:
+            return
+
+        tasks, names = zip(*rows, strict=True)
+        empty = {"task": tasks, "target": names, "identity": [Receipts().encode()] * len(rows)}
+        keep = self.db.writer.build_upsert_clause(PRIMARY_KEYS[IDENTITIES], PRIMARY_KEYS[IDENTITIES])
+        await self.db.writer.insert_rows(self.place.schema, IDENTITIES + self.place.suffix, empty, keep)
+        stored = await self._select_rows(IDENTITIES, "identity", rows, f" ORDER BY 1, 2{self.db.for_update}")
+        if not all(stored[row] for row in rows):
+            raise Retryable(f"{self.db.label}: another task has just taken the table over", code="conflict")
+        self._receipts = {row: Receipts.decode(text) for row in rows for (text,) in stored[row]}
+
+    async def fence_new_members(self, keys: Collection[StateKey]) -> None:
+        """Keep others from storing the first state of these tasks. Raises Retryable if one of them was faster."""
+        await self._lock_receipts(keys)
+        if await self.find_known_members(keys):
+            raise Retryable(f"{self.db.label}: another executor has stored the same run", code="conflict")
+
+    async def detach_receipt(self, key: StateKey) -> None:
+        """Move a task's receipt into a row of its own. No group can give it another until the transaction ends."""
+        await self._lock_receipts([key])
+        for row, number in self._places.values():
+            if parts := self._receipts[row].pop_parts(number):
+                self._changed_receipts.add(row)
+                self.add_compact_state(key, CompactState.join_parts(parts), allows_receipt=False)
+                await self.flush_rows()
 
     async def _select_claims(self, keys: Collection[StateKey], *, has_scopes: bool) -> Mapping[StateKey, list[Row]]:
         owners = {(task, name): (name_shared_owner(task), name) for task, name in keys} if has_scopes else {}
@@ -168,14 +255,15 @@ class StoredStates:
         return selected
 
     def _match_keys(self, table: str, keys: Collection[StateKey]) -> tuple[str, list[str]]:
-        """Build FROM and WHERE, with their values, for sink tables that have either one task or one table."""
+        """Build FROM and WHERE, with their values, for each of the tasks with each of the tables."""
         tasks, names = map(set, zip(*keys, strict=True))
-        assert 1 in (len(tasks), len(names))
         where = f"task IN ({_list_placeholders(tasks)}) AND {_get_table_column(table)} IN ({_list_placeholders(names)})"
         return f"FROM {self.place.quote_table(self.db, table)} WHERE {where}", [*tasks, *names]
 
     async def forget_runs(self, keys: Collection[StateKey]) -> None:
         """Delete what `SqlPublisher.drop_leftovers` would of the earlier runs of settled sink tables."""
+        tasks, names = map(set, zip(*keys, strict=True))
+        assert 1 in (len(tasks), len(names))  # otherwise the condition would match other sink tables too
         for table, condition in ((POSITIONS, " AND position IS NOT NULL"), (TABLES, "")):
             rows, values = self._match_keys(table, keys)
             await self.db.execute(f"DELETE {rows}{condition}", *values)
@@ -206,12 +294,20 @@ class StoredStates:
             for field in fields - stored.get((name, claim), set()):
                 self._add_values(CLAIMS_TABLE, ownership.build_claim_row(name, claim, field))
 
-    def add_compact_state(self, key: StateKey, state: CompactState) -> None:
-        encoded = COMPACT_PREFIX + msgspec.json.encode(state, order="deterministic").decode()
-        self.add_row(key, build_identity_row(encoded), is_new=True)
+    def add_compact_state(self, key: StateKey, state: CompactState, *, allows_receipt: bool) -> None:
+        """Add the first state of a task. Call `fence_new_members` before."""
+        if allows_receipt and key in self._places:
+            row, number = self._places[key]
+            self._receipts[row].add_parts(number, state.list_parts())
+            self._changed_receipts.add(row)
+        else:
+            self.add_row(key, build_identity_row(state.encode()), is_new=True)
 
     async def flush_rows(self) -> None:
         """Write the added rows. They are sorted, so that two transactions lock them in the same order."""
+        for submission in self._changed_receipts:
+            self.add_row(submission, build_identity_row(self._receipts[submission].encode()))
+
         writer = self.db.writer
         async with self.db.queue_statements():
             for (table, is_new), rows in self._rows.items():
@@ -254,19 +350,41 @@ def unwrap_identity(identity: str) -> str:
     """Return the identity that the node has stored, also if it is part of a `CompactState`."""
     if not is_compact(identity):
         return identity
-    return msgspec.json.decode(identity.removeprefix(COMPACT_PREFIX), type=CompactState).identity
+    return CompactState.decode(identity).identity
 
 
 def is_compact(identity: str | None) -> bool:
     return (identity or "").startswith(COMPACT_PREFIX)
 
 
-async def expand_state(ownership: TableOwnership, name: str) -> None:
+async def insert_first_identity(ownership: TableOwnership, name: str, identity: str) -> None:
+    """Store the identity of a task, unless it has one or a `CompactState`. No group stores its first run afterwards."""
+    async with ownership.db.transaction():
+        await StoredStates(ownership.db, ownership.state.place).detach_receipt((ownership.task, name))
+        await ownership.state.insert_missing_row(build_identity_row(identity))
+
+
+async def load_expanded_state(ownership: TableOwnership, name: str) -> SinkHistory:
+    """Do what `TableOwnership.load_state` does, for a task that may have a `CompactState`."""
+    key = (ownership.task, name)
+    stored = StoredStates(ownership.db, ownership.state.place)
+    history = await ownership.load_state()
+    if not history.identity and await stored.find_known_members([key]):
+        async with ownership.db.transaction():
+            await stored.detach_receipt(key)
+    elif not is_compact(history.identity):
+        return history
+
+    await _expand_state(ownership, name)
+    return await ownership.load_state()
+
+
+async def _expand_state(ownership: TableOwnership, name: str) -> None:
     """Replace the task's `CompactState`, if it has one. Its row stays locked until the transaction ends."""
     async with ownership.db.transaction():
         for (identity,) in await ownership.state.select_rows(IDENTITIES, "identity", ownership.db.for_update):
             if is_compact(identity):
-                state = msgspec.json.decode(identity.removeprefix(COMPACT_PREFIX), type=CompactState)
+                state = CompactState.decode(identity)
                 stored = StoredStates(ownership.db, ownership.state.place)
                 shards = {shard: Checkpoint(*end) for shard, end in state.shards.items()}
                 stored.add_run((ownership.task, name), (state.generation, state.run), shards, is_first=False)

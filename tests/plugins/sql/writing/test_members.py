@@ -1,6 +1,7 @@
 """The tasks of a bulk submit in one table. Real jobs write, and a plain SELECT is the judge."""
 
 import asyncio
+import dataclasses
 import random
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
@@ -8,12 +9,14 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import Record
-from node.core.protocol.jobs import JobReport
+from collect_node.plugin import Erasable, Erasure, Record
+from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from node.execution.jobs import small_runs
 from plugins.capabilities import RunCommit
 from plugins.sql.writing.group_commit import GroupCommit
 from plugins.sql.writing.sink import SqlSink
 from plugins.sql.writing.writer import ShardWriter
+from state.facts import FIRST_RUN
 from tests.plugins.databases import Session, open_session, query_file, shared
 from tests.plugins.sql.writing.test_group_commit import Worker, count_stored, create_worker
 
@@ -155,3 +158,73 @@ async def test_a_shared_table_warns_once_of_a_default_in_utc(worker: Worker, fir
     for start in (0, 2, 4):
         reports += await run_tasks(worker, start, [[{"id": start}], [{"id": start + 1}]])
     assert sum("gives the time in UTC" in text for report in reports for text in report.counts.warnings) == 1
+
+
+@pytest.mark.parametrize("worker", ["sqlite"], indirect=True)
+async def test_a_receipt_takes_a_few_bytes(worker: Worker) -> None:
+    rng = random.Random(1)
+    pages: list[list[Record]] = [
+        [{"id": n} | {f"c{index}": 1 for index in range(20) if rng.random() < 0.5}] * (1 + n % 9) for n in range(200)
+    ]
+    await run_tasks(worker, 0, pages, sink=APPEND)
+    [(rows, size)] = worker.select("SELECT count(*), sum(length(identity)) FROM _collect_identities")
+    assert rows == 2
+    assert size < 20 * len(pages)
+
+
+@pytest.mark.core("postgresql-*")
+@pytest.mark.parametrize("is_upgraded", [True, False])
+async def test_a_task_returns_to_its_receipt(worker: Worker, is_upgraded: bool) -> None:
+    pages: list[list[Record]] = [[{"id": n, "a" if n % 2 else "b": n}] for n in range(6)]
+    await run_tasks(worker, 0, pages, has_outdated_nodes=not is_upgraded)
+    assert len(worker.list_receipts()) == (0 if is_upgraded else 5)
+    worker.session.run("UPDATE items SET a = 9, b = 9")
+
+    # A later run clears only the column that its task has written.
+    later = JobKey(name_task(1), "2030-01-01T00:00:00Z", "solo", "0")
+    await worker.run(name_task(1), [{"id": 1}], key=later, past=TaskPast((1,), "a", FIRST_RUN))
+    assert (await worker.run(name_task(1), pages[1])).code == "superseded"
+    assert (await worker.run(name_task(2), pages[2], past=TaskPast((2,), "b"))).code == "sink-foreign"
+    async with worker.load_plugins(name_task(3), [], {}).open_sink(0) as sink:
+        assert isinstance(sink, Erasable)
+        assert await sink.erase_records(Erasure(task=name_task(3), field="id", values=("3",))) == 1
+    assert list(map(count_stored, await run_tasks(worker, 3, pages[3:]))) == [1] * 3  # their reports were lost
+    assert worker.select("SELECT id, a, b FROM items") == [(0, 9, 9), (1, None, 9), (2, 9, 9), (4, 9, 9), (5, 9, 9)]
+
+
+@pytest.mark.core("*-postgresql", "steps-mariadb")
+@pytest.mark.parametrize("worker", ["postgresql", "mariadb"], indirect=True)
+@pytest.mark.parametrize("rival", ["group", "outdated", "steps"])
+async def test_a_frozen_group_stores_nothing_twice(worker: Worker, rival: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if worker.session.url.startswith("postgresql"):
+        [(database,)] = worker.select("SELECT current_database()")
+        worker.session.run(f"ALTER DATABASE {database} SET default_transaction_isolation = 'repeatable read'")
+    await run_tasks(worker, 0, [[{"id": 0}], [{"id": 1}]], sink=APPEND)
+    other = dataclasses.replace(worker, host=dataclasses.replace(worker.host, shared=None))
+    write_rows = GroupCommit._write_rows
+
+    async def write_late(group: GroupCommit, loads: Any) -> Any:
+        monkeypatch.setattr(GroupCommit, "_write_rows", write_rows)
+        with monkeypatch.context() as patch:
+            if rival == "steps":
+                patch.setattr(small_runs, "MAX_RECORDS", 0)
+            await other.run(name_task(2), [{"id": 2}], sink=APPEND, has_outdated_nodes=rival == "outdated")
+        assert worker.select("SELECT id FROM items") == [(0,), (1,), (2,)]
+        return await write_rows(group, loads)
+
+    monkeypatch.setattr(GroupCommit, "_write_rows", write_late)
+    reports = await run_tasks(worker, 2, [[{"id": 2}], [{"id": 3}]], sink=APPEND)
+    assert list(map(count_stored, reports)) == [1, 1]
+    assert worker.select("SELECT id FROM items") == [(0,), (1,), (2,), (3,)]
+
+
+@pytest.mark.core("postgresql")
+async def test_a_frozen_job_finds_the_receipt_of_a_group(worker: Worker) -> None:
+    task = name_task(1)
+    await worker.run("first", [{"id": 0}])
+    async with worker.load_plugins(task, [], {}).open_sink(0) as late:
+        assert isinstance(late, SqlSink)
+        assert not (await late.read_history(task)).identity
+        await worker.run(task, [{"id": 1}])
+        await late.write_identity(task, "late")
+        assert (await late.read_history(task)).run == FIRST_RUN
