@@ -10,6 +10,7 @@ through it. Afterwards `schema` says which columns the destination must have.
     any other declared type                        stops the stream, because every row would be affected
     a value that does not fit an inferred column   widens the column if that is possible without loss
     an empty text in an inferred number or time    becomes null, and is counted, unless it is in a key
+    any other value that does not fit a guessed column   makes the column text; see `is_guessed`
     any other value that does not fit              makes its record a dead letter
     a text key that an integer column would respell   makes its record a dead letter, as "7.0" would become 7
     a text key that any other column respells      is counted; a dead letter if its batch has both spellings
@@ -71,6 +72,8 @@ if TYPE_CHECKING:
 MAX_FIELDS = 5000
 """Columns of one destination. More are a sign of objects whose keys are data."""
 _NUMBER_KINDS = frozenset({"decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES})
+SPELLED_KINDS = frozenset({"boolean", "uuid", "date", *_NUMBER_KINDS, *types.TIMED_KINDS})
+"""The kinds whose stored values a destination can turn into text."""
 _CONVERSIONS: dict[str, ZoneUse] = {"datetime": "to_local", "timestamp": "to_instant"}
 """By the kind of a column: what happens there to a time of the other kind."""
 _ZERO_DATE = "a zero date was stored as null"
@@ -265,6 +268,8 @@ class SchemaEvolution:
         replaced: The columns of the rows that this run replaces. Adding one of them again is not reported, and a text
             column among them does not become a time.
         zones: Those in which times gain or lose their zone. None: the sink leaves that to UTC, without a word.
+        is_guessed: Tells by its name whether a column may become text for the sake of a value, because it has its
+            type only from the first few records of a batch of tasks.
 
     """
 
@@ -282,6 +287,7 @@ class SchemaEvolution:
         is_verbatim: Callable[[Field, Field | None, list[Any]], bool] = lambda *_: False,
         replaced: Sequence[Field] = (),
         zones: TableZones | None = None,
+        is_guessed: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._context = context
         self._choose_field = choose_field
@@ -295,6 +301,7 @@ class SchemaEvolution:
         self._key = key
         self._replaced = replaced
         self._zones = zones
+        self._is_guessed = is_guessed
         self._source_names: set[str] = set()
         self._declared = Schema()
         self._changed_values: dict[tuple[str, str], int] = {}
@@ -737,6 +744,8 @@ class SchemaEvolution:
             if is_shared and types.widen_type(wider, column.type) != wider:  # as from int64 to float64
                 wider = self._choose_lossless_type(column, wider)
             widened = self._widen_column(column, column, wider)
+            if widened == column and column.type.kind in SPELLED_KINDS and self._is_guessed(column.name):
+                widened = self._widen_column(column, column, types.TEXT)
             if widened == column:  # no type holds the remaining misfits
                 break
             column = widened

@@ -518,13 +518,16 @@ class SqliteEditor(DatabaseEditor[Sqlite]):
         definition, *attached = (sql for (sql,) in await self._db.fetch_rows(statement, name))
         quoted = self._db.quote_name(name)
         generated = (await self._db.catalog.read_write_rules(schema, name)).generated
-        listed = self._db.quote_columns(column for column in table.columns if column not in generated)
+        copied = [column for column in table.columns.values() if column.name not in generated]
+        listed = self._db.quote_columns(column.name for column in copied)
+        texts = {column.name for column in change.columns if column.type.kind == "text"}
+        values = ", ".join(_select_as_text(column) if column.name in texts else column.quoted for column in copied)
 
         await self._db.execute(f"CREATE TABLE _collect_rebuilt AS SELECT {listed} FROM {quoted}")
         statements = [
             f"DROP TABLE {quoted}",
             self._edit_definition(definition, change),
-            f"INSERT INTO {quoted} ({listed}) SELECT * FROM _collect_rebuilt",
+            f"INSERT INTO {quoted} ({listed}) SELECT {values} FROM _collect_rebuilt",
             "DROP TABLE _collect_rebuilt",
             *attached,
         ]
@@ -617,6 +620,15 @@ class SqliteWriter(DatabaseWriter[Sqlite]):
 
     def can_store_special(self, target: Type, value: Any) -> bool:
         return not (isinstance(value, float) and math.isnan(value))
+
+
+def _select_as_text(column: Column) -> str:
+    """Select the values of a column that becomes text. By itself, SQLite would round a float to 15 digits."""
+    name = column.quoted
+    if column.value_type.kind == "boolean":
+        return f"CASE {name} WHEN 1 THEN 'true' WHEN 0 THEN 'false' ELSE {name} END"
+    is_rounded = f"typeof({name}) = 'real' AND CAST(CAST({name} AS TEXT) AS REAL) <> {name}"
+    return f"CASE WHEN {is_rounded} THEN printf('%!.17g', {name}) ELSE {name} END"
 
 
 def _has_rowid_key(columns: Sequence[Row], indexes: Sequence[Row]) -> bool:

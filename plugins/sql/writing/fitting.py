@@ -23,6 +23,7 @@ from collect_node.plugin import (
     Columns,
     Field,
     Permanent,
+    PluginContext,
     RecordError,
     RecordsRefused,
     Retryable,
@@ -57,6 +58,14 @@ def build_scope_key_error(table: str, key: Sequence[str], noun: str) -> Permanen
         f"table. Give the sink a `key` that suits all {noun}s, and make it the table's primary key; "
         "or choose another table",
         code="schema-changed",
+    )
+
+
+def warn_of_revised_guess(context: PluginContext, table: str, old: Field) -> None:
+    """Tell the user that a column has become text."""
+    context.warn(
+        f"column {old.name} of table {table} was widened from {old.type} to text, because the tasks of this batch "
+        "have values of different types there; to choose the type of a new column, name it in the sink's `types`"
     )
 
 
@@ -95,6 +104,7 @@ class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
         standalone: It also gets their NOT NULL, because it will take the place of that table.
         extra: Columns that no record fills.
         spares_views: A column that a view depends on is not widened while the values fit.
+        revises_guesses: The task belongs to a batch; see `TableClaim.GUESSED`.
 
     """
 
@@ -108,6 +118,7 @@ class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
     standalone: bool = False
     extra: tuple[Field, ...] = ()
     spares_views: bool = False
+    revises_guesses: bool = False
 
 
 class FittedBatch(msgspec.Struct):
@@ -201,18 +212,30 @@ class TableFitter(SinkPart):
                     evolution.report_columns()
                 return fitted
 
+            guessed = [column for column in columns if self._is_guessed(plan, stored, batch.schema, column.name)]
             if kept := await self._find_viewed_types(plan, stored, columns, declared):
                 self._kept_types |= kept
-            elif await self._try_change(plan, table, columns, may_fail=bool(attempts_left)):
+            elif await self._try_change(plan, table, columns, guessed, may_fail=bool(attempts_left)):
                 if self.schemas.scope and table is None:
                     await self.schemas.index_scopes(plan.table)
                 self._report_changes(plan.name, notices)
+                self._report_revised_guesses(plan.name, stored, guessed)
 
         if self.schemas.scope:
             raise Retryable(
                 f"table {plan.name}: other {self.schemas.scope.noun}s are changing its columns", code="conflict"
             )
         raise Permanent(f"table {plan.name}: cannot be made to hold the rows", code="column")
+
+    def _is_guessed(self, plan: TablePlan, stored: Sequence[Field], declared: Schema, name: str) -> bool:
+        """Check whether the task's batch has chosen the type of a column by its values, or is about to."""
+        fold = self.db.fold_case
+        if not plan.revises_guesses or fold(name) in map(fold, (*plan.key, *self._overrides)):
+            return False
+        if any(fold(field.name) == fold(name) and not field.inferred for field in (*declared.fields, *plan.extra)):
+            return False
+        old = next((column for column in stored if column.name == name), None)
+        return old is None or self.ownership.is_guessed(plan.name, old)
 
     async def _find_viewed_types(
         self, plan: TablePlan, stored: Sequence[Field], changes: Sequence[Field], declared: Schema
@@ -249,6 +272,12 @@ class TableFitter(SinkPart):
                 self._context.report_schema_change(notice.attach(f"table {table}: {text}"))
             else:
                 self._context.report_schema_change(text)
+
+    def _report_revised_guesses(self, table: str, stored: Sequence[Field], guessed: Sequence[Field]) -> None:
+        texts = {column.name for column in guessed if column.type.kind == "text"}
+        for old in stored:
+            if old.name in texts and old.type.kind != "text":
+                warn_of_revised_guess(self._context, table, old)
 
     async def _declare_json_texts(
         self, plan: TablePlan, stored: Sequence[Field], declared: Schema, fields: Sequence[Field]
@@ -415,6 +444,7 @@ class TableFitter(SinkPart):
             is_verbatim=lambda column, field, _values: db.writer.is_verbatim(column, field),
             replaced=[column.field for column in replaced.values()],
             zones=self.schemas.zones,
+            is_guessed=lambda name: self._is_guessed(plan, stored, batch.schema, name),
         )
 
     def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:
@@ -523,12 +553,18 @@ class TableFitter(SinkPart):
         return column
 
     async def _try_change(
-        self, plan: TablePlan, table: TableSchema | None, columns: Sequence[Field], *, may_fail: bool
+        self,
+        plan: TablePlan,
+        table: TableSchema | None,
+        columns: Sequence[Field],
+        guessed: Sequence[Field],
+        *,
+        may_fail: bool,
     ) -> bool:
         """Return whether the change was made. If not, another shard was faster, or the columns must be `_compact`."""
         key = plan.key if plan.unique or (table is None and not plan.defers_key) else ()
         if self.schemas.may_alter:
-            await self.ownership.claim_types(plan.name, columns)
+            await self.ownership.claim_types(plan.name, columns, guessed)
 
         try:
             return await self.schemas.change_table(plan.table, table, columns, key)

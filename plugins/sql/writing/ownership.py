@@ -46,6 +46,8 @@ class TableClaim(enum.StrEnum):
     """It has created a column, so the sink may widen the column's type."""
     DECLARED = "declared"
     """It has given a column a type. If the column has none of these types, the user has changed it since."""
+    GUESSED = "guessed"
+    """It has chosen the type of a column by its values. The other tasks of its batch may make that column text."""
     FILLED = "filled"
     """A mirror has stored rows in the table, or in the staging table that the claim names."""
     ERASED = "erased"
@@ -130,8 +132,8 @@ class TableOwnership(SinkPart):
         return sorted(task for (task,) in rows)
 
     async def _refresh_other_claims(self, name: str) -> None:
-        rows = await self._select_other_claims(name, "claim, field", TableClaim.CREATED, TableClaim.DECLARED)
-        for claim, field in rows:
+        kinds = (TableClaim.CREATED, TableClaim.DECLARED, TableClaim.GUESSED)
+        for claim, field in await self._select_other_claims(name, "claim, field", *kinds):
             self._other_claims.setdefault((name, claim), set()).add(field)
 
     def _merge_claims(self, name: str, claim: TableClaim) -> set[str]:
@@ -367,13 +369,22 @@ class TableOwnership(SinkPart):
             if is_twin and (is_file or not await self.db.fetch_rows(claimed, other)):
                 raise build_twin_error("table", name, other)
 
-    async def claim_types(self, name: str, columns: Sequence[Field]) -> None:
-        """Store that the task is about to give these columns their types."""
+    async def claim_types(self, name: str, columns: Sequence[Field], guessed: Sequence[Field] = ()) -> None:
+        """Store that the task is about to give these columns their types, of which it has `guessed` some."""
         created = self._merge_claims(name, TableClaim.CREATED)
         existing = await self.schemas.describe_columns(name)
         changed = [existing[field].field for column in columns if (field := self.db.fold_case(column.name)) in existing]
         own = [column for column in (*columns, *changed) if self.db.fold_case(column.name) in created]
-        await self.store_claims(name, {TableClaim.DECLARED: map(self._describe_type, own)})
+        guesses = map(self._describe_guess, guessed)
+        await self.store_claims(name, {TableClaim.DECLARED: map(self._describe_type, own), TableClaim.GUESSED: guesses})
+
+    def is_guessed(self, name: str, column: Field) -> bool:
+        """Tell whether the task's batch has guessed the present type of a column. Call `find_fixed_columns` first."""
+        return self._describe_guess(column) in self._merge_claims(name, TableClaim.GUESSED)
+
+    def _describe_guess(self, column: Field) -> str:
+        batch = hashlib.blake2b(self.schemas.context.task_batch.encode(), digest_size=6).hexdigest()
+        return f"{self._describe_type(column)} {batch}"
 
     def _describe_type(self, column: Field) -> str:
         """Return digests of the name and of the type. Either may be too long for a claim."""

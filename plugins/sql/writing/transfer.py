@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
 from collect_node.plugin.errors import DestinationNames
+from collect_node.plugin.evolution import SPELLED_KINDS
 from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from collect_node.plugin.tables import (
     DELETED_AT,
@@ -31,6 +32,7 @@ from plugins.sql.database import (
 )
 from plugins.sql.writing import swap
 from plugins.sql.writing.constraints import delete_rows, find_incoming_foreign_keys
+from plugins.sql.writing.fitting import warn_of_revised_guess
 from plugins.sql.writing.moves import TableMove
 from plugins.sql.writing.newest_rows import (
     track_marked_rows,
@@ -160,6 +162,11 @@ class RowTransfer:
         # A column of integers that gets fractions becomes a float, or text if no number can hold both.
         is_mixed = staged.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
         is_wider = is_mixed or types.widen_type(old.value_type, staged.type) == staged.type
+        if not is_wider and await self._needs_text(name, staged, old.field):
+            if old.value_type.kind == "text":
+                return old.field
+            warn_of_revised_guess(self._schemas.context, name, old.field)
+            return self._db.editor.choose_column(Field(old.name, types.TEXT))
         if not is_wider and await self._would_change_values(name, staged, old.field):
             problem = f"another task has made the column {old.name} of table {name} {old.value_type}"
             raise Permanent(f"{problem}, which cannot hold {staged.type}; run again", code="schema-changed")
@@ -167,6 +174,14 @@ class RowTransfer:
         field = self._db.fold_case(staged.name)
         nullable = old.nullable or (staged.nullable and field not in await self._list_key_fields(name))
         return replace(staged if is_wider else old.field, name=old.name, nullable=nullable)
+
+    async def _needs_text(self, name: str, staged: Field, stored: Field) -> bool:
+        """Check whether two tasks of a batch have guessed types for a column that only text can unite."""
+        kinds = {staged.type.kind, stored.type.kind}
+        are_guessed = self._ownership.is_guessed(name, staged) and self._ownership.is_guessed(name, stored)
+        if not are_guessed or len(kinds) == 1 or not kinds <= {"text", *SPELLED_KINDS}:
+            return False
+        return "text" in kinds or await self._would_change_values(name, staged, stored)
 
     async def _would_change_values(self, name: str, staged: Field, stored: Field) -> bool:
         """Check for a column that another task has created or widened since these rows were staged."""

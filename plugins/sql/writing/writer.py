@@ -630,6 +630,7 @@ class ShardWriter(SinkPart):
             extra = [*extra, Field(SHARD_COLUMN, TEXT)]
         defers_key = self.staged and not self._key and (self.db.swaps_tables or not destination.standalone)
         gets_new_types = self.starts_over and destination.standalone
+        is_shareable = self.context.mode != "replace" and not (self.context.changes or self.schemas.scope)
         return TablePlan(
             name=name,
             table=destination.table,
@@ -641,6 +642,7 @@ class ShardWriter(SinkPart):
             inherits=self.staged and not gets_new_types,
             extra=tuple(extra),
             spares_views=not self.context.changes,
+            revises_guesses=is_shareable and bool(self.schemas.context.task_batch),
         )
 
     async def _check_triggers(self, name: str, fields: Collection[str]) -> None:

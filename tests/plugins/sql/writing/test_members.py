@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Erasable, Erasure, Record
-from node.core.protocol.jobs import JobKey, JobReport, TaskPast
+from node.core.protocol.jobs import BatchMembership, JobKey, JobReport, TaskPast
 from node.execution.jobs import small_runs
 from plugins.capabilities import RunCommit
 from plugins.sql.writing.group_commit import GroupCommit
@@ -25,6 +25,7 @@ __all__ = ["shared"]
 pytestmark = pytest.mark.slow
 
 APPEND: dict[str, Any] = {"mode": "append", "key": []}
+BATCH = BatchMembership("sizes", 1)
 MODES = pytest.mark.parametrize("sink", [{}, APPEND], ids=["upsert", "append"])
 ON_POSTGRESQL = pytest.mark.parametrize("worker", ["postgresql"], indirect=True)
 
@@ -143,7 +144,8 @@ async def test_a_key_that_is_stored_meanwhile_keeps_its_columns(
     ids=["domain", "view"],
 )
 async def test_a_member_gets_a_default_that_its_column_does_not_show(worker: Worker, definition: str) -> None:
-    worker.session.run(definition)
+    for statement in definition.split(";"):
+        worker.session.run(statement)
     await run_tasks(worker, 0, [[{"id": 0}], [{"id": 1, "n": 1}], [{"id": 2}]], sink=APPEND)
     assert worker.select("SELECT * FROM items") == [(0, 7), (1, 1), (2, 7)]
 
@@ -228,3 +230,42 @@ async def test_a_frozen_job_finds_the_receipt_of_a_group(worker: Worker) -> None
         await worker.run(task, [{"id": 1}])
         await late.write_identity(task, "late")
         assert (await late.read_history(task)).run == FIRST_RUN
+
+
+@MODES
+@pytest.mark.core("postgresql-group-upsert", "sqlite-steps-append")
+@pytest.mark.parametrize("path", ["group", "steps"])
+async def test_a_column_that_the_batch_has_guessed_becomes_text(
+    worker: Worker, sink: dict[str, Any], path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if path == "steps":
+        monkeypatch.setattr(small_runs, "MAX_RECORDS", 0)
+    rounds: list[list[Record]] = [
+        [{"id": 0, "size": 40, "price": 1}],
+        [{"id": 1, "size": 41, "price": 0.1 + 0.2, "sold": True}],
+        [{"id": 2, "size": "XL"}, {"id": 3, "size": 42, "price": "ask", "sold": "soon"}, {"id": 4, "size": [1]}],
+    ]
+    reports = []
+    for rows in rounds:
+        reports += await run_tasks(worker, rows[0]["id"], [[row] for row in rows], sink=sink, batch=BATCH)
+
+    assert [(count_stored(report), report.counts.dead) for report in reports] == [(1, 0)] * 5
+    assert worker.select("SELECT id, size FROM items") == list(enumerate(["40", "41", "XL", "42", "[1]"]))
+    [(price, sold), later] = worker.select("SELECT price, sold FROM items WHERE id IN (1, 3)")
+    assert (float(price), later) == (0.1 + 0.2, ("ask", "soon"))
+    assert sold == ("1" if worker.session.url.startswith("mysql") else "true")  # its booleans are numbers
+    assert {text.split()[1] for report in reports for text in report.counts.warnings} == {"size", "price", "sold"}
+
+
+@pytest.mark.core("postgresql")
+async def test_a_batch_keeps_the_types_that_it_has_not_guessed(worker: Worker) -> None:
+    sink = {"types": {"named": "integer"}}
+    await worker.run("first", [{"id": 0, "named": 1}], sink=sink, batch=BATCH)
+    await worker.run("alone", [{"id": 0, "single": 1}])
+    await worker.run("other", [{"id": 0, "older": 1}], batch=BatchMembership("other", 1))
+    worker.session.run("ALTER TABLE items ADD COLUMN manual bigint")
+
+    pages: list[list[Record]] = [[{"id": 1, name: "XL"}] for name in ("id", "named", "single", "older", "manual")]
+    reports = await run_tasks(worker, 1, [[{"id": 2}, *page] for page in pages], batch=BATCH)
+    assert [report.counts.dead for report in reports] == [1] * 5
+    assert worker.select("SELECT * FROM items") == [(0, 1, 1, 1, None), (2, None, None, None, None)]
