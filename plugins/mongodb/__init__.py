@@ -14,6 +14,7 @@
     server       checks that a server and its collections can be followed
     sink         writes documents and the shard's position
     group_commit stores the first runs of many small tasks together
+    receipts     the state of the tasks of a bulk submit, in one document
     upserts      writes documents by key, and keeps the fields that the task has never written
     runs         shuts out late runs, and finds the documents that a full run has not seen
     validation   fits records to the validator of the user's collection

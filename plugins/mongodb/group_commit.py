@@ -11,6 +11,8 @@ of that is one transaction. On a single server, the steps of a large run continu
 The state is inserted, never updated. So of two executors of a run only one gets on, and the other is *declined*, as is
 any run that is unusual or has a refused document. It then takes the steps of a large run, which make dead letters and
 report errors.
+
+In a transaction, the tasks of a bulk submit leave only `receipts` instead of that state.
 """
 
 import contextlib
@@ -19,6 +21,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+import msgspec
 from bson.objectid import ObjectId
 from bson.raw_bson import RawBSONDocument
 
@@ -26,10 +29,11 @@ from collect_node.grouping import group_pairs
 from collect_node.plugin import Permanent, Record, RecordError, SinkHistory
 from collect_node.plugin.tables import choose_on_delete
 from plugins.capabilities import RunCommit
-from plugins.mongodb import runs, staging, upserts, validation, verify
+from plugins.mongodb import receipts, runs, staging, upserts, validation, verify
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS
 from plugins.mongodb.types import DocumentEncoder
+from plugins.shared.tables.receipts import Member, Receipts, locate_receipt
 
 MAX_RUN_BYTES = 8 << 20
 """Bytes of the documents of one run. They must fit into its position, which is a document too."""
@@ -46,12 +50,16 @@ EncodeRecord = Callable[[Record, DocumentEncoder, Sequence[str]], bytes]
 
 @dataclasses.dataclass(eq=False)
 class _Run:
-    """A run with its encoded `documents`, their top-level `fields`, and the values that the encoding has `changed`."""
+    """A run with its encoded `documents`, their top-level `fields`, and the values that the encoding has `changed`.
+
+    `receipt`: set if it leaves that instead of a state of its own.
+    """
 
     commit: RunCommit
     documents: list[bytes] = dataclasses.field(default_factory=list)
     fields: frozenset[str] = frozenset()
     changed: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
+    receipt: Member | None = None
 
 
 class _Aborted(Exception):
@@ -71,6 +79,13 @@ def _is_plain(commit: RunCommit) -> bool:
     is_whole_task = run.complete and not (commit.plugin.scope or commit.after) and commit.build_plan() is None
     starts_over = run.generation > 0
     return is_whole_task and not (has_cursor or starts_over or commit.needs_fingerprint)
+
+
+def _describe_run(run: _Run) -> receipts.FirstRun:
+    commit = run.commit
+    shard = commit.shard
+    identity = commit.build_identity("")
+    return receipts.FirstRun(identity, shard.mode, shard.run, shard.shard, commit.to.position, len(run.documents))
 
 
 def _prepend_id(data: bytes) -> bytes:
@@ -113,7 +128,8 @@ class CollectionGroup:
             if by_task:
                 for task in await self.collection.database[name].distinct("task", {"_id": {"$in": ids}}):
                     by_task.pop(task, None)
-        return list(by_task.values())
+        stored = await receipts.read_receipts(self.collection, by_task)
+        return [commit for task, commit in by_task.items() if not receipts.has_receipt(stored, task)]
 
     async def _store_alike(self, commits: list[RunCommit]) -> tuple[list[_Run], list[RunCommit]]:
         """Store runs with the same mode and key. Returns those that are stored, and the commits that must wait."""
@@ -204,6 +220,10 @@ class _GroupWriter:
             await self._write_steps()
             return self._members
 
+        for run in self._members:
+            if self._is_joined and run.commit.allows_receipts:
+                run.receipt = locate_receipt(run.commit.run.task)
+
         async with self._database.client.start_session() as self._session:
             for _ in range(MAX_TRANSACTIONS):
                 with contextlib.suppress(_Aborted):
@@ -212,17 +232,57 @@ class _GroupWriter:
         return []
 
     async def _write_steps(self) -> None:
+        stored = await self._fence_members() if self._session else {}
         if not self._members:
             return
         shard = self._members[0].commit.shard
 
-        await self._insert(self._database[TASKS], lambda run: [self._build_state(run.commit)])
-        await self._insert(self._database[upserts.FIELDS], self._build_claims)
+        await self._insert_state(TASKS, lambda run: [self._build_state(run.commit)])
+        await self._insert_state(upserts.FIELDS, self._build_claims)
         if shard.mode == "upsert":
             await self._upsert_documents(shard.key)
         else:
             await self._append_documents()
-        await self._record_publication()
+
+        limit = COUNTED_DOCUMENTS + sum(len(run.documents) for run in self._members)
+        count = await self._collection.count_documents({}, limit=limit, session=self._session)
+        await self._record_publication(count)
+        await self._store_receipts(stored, count)
+
+    async def _fence_members(self) -> dict[str, Receipts]:
+        """Lock and return the receipts. Leaves out the tasks that have got any state since `_drop_known`."""
+        collection = self._collection
+        tasks = [run.commit.run.task for run in self._members if locate_receipt(run.commit.run.task)]
+        if not tasks:
+            return {}
+
+        await receipts.lock_receipts(collection, tasks, self._session)
+        stored = await receipts.read_receipts(collection, tasks, self._session)
+        ids = [verify.format_state_id(collection, task) for task in tasks]
+        states = self._database[TASKS].find({"_id": {"$in": ids}}, {"task": 1}, session=self._session)
+        known = {state["task"] async for state in states}
+        known.update(task for task in tasks if receipts.has_receipt(stored, task))
+        self._members = [run for run in self._members if run.commit.run.task not in known]
+        return stored
+
+    async def _store_receipts(self, stored: Mapping[str, Receipts], count: int) -> None:
+        places = ((run.receipt.submission, (run.receipt.number, run)) for run in self._members if run.receipt)
+        for name, members in group_pairs(places).items():
+            of_submission = stored.get(name, Receipts())
+            for number, run in members:
+                text = msgspec.json.encode(_describe_run(run), order="deterministic").decode()
+                of_submission.add_receipt(number, text, run.fields - upserts.ADDED_FIELDS)
+
+            _, sample = members[0]
+            first = _describe_run(sample)
+            state = {
+                "receipts": of_submission.encode(),
+                "member": sample.commit.run.task,
+                "identity": first.identity,
+                "min_documents": count,
+            }
+            fields = set[str]().union(*(run.fields for _, run in members)) - upserts.ADDED_FIELDS
+            await receipts.store_writer(self._collection, name, first, fields, state=state, session=self._session)
 
     def _build_state(self, commit: RunCommit) -> dict[str, Any]:
         shard = commit.shard
@@ -260,7 +320,7 @@ class _GroupWriter:
             return [upserts.build_operation(upsert, kept) for upsert in by_run[run]]
 
         await self._write(collection, build_operations)
-        await self._insert(self._database[staging.POSITIONS], lambda run: [self._build_position(run)])
+        await self._insert_state(staging.POSITIONS, lambda run: [self._build_position(run)])
 
     async def _append_documents(self) -> None:
         collection = self._collection
@@ -270,29 +330,29 @@ class _GroupWriter:
         def build_position(run: _Run) -> dict[str, Any]:
             return self._build_position(run) | {"unstaged": len(run.documents), "held": run.documents if holds else []}
 
-        await self._insert(positions, lambda run: [build_position(run)])
+        await self._insert_state(staging.POSITIONS, lambda run: [build_position(run)])
         await self._insert(collection, lambda run: map(RawBSONDocument, run.documents))
         if holds:
             ids = [staging.format_position_id(collection, run.commit.shard) for run in self._members]
             await positions.update_many({"_id": {"$in": ids}}, {"$set": {"held": []}})
 
-        await self._insert(
-            self._database[staging.RUNS], lambda run: [staging.build_run(collection, run.commit.shard, "complete")]
+        await self._insert_state(
+            staging.RUNS, lambda run: [staging.build_run(collection, run.commit.shard, "complete")]
         )
 
-    async def _record_publication(self) -> None:
+    async def _record_publication(self, count: int) -> None:
         """Do what `record_published_count` does."""
         collection = self._collection
-        limit = COUNTED_DOCUMENTS + sum(len(run.documents) for run in self._members)
-        count = await collection.count_documents({}, limit=limit, session=self._session)
-
-        shards = (run.commit.shard for run in self._members)
+        shards = (run.commit.shard for run in self._members if not run.receipt)
         for run_id, alike in group_pairs((shard.run, shard) for shard in shards).items():
             change: dict[str, Any] = {"$set": {"min_documents": count}}
             if alike[0].mode == "upsert":
                 change["$max"] = {"upserted": {"generation": alike[0].generation, "run": run_id}}
             ids = [verify.format_state_id(collection, shard.task) for shard in alike]
             await self._database[TASKS].update_many({"_id": {"$in": ids}}, change, session=self._session)
+
+    async def _insert_state(self, name: str, build_documents: Callable[[_Run], Iterable[Any]]) -> None:
+        await self._insert(self._database[name], lambda run: () if run.receipt else build_documents(run))
 
     async def _insert(self, collection: Collection, build_documents: Callable[[_Run], Iterable[Any]]) -> None:
         from pymongo import InsertOne

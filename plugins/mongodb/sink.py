@@ -75,7 +75,7 @@ from plugins.capabilities import (
     RunCommit,
     TracksNewestRows,
 )
-from plugins.mongodb import runs, scopes, validation, verify
+from plugins.mongodb import receipts, runs, scopes, validation, verify
 from plugins.mongodb.connection import Collection, MongoConnection, MongoOptions, has_transactions
 from plugins.mongodb.copies import CollectionCopy
 from plugins.mongodb.group_commit import CollectionGroup
@@ -173,6 +173,7 @@ class MongoSink(
             self._positions: Collection = self._collection.database[POSITIONS]
             self._upserts = UpsertCollection(self._collection, context.task, self.context)
 
+            await receipts.fence_groups(self._collection, context.task)
             await verify.refuse_case_twin(self._collection)
             if not context.replaces:
                 await open_bookmarks(self._collection, context.task, self.context).finish_pending_run()
@@ -518,6 +519,7 @@ class MongoSink(
     async def read_history(self, task: str) -> SinkHistory:
         with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
+            await receipts.expand_receipt(collection, task)
             history = await verify.read_history(collection, task)
             if history.identity or self.context.scope:
                 return history
@@ -570,6 +572,7 @@ class MongoSink(
     async def find_remains(self, erasure: Erasure) -> list[str]:
         with self._mongo.translate_errors():
             collection = await self._mongo.get_collection()
+            await receipts.expand_receipt(collection, erasure.task)
             async for shard in collection.database[POSITIONS].find(
                 {"task": erasure.task, "collection": collection.name}
             ):

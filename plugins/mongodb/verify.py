@@ -44,7 +44,8 @@ async def list_other_writers(collection: Collection, task: str) -> dict[str, str
     states = await collection.database[TASKS].find(query, limit=MAX_LISTED_WRITERS).to_list()
     if not (states and await collection.find_one({}, {"_id": 1})):
         return {}
-    return {state["task"]: state.get("identity", "") for state in states}
+    # One member stands for the tasks of a submission; see `receipts`.
+    return {state.get("member") or state["task"]: state.get("identity", "") for state in states}
 
 
 async def read_content(collection: Collection, task: str) -> SinkContent:

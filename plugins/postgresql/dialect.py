@@ -705,8 +705,10 @@ class PostgresqlCatalog(DatabaseCatalog[Postgresql]):
     async def read_write_rules(self, schema: str | None, name: str) -> WriteRules:
         quoted = self._db.quote_table(schema, name)
         [[columns, unique, triggers, has_hidden_defaults]] = await self._db.fetch_rows(_WRITE_RULES, quoted)
-        rules = WriteRules.from_rows(msgspec.json.decode(columns), unique, [(code,) for code in triggers])
-        return msgspec.structs.replace(rules, has_hidden_defaults=has_hidden_defaults)
+        codes = [(code,) for code in triggers]
+        return WriteRules.from_rows(
+            msgspec.json.decode(columns), unique, codes, has_hidden_defaults=has_hidden_defaults
+        )
 
     async def read_foreign_keys(self, schema: str | None, name: str, *, incoming: bool) -> Sequence[Row]:
         own, other = ("confrelid", "conrelid") if incoming else ("conrelid", "confrelid")
@@ -1285,7 +1287,7 @@ SELECT to_json(ARRAY(
   EXISTS (SELECT FROM pg_class WHERE oid = own AND relkind = 'v') OR EXISTS (
     SELECT FROM pg_attribute JOIN pg_type ON pg_type.oid = atttypid WHERE attrelid = own AND typdefault IS NOT NULL)
 FROM CAST({PLACEHOLDER}::text AS regclass) AS own""")
-"""The arguments of `WriteRules.from_rows`, and `has_hidden_defaults`. The triggers run BEFORE INSERT FOR EACH ROW."""
+"""The arguments of `WriteRules.from_rows`. The triggers are those that run BEFORE INSERT FOR EACH ROW."""
 _ALL_TRIGGERS = StableStatement(f"""
 SELECT DISTINCT tgname::text, prosrc FROM to_regclass({PLACEHOLDER}::text) AS own
 JOIN pg_trigger ON tgrelid IN (SELECT own UNION SELECT relid FROM pg_partition_tree(own))

@@ -264,7 +264,9 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     assigned: frozenset[str] = frozenset()
 
     @classmethod
-    def from_rows(cls, rows: Sequence[Row], unique_indexes: int, triggers: Sequence[Row]) -> Self:
+    def from_rows(
+        cls, rows: Sequence[Row], unique_indexes: int, triggers: Sequence[Row], *, has_hidden_defaults: bool = False
+    ) -> Self:
         """Build the rules from the code of each trigger, and from one row for each column.
 
         A row has the column's name, and whether it is not null, defaulted, generated and frozen. A server with a
@@ -277,6 +279,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
             local_clocks=frozenset(row[0] for row in rows if any(row[len(fields) + 1 :])),
             unique_indexes=unique_indexes,
             has_triggers=bool(triggers),
+            has_hidden_defaults=has_hidden_defaults,
             assigned=frozenset(find_assigned_columns("\n".join(code or "" for (code,) in triggers))),
         )
 

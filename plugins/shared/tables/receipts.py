@@ -15,6 +15,7 @@ import msgspec
 
 _TASK_ID = re.compile(r"([a-z0-9]+-[0-9a-f]{3}-[a-z2-7]{13})([0-9a-f]{3})")
 """See `sharding.ids`, which plugins may not import."""
+_FIELD_PREFIX = "field:"
 
 
 class Member(NamedTuple):
@@ -30,6 +31,15 @@ def parse_member(task: str) -> Member | None:
     return Member(match[1], int(match[2], 16)) if match else None
 
 
+def locate_receipt(task: str) -> Member | None:
+    """Do what `parse_member` does, for a database, which lists a submission among its tasks under a special name.
+
+    The first task of a submission keeps its own state. So a task that is submitted alone needs no second entry.
+    """
+    member = parse_member(task)
+    return Member(f"(submission {member.submission})", member.number) if member and member.number else None
+
+
 class Receipts:
     """The states that the tasks of one submission have left. A state is a text that only its sink understands."""
 
@@ -43,19 +53,24 @@ class Receipts:
         """Record the state of a task that has none yet."""
         self._bitmaps[state] = self._bitmaps.get(state, 0) | 1 << number
 
-    def add_parts(self, number: int, parts: Iterable[str]) -> None:
-        """Record a state whose parts vary independently, such as optional fields. Each part then costs one bit."""
-        for part in parts:
-            self.add_state(number, part)
+    def add_receipt(self, number: int, state: str, fields: Iterable[str]) -> None:
+        """Record a state and the written fields. Each field has a bitmap, because documents combine them freely."""
+        self.add_state(number, state)
+        for field in fields:
+            self.add_state(number, _FIELD_PREFIX + field)
 
-    def pop_parts(self, number: int) -> list[str]:
-        """Forget a task, and return the parts of its state."""
+    def pop_receipt(self, number: int) -> tuple[str, list[str]] | None:
+        """Forget a task, and return what `add_receipt` has recorded."""
         parts = [part for part, bitmap in self._bitmaps.items() if bitmap >> number & 1]
         for part in parts:
             self._bitmaps[part] ^= 1 << number
             if not self._bitmaps[part]:
                 del self._bitmaps[part]
-        return parts
+        if not parts:
+            return None
+
+        [state] = (part for part in parts if not part.startswith(_FIELD_PREFIX))
+        return state, sorted(part.removeprefix(_FIELD_PREFIX) for part in parts if part != state)
 
     def encode(self) -> str:
         """Return ASCII text. It is compressed, because states that differ still have most of their text in common."""

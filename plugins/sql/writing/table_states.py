@@ -14,16 +14,18 @@ the row of the submission, and then looks for both. So of two executors of a run
 """
 # ruff: noqa: S608 -- identifiers are quoted, values are parameters
 
+import contextlib
 import dataclasses
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Self
 
 import msgspec
+from msgspec.structs import replace
 
 from collect_node.plugin import Checkpoint, Retryable, SinkHistory
 from collect_node.plugin.state_format import STATE_FORMAT
-from plugins.shared.tables.receipts import Receipts, parse_member
+from plugins.shared.tables.receipts import Receipts, locate_receipt
 from plugins.shared.tables.row_marks import (
     RowMark,
     decode_marks,
@@ -55,7 +57,6 @@ StateKey = tuple[str, str]
 COMPACT_PREFIX = "receipt:"
 COMPACT_TASKS = "(several tasks)"
 """Stands for the tasks with a `CompactState` in `TABLES`, so that no other task takes the table for its own."""
-_FIELD_PREFIX = "field:"
 
 
 class CompactState(msgspec.Struct, frozen=True, array_like=True):
@@ -74,27 +75,13 @@ class CompactState(msgspec.Struct, frozen=True, array_like=True):
     def decode(cls, text: str) -> Self:
         return msgspec.json.decode(text.removeprefix(COMPACT_PREFIX), type=cls)
 
-    def list_parts(self) -> list[str]:
-        """Divide it for `Receipts.add_parts`."""
-        return [msgspec.structs.replace(self, fields=[]).encode(), *(_FIELD_PREFIX + field for field in self.fields)]
-
-    @classmethod
-    def join_parts(cls, parts: Sequence[str]) -> Self:
-        [rest] = filter(is_compact, parts)
-        fields = sorted(part.removeprefix(_FIELD_PREFIX) for part in parts if part != rest)
-        return msgspec.structs.replace(cls.decode(rest), fields=fields)
-
 
 def _locate_receipts(keys: Collection[StateKey]) -> dict[StateKey, tuple[StateKey, int]]:
-    """Return the row of the submission and the number there, for each task that may have a receipt.
-
-    The first task of a submission never has one. So a task that is submitted alone needs no second row.
-    """
+    """Return the row of the submission and the number there, for each task that may have a receipt."""
     places = {}
     for task, name in keys:
-        member = parse_member(task)
-        if member and member.number:
-            places[task, name] = (f"(receipts of {member.submission})", name), member.number
+        if place := locate_receipt(task):
+            places[task, name] = (place.submission, name), place.number
     return places
 
 
@@ -223,9 +210,10 @@ class StoredStates:
         """Move a task's receipt into a row of its own. No group can give it another until the transaction ends."""
         await self._lock_receipts([key])
         for row, number in self._places.values():
-            if parts := self._receipts[row].pop_parts(number):
+            if receipt := self._receipts[row].pop_receipt(number):
+                text, fields = receipt
                 self._changed_receipts.add(row)
-                self.add_compact_state(key, CompactState.join_parts(parts), allows_receipt=False)
+                self.add_compact_state(key, replace(CompactState.decode(text), fields=fields), allows_receipt=False)
                 await self.flush_rows()
 
     async def _select_claims(self, keys: Collection[StateKey], *, has_scopes: bool) -> Mapping[StateKey, list[Row]]:
@@ -298,7 +286,7 @@ class StoredStates:
         """Add the first state of a task. Call `fence_new_members` before."""
         if allows_receipt and key in self._places:
             row, number = self._places[key]
-            self._receipts[row].add_parts(number, state.list_parts())
+            self._receipts[row].add_receipt(number, replace(state, fields=[]).encode(), state.fields)
             self._changed_receipts.add(row)
         else:
             self.add_row(key, build_identity_row(state.encode()), is_new=True)
@@ -359,7 +347,7 @@ def is_compact(identity: str | None) -> bool:
 
 async def insert_first_identity(ownership: TableOwnership, name: str, identity: str) -> None:
     """Store the identity of a task, unless it has one or a `CompactState`. No group stores its first run afterwards."""
-    async with ownership.db.transaction():
+    async with ownership.db.transaction() if locate_receipt(ownership.task) else contextlib.nullcontext():
         await StoredStates(ownership.db, ownership.state.place).detach_receipt((ownership.task, name))
         await ownership.state.insert_missing_row(build_identity_row(identity))
 

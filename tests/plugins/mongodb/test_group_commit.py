@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import datetime as dt
 import time
 import uuid
@@ -20,15 +21,17 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
+from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
 from plugins.capabilities import RunCommit
-from plugins.mongodb import pool
+from plugins.mongodb import group_commit, pool
 from plugins.mongodb.sink import MongoSink
 from plugins.registry import Registry
 from plugins.shared.network.pools import close_pools
 from state.facts import FIRST_RUN
 from tests.node.execution.conftest import job
 from tests.plugins.sql.writing.test_group_commit import PagesSource, count_stored
+from tests.plugins.sql.writing.test_members import name_task
 from tests.support.servers import run_mongodb
 
 pytestmark = [
@@ -40,6 +43,7 @@ pytestmark = [
 APPEND = {"mode": "append", "key": []}
 UPSERT = {"mode": "upsert", "key": ["id"]}
 MODES = pytest.mark.parametrize("sink", [UPSERT, APPEND], ids=["upsert", "append"])
+ON_REPLICA_SET = pytest.mark.parametrize("server", ["mongodb"], indirect=True)
 SECOND_RUN = "2030-01-01T00:00:00Z"
 
 
@@ -313,3 +317,72 @@ async def test_each_task_counts_its_own_changed_values(worker: Worker) -> None:
     reports = await worker.run_all({f"t{n}": [{"id": n, "at": at}] for n, at in enumerate(times)}, sink)
     assert [bool(report.counts.changed) for report in reports] == [False, True, False]
     assert worker.items.distinct("at") == [dt.datetime.fromisoformat("2030-01-01")]
+
+
+def build_members(numbers: range) -> dict[str, list[Record]]:
+    return {name_task(number): [{"id": number, f"c{number % 3}": 1}] for number in numbers}
+
+
+@MODES
+@ON_REPLICA_SET
+@pytest.mark.core
+async def test_a_receipt_stands_for_the_state_of_a_task(worker: Worker, sink: dict[str, Any]) -> None:
+    def read_state(task: str) -> list[str]:
+        own = {"$or": [{"task": task}, {"_id.task": task}]}
+        names = [f"_collect_{name}" for name in ("tasks", "fields", "positions", "runs")]
+        documents = [document for name in names for document in worker.database[name].find(own, {"min_documents": 0})]
+        return sorted(str(sorted(document.items())).replace(task, "") for document in documents)
+
+    await worker.run_all(build_members(range(1)), sink)
+    await worker.run_all(build_members(range(1, 2)), sink, has_outdated_nodes=True)
+    await worker.run_all(build_members(range(2, 30)), sink)
+    assert worker.database["_collect_tasks"].count_documents({}) == 3
+    assert read_state(name_task(1))
+    assert not read_state(name_task(4))
+
+    reports = await worker.run_all(build_members(range(1, 5)), sink)  # their reports were lost
+    assert [(count_stored(report), report.counts.written) for report in reports] == [(1, 0)] * 4
+    assert read_state(name_task(4)) == read_state(name_task(1))
+    assert (await worker.run(name_task(5), [{"id": 99}], sink, past=TaskPast((2,), "b"))).code == "sink-foreign"
+    assert count_stored(await worker.run_again(name_task(6), [{"id": 30}], sink)) == 1
+    assert worker.list_ids() == list(range(31))
+
+
+@MODES
+@ON_REPLICA_SET
+async def test_no_task_deletes_the_documents_of_those_with_receipts(worker: Worker, sink: dict[str, Any]) -> None:
+    replaces = {"mode": "replace", "key": []}
+    await worker.run_all(build_members(range(1)), sink)
+    await worker.run_all(build_members(range(1, 3)), sink)
+    assert (await worker.run_again(name_task(0), [{"id": 9}], replaces)).code == "table-taken"
+    assert worker.list_ids() == [0, 1, 2]
+
+    # The lock of a submission is no other writer.
+    for run in (worker.run, worker.run_again):
+        assert count_stored(await run(name_task(7), [{"id": 9}], replaces | {"collection": "own"})) == 1
+
+
+@ON_REPLICA_SET
+@pytest.mark.core
+@pytest.mark.parametrize(("frozen", "rival"), [("group", "group"), ("group", "steps"), ("steps", "group")])
+async def test_a_frozen_member_stores_nothing_twice(
+    worker: Worker, frozen: str, rival: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await worker.run_all(build_members(range(2)), APPEND)
+    owner, step = (group_commit._GroupWriter, "write_runs") if frozen == "group" else (MongoSink, "write_identity")
+    original = getattr(owner, step)
+
+    async def execute(path: str) -> JobReport:
+        monkeypatch.setattr(small_runs, "MAX_RECORDS", 0 if path == "steps" else 10)
+        return await worker.run(name_task(2), [{"id": 2}], APPEND)
+
+    async def continue_late(*arguments: Any) -> Any:
+        monkeypatch.setattr(owner, step, original)
+        worker.host = dataclasses.replace(worker.host, shared=None)
+        assert (await execute(rival)).counts.written == 1
+        return await original(*arguments)
+
+    monkeypatch.setattr(owner, step, continue_late)
+    report = await execute(frozen)
+    assert (count_stored(report), report.counts.written) == (1, 0)
+    assert worker.list_ids() == [0, 1, 2]

@@ -113,7 +113,9 @@ async def test_documents_with_different_fields_share_a_statement(
     reports = await run_tasks(worker, 0, pages, sink=sink)
     assert len(statements) <= 2 * len(groups)
     assert worker.select("SELECT count(*), count(c0), sum(c4) FROM items") == [(33, 16, sum(range(16, 32)))]
-    assert [n for n, report in enumerate(reports) if report.counts.schema_changes] == [1, 2, 4, 8, 16]
+    added = [(text.split()[1], n) for n, report in enumerate(reports) for text in report.counts.schema_changes]
+    assert sorted(column for column, _ in added) == [f"c{bit}" for bit in range(5)]
+    assert all(column in pages[n][0] for column, n in added)
 
 
 @ON_POSTGRESQL
@@ -168,7 +170,8 @@ async def test_a_receipt_takes_a_few_bytes(worker: Worker) -> None:
     pages: list[list[Record]] = [
         [{"id": n} | {f"c{index}": 1 for index in range(20) if rng.random() < 0.5}] * (1 + n % 9) for n in range(200)
     ]
-    await run_tasks(worker, 0, pages, sink=APPEND)
+    await worker.run(name_task(0), pages[0], sink=APPEND)
+    await run_tasks(worker, 1, pages[1:], sink=APPEND)
     [(rows, size)] = worker.select("SELECT count(*), sum(length(identity)) FROM _collect_identities")
     assert rows == 2
     assert size < 20 * len(pages)
@@ -178,7 +181,8 @@ async def test_a_receipt_takes_a_few_bytes(worker: Worker) -> None:
 @pytest.mark.parametrize("is_upgraded", [True, False])
 async def test_a_task_returns_to_its_receipt(worker: Worker, is_upgraded: bool) -> None:
     pages: list[list[Record]] = [[{"id": n, "a" if n % 2 else "b": n}] for n in range(6)]
-    await run_tasks(worker, 0, pages, has_outdated_nodes=not is_upgraded)
+    await worker.run(name_task(0), pages[0])
+    await run_tasks(worker, 1, pages[1:], has_outdated_nodes=not is_upgraded)
     assert len(worker.list_receipts()) == (0 if is_upgraded else 5)
     worker.session.run("UPDATE items SET a = 9, b = 9")
 
