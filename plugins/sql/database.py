@@ -250,6 +250,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     unique and exclusion constraints the table has, including those on expressions. `has_triggers`: a trigger may change
     or refuse a new row. `assigned`: the code of such a trigger appears to set it; these names are in lower case.
     `local_clocks`: it has no time zone, and its default is the time in the zone of the session.
+    `has_hidden_defaults`: other columns may get a default too, from a domain or from the table behind a view.
     """
 
     not_null: frozenset[str] = frozenset()
@@ -259,10 +260,13 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
     local_clocks: frozenset[str] = frozenset()
     unique_indexes: int = 0
     has_triggers: bool = False
+    has_hidden_defaults: bool = False
     assigned: frozenset[str] = frozenset()
 
     @classmethod
-    def from_rows(cls, rows: Sequence[Row], unique_indexes: int, triggers: Sequence[Row]) -> Self:
+    def from_rows(
+        cls, rows: Sequence[Row], unique_indexes: int, triggers: Sequence[Row], *, has_hidden_defaults: bool = False
+    ) -> Self:
         """Build the rules from the code of each trigger, and from one row for each column.
 
         A row has the column's name, and whether it is not null, defaulted, generated and frozen. A server with a
@@ -275,6 +279,7 @@ class WriteRules(msgspec.Struct, frozen=True, kw_only=True):
             local_clocks=frozenset(row[0] for row in rows if any(row[len(fields) + 1 :])),
             unique_indexes=unique_indexes,
             has_triggers=bool(triggers),
+            has_hidden_defaults=has_hidden_defaults,
             assigned=frozenset(find_assigned_columns("\n".join(code or "" for (code,) in triggers))),
         )
 
