@@ -85,8 +85,10 @@ class ResponseRule(msgspec.Struct, kw_only=True, forbid_unknown_fields=True):
 
 def check_selector(field: str, path: Any) -> None:
     """Refuse an option that is not a valid path. Values other than text are not checked."""
+    if not path or not isinstance(path, str):
+        return
     try:
-        Selector(path if isinstance(path, str) else "")
+        Selector(path)
     except ValueError as error:
         raise InvalidOption(
             field, f"is not a path: {error}", allowed='keys joined by dots, JMESPath, "header:NAME" or "link:next"'
@@ -94,7 +96,10 @@ def check_selector(field: str, path: Any) -> None:
 
 
 def find_matching_rule(response: HttpResponse, rules: Sequence[ResponseRule]) -> ResponseRule | None:
-    return next((rule for rule in rules if rule.matches_response(response)), None)
+    for rule in rules:
+        if rule.matches_response(response):
+            return rule
+    return None
 
 
 def classify_response(response: HttpResponse, rules: Sequence[ResponseRule], now: float) -> Literal["accept", "ignore"]:

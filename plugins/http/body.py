@@ -83,7 +83,7 @@ def detect_format(body: bytes, content_type: str, path: str) -> BodyFormat:
     """Detect the format of a body. `path`: the path of the URL."""
     path = path.lower().removesuffix(".gz")
     for body_format, pattern in _FORMAT_PATTERNS:
-        if pattern.search(content_type) or (pattern.search(path) and "json" not in content_type):
+        if pattern.search(content_type) or ("json" not in content_type and pattern.search(path)):
             return body_format
     return "xml" if body.lstrip(BOM + b" \t\r\n")[:1] == b"<" else "json"
 

@@ -103,10 +103,12 @@ class HttpClient:
 
     def _list_user_names(self, request: HttpRequest) -> list[str]:
         """List the user and the client of `auth`, unless the task has also placed them in the request."""
-        if self._auth is None or not self._echoes.bound_secrets:
+        if self._auth is None:
+            return []
+        names = self._echoes.bound_secrets & {self._auth.user, self._auth.client_id}
+        if not names:
             return []
         sent = f"{request.url} {request.headers} {request.body}"
-        names = self._echoes.bound_secrets & {self._auth.user, self._auth.client_id}
         return [name for name in names if mask_text(sent, frozenset([name])) == sent]
 
     async def _send_sign_in(self, request: HttpRequest) -> HttpResponse:

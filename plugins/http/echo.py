@@ -62,8 +62,8 @@ class EchoFilter:
             values = frozenset(value for value in (*self._context.secrets, *tokens) if len(value) >= MIN_LENGTH)
             body = _mask_body(response.body, values)
 
-        if not values:
-            return response
+        if not values or (body == response.body and not _may_quote_in_head(response, values)):
+            return response  # a copy would parse its body again
         return dataclasses.replace(
             response,
             body=body,
@@ -106,6 +106,14 @@ class EchoFilter:
                         code="secret",
                     )
             yield block
+
+
+def _may_quote_in_head(response: HttpResponse, values: frozenset[str]) -> bool:
+    """Check whether any part of a response but its body may need a mask."""
+    if response.links:
+        return True
+    texts = (response.reason, response.url.raw_path, response.url.raw_query_string, *response.headers.values())
+    return any(_mask_header(text, values) != text for text in texts)
 
 
 def _mask_body(body: bytes, values: frozenset[str]) -> bytes:

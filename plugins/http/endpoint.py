@@ -32,7 +32,7 @@ from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.page_status import find_status_change
 from plugins.http.paging import PageState, Paginator
 from plugins.http.probing import Sample
-from plugins.http.records import PageContent, extract_content, split_items
+from plugins.http.records import PageContent, extract_content, may_be_error, split_items
 from plugins.http.redirects import is_same_origin
 from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
@@ -191,7 +191,8 @@ class EndpointReader:
             return
 
         # Some APIs report a limit with status 200, in place of the records. Other pages need not be extracted twice.
-        if RATE_LIMIT_PATTERN.search(response.unmasked_start) or find_graphql_errors(response):
+        names_limit = may_be_error(response.document) and RATE_LIMIT_PATTERN.search(response.unmasked_start)
+        if names_limit or find_graphql_errors(response):
             path = Selector(self.choices.endpoint.records or choose_records(response).get("records", ""))
             accepted = find_matching_rule(response, rules) is not None
             extract_content(response, path, [], first=first, accepted=accepted)
@@ -199,7 +200,8 @@ class EndpointReader:
 
     def _refuse_error_message(self, response: HttpResponse) -> None:
         """Raise the error in a document that would become one row. An entry of a list, as in a log, is always data."""
-        if not self._yields_rows or self.choices.path.path not in ("", "@") or find_graphql_errors(response):
+        is_one_row = isinstance(response.document, dict) and self.choices.path.path in ("", "@")
+        if not self._yields_rows or not is_one_row or find_graphql_errors(response):
             return
         is_accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
         if not (is_accepted or self._client.context.expects_one_record or has_key(response.document, self._key)):
@@ -342,6 +344,8 @@ class EndpointReader:
 
 def _list_counters(endpoint: Endpoint) -> frozenset[str]:
     """Name the parameters that hold a page number or an offset, in the task or in the links of an API."""
+    if "?" not in endpoint.url and not endpoint.params:
+        return USUAL_COUNTERS
     stated = dict(parse_qsl(endpoint.url.partition("?")[2])) | endpoint.params
     placed = {name for name, value in stated.items() if _COUNTER.fullmatch(str(value))}
     return USUAL_COUNTERS.difference(stated).union(placed)  # the task may send a masked cursor as `offset`

@@ -146,8 +146,12 @@ class Envelope:
                 hints += _read_object(place, content.name, content.count)
                 self.numbers |= {key: value for key, value in place.fields.items() if type(value) is int}
 
+        self._hints = hints
+        if not hints:
+            return
+
         # A parameter that the response repeats, such as `count=50` for the page size, says nothing about the data.
-        sent = _list_parameters(response) if hints else set()
+        sent = _list_parameters(response)
         hints = [hint for hint in hints if hint.certain or not _is_echo(hint, sent)]
         self._hints = [hint for hint in hints if not _is_sum_of_amounts(hint, content.items)]
 
@@ -321,12 +325,12 @@ def _walk_envelope(document: Any, content: PageContent, cursor_holder: Any) -> I
 
         yield place
         for key, value in node.items():
-            if isinstance(value, dict | list):
+            if isinstance(value, (dict, list)):
                 queue.append((f"{prefix}{key}.", normalize_name(key), value, place))
 
 
 def has_field(node: Mapping[str, Any], pattern: re.Pattern[str]) -> bool:
-    return any(pattern.fullmatch(normalize_name(key)) for key in node)
+    return any(map(pattern.fullmatch, map(normalize_name, node)))
 
 
 def _is_business_object(node: dict[str, Any], name: str, content: PageContent) -> bool:
@@ -354,6 +358,7 @@ def _is_other_collection(node: dict[str, Any], name: str, list_name: str) -> boo
 def _read_object(place: _Place, list_name: str, count: int) -> Iterator[Hint]:
     """Yield the hints among the fields of one object. `list_name`, `count`: the name and length of the page's list."""
     is_near = place.distance <= MAX_CERTAIN_DISTANCE
+    list_name = normalize_name(list_name)
     for key, value in place.fields.items():
         name = normalize_name(key)
         path = place.prefix + key
@@ -361,7 +366,7 @@ def _read_object(place: _Place, list_name: str, count: int) -> Iterator[Hint]:
             yield from _read_link_list(path, value, certain=is_near)
             continue
 
-        for kind, certain in classify_name(name, normalize_name(list_name)):
+        for kind, certain in classify_name(name, list_name):
             hint = _read_value(Hint(kind, path, value, certain and is_near))
             if hint is None or _means_something_else(hint, name, place, count):
                 continue
@@ -522,4 +527,9 @@ def is_token_name(key: str) -> bool:
 
 def normalize_name(key: str) -> str:
     """Return a name in lower case and without punctuation. A very long key is data, and not worth matching."""
-    return re.sub(r"[\W_]", "", key[:80]).lower()
+    return _normalize_short_name(key[:80])
+
+
+@functools.lru_cache(maxsize=4096)  # the responses of an API repeat their names
+def _normalize_short_name(key: str) -> str:
+    return re.sub(r"[\W_]", "", key).lower()

@@ -21,13 +21,13 @@ _RESPONSE_KEYS = frozenset({"data", "errors", "extensions"})
 def find_graphql_errors(response: HttpResponse) -> list[Any]:
     """Return the errors of a GraphQL response. An ordinary field named `errors` in another response gives none."""
     document = response.document
-    is_graphql = is_graphql_request(response.request)
-    is_batch = is_graphql and isinstance(document, list) and isinstance(response.request.body, list)
+    request = response.request
+    is_batch = isinstance(document, list) and isinstance(request.body, list) and is_graphql_request(request)
 
     reported = []
     for result in document if is_batch else [document]:
         errors = result.get("errors") if isinstance(result, dict) else None
-        if errors and (is_graphql or _has_graphql_shape(result)):
+        if errors and (is_graphql_request(request) or _has_graphql_shape(result)):
             reported += errors if isinstance(errors, list) else [errors]
     return reported
 

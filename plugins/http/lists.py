@@ -200,6 +200,8 @@ def _has_failure_status(document: dict[str, Any]) -> bool:
 def _find_candidates(keys: tuple[str, ...], holders: tuple[dict[str, Any], ...], resource: str) -> Iterator[_Candidate]:
     """Yield the lists in and below the last of `holders` that may hold rows. `resource`: the last name in the URL."""
     for key, value in holders[-1].items():
+        if isinstance(value, (str, int, float)):
+            continue
         name = normalize_name(key)
         accompanies_rows = _RARELY_ROWS.fullmatch(name) or UNRELATED_OBJECT.fullmatch(name)
         if _NEVER_ROWS.fullmatch(name) or (accompanies_rows and name != resource):

@@ -132,6 +132,8 @@ class Endpoint(PluginOptions, kw_only=True):
     @property
     def placeholders(self) -> dict[str, str | None]:
         """The placeholders that requests use, with their formats."""
+        if "{" not in self.url and not (self.params or self.headers or self.body):
+            return {}
         return find_placeholders([self.url, self.params, self.headers, self.body])
 
 

@@ -11,6 +11,7 @@ from plugins.http.answer import RATE_LIMIT_PATTERN, build_rate_limit_error, buil
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import build_graphql_error, find_graphql_errors
 from plugins.http.selector import Selector
+from plugins.shared.records.error_messages import is_error_message
 
 _MESSAGE_KEYS = frozenset({"error", "errors", "message", "Message", "msg", "detail", "errorMessage", "error_message"})
 _STATUS_KEYS = frozenset({"code", "errorCode", "error_code", "ok", "status", "statusCode", "success", "title", "type"})
@@ -225,6 +226,17 @@ def reports_error(document: dict[str, Any]) -> bool:
     return denies_success or has_error_code or bool(document.get("error") or document.get("errors"))
 
 
+def may_be_error(document: Any) -> bool:
+    """Check whether a document has any of the forms in which APIs report an error with a success status."""
+    if not isinstance(document, dict):
+        return False
+    return reports_error(document) or _has_only_message(document) or is_error_message(document)
+
+
+def _has_only_message(document: dict[str, Any]) -> bool:
+    return document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
+
+
 def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> bool:
     """Check whether a response with a success status is an error message in place of a page.
 
@@ -233,13 +245,12 @@ def _is_error_body(document: Any, records: Any, *, first: bool, whole: bool) -> 
     if not isinstance(document, dict):
         return False
 
-    if reports_error(document) and not whole and not records:
+    if not whole and not records and reports_error(document):
         return True
 
-    only_message = document.keys() <= _MESSAGE_KEYS | _STATUS_KEYS and any(map(document.get, _MESSAGE_KEYS))
     # On the first page, `_list_items` reports a missing path, and a whole document may be the wanted record.
     # `refuse_error_message` then asks for clearer signs.
-    return not first and only_message and (whole or records is None)
+    return not first and _has_only_message(document) and (whole or records is None)
 
 
 def _check_path_exists(response: HttpResponse, path: Selector) -> None:

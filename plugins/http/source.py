@@ -95,6 +95,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
             levels, find_placeholders(self.options.add_fields), concurrency=context.concurrency
         )
         self._host = None if home is None else home.host
+        self._placeholders = {name for level in levels for name in level.placeholders}
         self._choices = [level.choices for level in levels]
         self._has_unread_pages = False
 
@@ -208,7 +209,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         return state
 
     def _build_time_filter(self, context: CollectContext, *, layout: str = "") -> TimeFilter:
-        server_filters = not self.options.all_placeholders.isdisjoint({"since", "until"})
+        server_filters = not self._placeholders.isdisjoint({"since", "until"})
         return TimeFilter(context, self.options.formats, server_filters=server_filters, layout=layout)
 
     def _warn_of_cursor_ahead(self, since: Since | None, selection: TimeFilter) -> None:
@@ -294,7 +295,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         since = position.get("from", unwrap_cursor(selection.since))
         until = selection.until
         length = self.options.window
-        needs_end = length is not None or "until" in self.options.all_placeholders
+        needs_end = length is not None or "until" in self._placeholders
         if selection.is_open_ended and needs_end:
             until = _format_now_as_cursor(since, now, self.context.clock())
             if self._sends_unformatted("until"):

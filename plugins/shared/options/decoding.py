@@ -175,10 +175,20 @@ def _substitute_secrets(
     plain: Any = data
     problems: list[OptionProblem] = []
     for path, strict in _list_secret_paths(kind):
-        if path and isinstance(data, dict) and path[0] not in data:  # most options are left out
-            continue
-        plain = _replace_at_path(plain, path, "", functools.partial(_substitute_secret, strict, secret, problems))
+        if not _is_left_out(data, path):  # most options are
+            plain = _replace_at_path(plain, path, "", functools.partial(_substitute_secret, strict, secret, problems))
     return plain, problems
+
+
+def _is_left_out(data: Any, path: OptionPath) -> bool:
+    """Check whether a table on the path lacks the next key. Lists are not searched."""
+    for step in path:
+        if step == ANY_ITEM or not isinstance(data, dict):
+            return False
+        if step not in data:
+            return True
+        data = data[step]
+    return False
 
 
 def _replace_at_path(data: Any, path: OptionPath, location: str, change: Callable[[Any, str], Any]) -> Any:
