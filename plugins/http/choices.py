@@ -25,7 +25,7 @@ from plugins.http.graphql import is_graphql_request
 from plugins.http.lists import choose_records, find_columns, find_keyed_row, is_empty_envelope
 from plugins.http.options import Endpoint
 from plugins.http.paging import Paginator
-from plugins.http.probing import FetchSample, Prober, Sample
+from plugins.http.probing import FetchSample, Findings, Prober, Sample
 from plugins.http.records import PageContent, is_single_record
 from plugins.http.selector import Selector
 from plugins.http.template import PAGING_PLACEHOLDERS, find_placeholders
@@ -75,8 +75,9 @@ class Choices:
 
     """
 
-    def __init__(self, stated: Endpoint, warn: Callable[[str], None]) -> None:
+    def __init__(self, stated: Endpoint, warn: Callable[[str], None], findings: Findings) -> None:
         self._stated = stated
+        self._findings = findings
         self._warn = warn
         self._searching = asyncio.Lock()  # the first pages of several parents arrive at the same time
         self._has_searched = False
@@ -264,7 +265,7 @@ class Choices:
         self._has_searched = True
 
         prober = Prober(first, fetch)
-        proof = await prober.find_convention(conventions)
+        proof = await prober.find_convention(conventions, self._findings)
         if proof is None:
             if hint is None:  # otherwise the paginator reports it
                 await self._report_failed_search(first, prober)

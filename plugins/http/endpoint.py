@@ -31,7 +31,7 @@ from plugins.http.lists import choose_records, has_key
 from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.page_status import find_status_change
 from plugins.http.paging import PageState, Paginator
-from plugins.http.probing import Sample
+from plugins.http.probing import Finding, Sample
 from plugins.http.records import PageContent, extract_content, may_be_error, split_items
 from plugins.http.redirects import is_same_origin
 from plugins.http.request import HttpRequest
@@ -80,7 +80,8 @@ class EndpointReader:
         self._client = client
         self._home = home
         self._headers = {"Accept": "application/json, */*;q=0.5", **options.headers, **endpoint.headers}
-        self.choices = Choices(endpoint, client.context.warn)
+        shared = {} if client.context.shared is None else client.context.shared
+        self.choices = Choices(endpoint, client.context.warn, shared.setdefault(Finding, {}))
         self._written_links: dict[str, str] = {}
         """The links to the next pages as the server wrote them, by their form in a position."""
         self._has_repeated_probe = False

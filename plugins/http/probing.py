@@ -7,10 +7,14 @@ servers send other rows each time. So each test has a second request, which must
     offset     the offset before the new page gives the last row of the first page
     last id    the id before the last one gives that row too
     token      the request without it gives rows of the first page
+
+The tasks of a batch would all make the same search, so a process remembers its findings. A finding saves requests, but
+is never taken on trust: a server that repeats its last page looks like one without pages, until a list is longer.
 """
 
+import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import NamedTuple
 
 from plugins.http.conventions import Convention
@@ -22,6 +26,8 @@ from plugins.http.selector import Selector
 
 MAX_TRIALS = 8
 """After this many requests with a parameter in one place, such as the query, no further one is tried there."""
+MAX_FINDINGS = 256
+"""The searches that a process remembers. The oldest one is forgotten first."""
 
 
 class Sample(NamedTuple):
@@ -46,6 +52,16 @@ FetchSample = Callable[[Convention, PageState], Awaitable[Sample | None]]
 """Requests the page with this state. Returns None if the server refuses the request."""
 
 
+class Finding(NamedTuple):
+    """The result of a search: the `convention` that passed, or the parameters that the server `ignored`."""
+
+    convention: Convention | None = None
+    ignored: tuple[tuple[str, str], ...] = ()
+
+
+Findings = dict[Hashable, Finding]
+
+
 class Prober:
     """One search for the page after `first`. `has_found_end`: the server knows page numbers, and page 2 is empty."""
 
@@ -55,9 +71,36 @@ class Prober:
         self._fetch = fetch
         self._trials = Counter[tuple[str, ...]]()
         self._effective_parameter = ""
+        self._sent_numbers: dict[str, str] = {}
+        """The last page number or offset that each parameter was tried with."""
+        self._are_all_ignored = True
         self.has_found_end = False
 
-    async def find_convention(self, conventions: Iterable[Convention]) -> Proof | None:
+    async def find_convention(self, conventions: Sequence[Convention], findings: Findings) -> Proof | None:
+        """Return the first convention that passes its test. Uses and updates the `findings` of earlier searches."""
+        key = (_name_endpoint(self._first.response), len(self._rows), tuple(conventions))
+        earlier = findings.get(key, Finding())
+        if earlier.ignored and await self._confirm_ignored(dict(earlier.ignored)):
+            return None
+
+        proof = await self._test_conventions(sorted(conventions, key=lambda each: not _is_like(each, earlier)))
+        if proof is not None:
+            findings[key] = Finding(proof.convention)
+        elif self._are_all_ignored:
+            findings.setdefault(key, Finding(ignored=tuple(self._sent_numbers.items())))
+        else:  # the server knows one of the parameters, even if it seems to ignore them for another list
+            findings[key] = Finding(earlier.convention)
+
+        if len(findings) > MAX_FINDINGS:
+            del findings[next(iter(findings))]
+        return proof
+
+    async def _confirm_ignored(self, params: dict[str, str]) -> bool:
+        """Ask for the second page with all parameters in one request, and check that it brings the first again."""
+        sample = await self._fetch(Convention("link"), {"params": params})
+        return sample is not None and sample.rows == self._rows
+
+    async def _test_conventions(self, conventions: Sequence[Convention]) -> Proof | None:
         tests = {
             "page": self._test_page,
             "offset": self._test_offset,
@@ -87,6 +130,12 @@ class Prober:
         sample = await self._fetch(convention, state)
         if sample is not None and not self._effective_parameter and not self._is_mostly_known(sample):
             self._effective_parameter = convention.parameter
+
+        is_number = convention.kind in ("page", "offset")  # a token or an id fits only this response
+        if is_number and sample is not None and sample.rows == self._rows:
+            self._sent_numbers[convention.parameter] = str(state[convention.kind])
+        else:
+            self._are_all_ignored = False
         return sample
 
     def _is_mostly_known(self, sample: Sample) -> bool:
@@ -163,3 +212,15 @@ class Prober:
 
     def _promises_rows(self) -> bool:
         return Envelope(*self._first).find_promise() is not None
+
+
+def _name_endpoint(response: HttpResponse) -> Hashable:
+    """Return what the requests for similar things share. A segment of the path with a digit counts as an id."""
+    url = response.request.url
+    segments = tuple("" if re.search(r"\d", segment) else segment for segment in url.raw_parts)
+    return url.raw_authority, segments, frozenset(url.query)
+
+
+def _is_like(convention: Convention, finding: Finding) -> bool:
+    """Check whether an earlier search has proven this convention. Its test may have corrected the first number."""
+    return finding.convention is not None and finding.convention._replace(first=convention.first) == convention

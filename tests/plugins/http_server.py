@@ -29,6 +29,7 @@ class FakeApi:
         self.taken = 0
         self.warnings: list[str] = []
         self.cache: Cache = NO_CACHE
+        self.shared: dict[Any, Any] | None = None
         self.pool = SessionPool(NetworkRules(allow=["127.0.0.1/32"]))
 
     async def handle_request(self, request: web.Request) -> web.StreamResponse:
@@ -64,6 +65,7 @@ class FakeApi:
                 log=lambda event, **fields: None,
                 http=self.pool.get_session,
                 cache=self.cache,
+                shared=self.shared,
                 warn=self.warnings.append,
             )
         )
