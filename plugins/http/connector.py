@@ -6,7 +6,7 @@ import functools
 import ipaddress
 import socket
 import ssl
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -17,6 +17,7 @@ from yarl import URL
 
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin.hosts import normalize_host
+from plugins.http.buffering import CHUNK_BYTES
 from plugins.shared.network.net import NetworkRules, Route, require_valid_host
 from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
 
@@ -74,17 +75,8 @@ class RoutedConnector(aiohttp.TCPConnector):
         return self._route_context
 
     async def _wait_for_available_connection(self, *given: Any, **named: Any) -> None:
-        """Stop the timer of `open_response` meanwhile, because the server has not been asked yet."""
-        timer = _request_timer.get()
-        deadline = None if timer is None else timer.when()
-        if timer is None or deadline is None or timer.expired():
+        with pause_timeout():  # the server has not been asked yet
             await super()._wait_for_available_connection(*given, **named)
-            return
-
-        seconds_left = deadline - self._loop.time()
-        timer.reschedule(None)
-        await super()._wait_for_available_connection(*given, **named)
-        timer.reschedule(self._loop.time() + seconds_left)
 
     async def _create_direct_connection(self, req: aiohttp.ClientRequest, *given: Any, **named: Any) -> Any:
         if self._route.tunnel is None or not self.is_routed(req.url):
@@ -143,6 +135,7 @@ def open_session(rules: NetworkRules, connections_per_host: int, *, connections:
         connector=connector,
         middlewares=(apply_proxy,),
         trust_env=False,
+        read_bufsize=CHUNK_BYTES,  # twice as much is buffered for a body that waits
         max_line_size=MAX_HEADER_BYTES,
         max_field_size=MAX_HEADER_BYTES,
         cookie_jar=aiohttp.DummyCookieJar(),
@@ -167,14 +160,31 @@ async def open_response(
 
     limits = aiohttp.ClientTimeout(sock_connect=seconds, sock_read=seconds) if is_large else _NO_TIMEOUT
     async with asyncio.timeout(None if is_large else seconds) as timer:
-        token = _request_timer.set(timer)
+        outer_timer = _request_timer.get()
+        _request_timer.set(timer)
         try:
-            response = await session.request(method, url, allow_redirects=False, timeout=limits, **options)
+            async with await session.request(method, url, allow_redirects=False, timeout=limits, **options) as response:
+                response.content.on_eof(stop_timer)
+                yield response
         finally:
-            _request_timer.reset(token)
-        async with response:
-            response.content.on_eof(stop_timer)
-            yield response
+            stop_timer()  # a task that the caller has started still sees this timer
+            _request_timer.set(outer_timer)  # `reset` would fail if another task closes the caller's generator
+
+
+@contextlib.contextmanager
+def pause_timeout() -> Iterator[None]:
+    """Stop the timer of `open_response` during a wait that is not the server's fault."""
+    timer = _request_timer.get()
+    deadline = None if timer is None else timer.when()
+    if timer is None or deadline is None or timer.expired():
+        yield
+        return
+
+    loop = asyncio.get_running_loop()
+    seconds_left = deadline - loop.time()
+    timer.reschedule(None)
+    yield
+    timer.reschedule(loop.time() + seconds_left)
 
 
 async def prewarm_connection(session: aiohttp.ClientSession, url: URL) -> None:

@@ -22,6 +22,7 @@ from plugins.http.body import (
     detect_format,
     parse_body,
 )
+from plugins.http.buffering import receive_body
 from plugins.http.redirects import MAX_REDIRECTS, build_loop_error, build_redirect, is_redirect
 from plugins.http.request import DEFAULT_MAX_BYTES, HttpRequest
 from plugins.http.urls import resolve_link
@@ -113,13 +114,8 @@ def limit_response_size(request: HttpRequest, context: PluginContext) -> HttpReq
 
 async def read_body(response: "aiohttp.ClientResponse", request: HttpRequest) -> bytes:
     """Read and decompress the body in chunks, so that an oversized response fails before it fills the memory."""
-    parts = bytearray()
     try:
-        async for part in response.content.iter_chunked(1 << 16):
-            parts += part
-            if len(parts) > request.max_bytes:
-                raise OverflowError
-        return decompress_body(bytes(parts), request.max_bytes)
+        return decompress_body(await receive_body(response, request.max_bytes), request.max_bytes)
     except OverflowError:
         raise Permanent(
             f"{request}: the response is larger than {request.max_bytes} bytes; "

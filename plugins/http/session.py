@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
 MAX_CONNECTIONS = 256
 CONNECTIONS_PER_HOST = 16
+MAX_KEYED_CONNECTIONS = 2048
+"""The limit for requests that a `rate_key` has admitted. In a queue, they would bunch up and exceed its rate."""
 OVERLOAD_STATUSES = frozenset({408, 429, 502, 503, 504})
 
 
@@ -34,12 +36,13 @@ class SessionPool:
     def get_session(self, per_host: int = CONNECTIONS_PER_HOST) -> "aiohttp.ClientSession":
         """Return a pooled session. It ignores proxies and credentials in the environment and keeps no cookies.
 
-        `per_host`: the most connections to one host; 0: no such limit.
+        `per_host`: the most connections to one host; 0: a `rate_key` limits them instead.
         """
         if per_host not in self._sessions:
             from plugins.http.connector import open_session
 
-            self._sessions[per_host] = open_session(self._rules, per_host, connections=MAX_CONNECTIONS)
+            connections = MAX_CONNECTIONS if per_host else MAX_KEYED_CONNECTIONS
+            self._sessions[per_host] = open_session(self._rules, per_host, connections=connections)
         return self._sessions[per_host]
 
     async def close(self) -> None:

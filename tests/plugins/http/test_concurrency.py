@@ -11,11 +11,13 @@ from yarl import URL
 
 from collect_node import AsyncClient
 from collect_node.plugin import Retryable
+from plugins.http import buffering
 from plugins.http.fetch import fetch_response
 from plugins.http.request import HttpRequest
+from plugins.http.session import MAX_CONNECTIONS
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
-from tests.plugins.http_server import serve_api
-from tests.support.waiting import NEVER, wait_until
+from tests.plugins.http_server import FakeApi, respond_with, serve_api
+from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 
 async def test_the_timeout_runs_only_once_a_connection_is_free() -> None:
@@ -39,6 +41,62 @@ async def test_the_timeout_runs_only_once_a_connection_is_free() -> None:
         holder.cancel()
         with pytest.raises(Retryable, match="no answer within"):
             await waiter
+
+
+async def fetch_body(api: FakeApi, path: str = "/", seconds: float = NEVER) -> bytes:
+    """Send a request as a task with a `rate_key` does."""
+    request = HttpRequest(method="GET", url=URL(api.build_url(path)), headers={}, timeout=seconds)
+    return (await fetch_response(api.pool.get_session(per_host=0), request, {})).body
+
+
+@pytest.mark.costly
+async def test_requests_that_a_key_has_admitted_wait_for_no_connection() -> None:
+    all_open = asyncio.Barrier(MAX_CONNECTIONS + 20)
+
+    async def answer(_: web.Request) -> web.Response:
+        await all_open.wait()
+        return web.Response()
+
+    async with serve_api() as api, asyncio.timeout(HANG_TIMEOUT):
+        api.handler = answer
+        await asyncio.gather(*(fetch_body(api) for _ in range(all_open.parties)))
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("states_length", [True, False])
+async def test_large_bodies_take_turns(monkeypatch: pytest.MonkeyPatch, states_length: bool) -> None:
+    monkeypatch.setattr(buffering, "SHARED_BYTES", 1 << 20)
+    large = b"x" * (4 << 20)
+    may_end = asyncio.Event()
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        body = b"small" if request.path == "/small" else large
+        response = web.StreamResponse()
+        response.content_length = len(body) if states_length else None
+        await response.prepare(request)
+        await response.write(body[:-1])
+        if request.path == "/stalled":
+            await may_end.wait()
+        await response.write(body[-1:])
+        return response
+
+    async with serve_api() as slow, serve_api() as other, asyncio.timeout(HANG_TIMEOUT):
+        slow.handler = answer
+        other.handler = respond_with(lambda: web.Response(body=large))
+        stalled = [asyncio.create_task(fetch_body(slow, "/stalled")) for _ in range(buffering.PLACES + 1)]
+        await wait_until(lambda: len(slow.requests) == len(stalled))
+        assert await fetch_body(other) == large
+        assert await fetch_body(slow, "/small") == b"small"
+
+        waiter = asyncio.create_task(fetch_body(slow, seconds=2))
+        await asyncio.wait([waiter], timeout=2.2)
+        assert not waiter.done(), "it is not read, and does not time out"
+
+        for task in stalled[:-1]:  # a cancelled request frees its place
+            task.cancel()
+        assert await waiter == large
+        may_end.set()
+        assert await stalled[-1] == large
 
 
 @pytest.fixture(scope="module")
