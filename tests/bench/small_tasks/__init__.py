@@ -1,7 +1,9 @@
 """What a small task costs, and how quickly a busy node answers. `make bench ONLY=small-tasks` runs it.
 
 __main__  the rows of the report, and their limits
-lab       the API, the databases, the meshes, and the tasks that use them
+api       the server that the tasks read
+lab       starts the API, the databases, and the meshes, and builds the tasks that use them
 meters    measures one load on a fresh mesh, or the plain loop
+workloads measures the real task with other responses, transforms, sources and sinks
 probe     times requests to a mesh from a process of its own
 """

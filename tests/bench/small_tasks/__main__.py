@@ -1,4 +1,4 @@
-"""Measures small tasks in about ten minutes, and fails if a figure misses its limit.
+"""Measures small tasks in about fifteen minutes, and fails if a figure misses its limit.
 
 A "real" task has named connections, a token, a transform, a rate key and a priority. It makes one GET, and upserts one
 row into PostgreSQL. A "fetch" task makes the GET and discards the record. An "empty" task does neither.
@@ -21,7 +21,7 @@ import uvloop
 
 from tests.bench import rates, ratios
 from tests.bench.peers import PAGE
-from tests.bench.small_tasks import meters
+from tests.bench.small_tasks import meters, workloads
 from tests.bench.small_tasks.lab import EMPTY, Lab, System, run_api, run_database
 from tests.bench.small_tasks.meters import Cost, Load, measure_load, measure_plain_loop
 from tests.bench.small_tasks.probe import Request
@@ -64,7 +64,7 @@ class Figure(NamedTuple):
             limit = f"at least {self.at_least:,g}"
         if not self.is_good:
             limit += ", **missed**"
-        digits = 0 if self.value >= 20 else 1
+        digits = 0 if self.value >= 20 else 2
         return f"| {self.name} | {self.value:,.{digits}f} {self.unit} | {limit} | {self.remark} |"
 
 
@@ -94,7 +94,35 @@ async def report_real(lab: Lab) -> AsyncIterator[Figure]:
 
 async def report_three_nodes(lab: Lab) -> AsyncIterator[Figure]:
     cost, loop = await _measure_real_load(lab, nodes=3)
-    yield Figure("real, on three nodes", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=10)
+    yield Figure("real, on three nodes", cost.cpu / loop, LOOP, _describe_cost(cost), at_most=8)
+    yield _make_latency_figure("status during real, on three nodes", cost.latencies["status"])
+
+
+async def report_responses(lab: Lab) -> AsyncIterator[Figure]:
+    async with run_database("PostgreSQL") as sink:
+        for kind, tasks, limit in (("plain", 3000, 4), ("document", 1500, 4), ("rows", 1000, 5), ("mixed", 4000, 6)):
+            [cost], bookkeeping = await workloads.measure_batches(lab, sink, kind, [tasks])
+            loop = await workloads.measure_loop(lab, sink, kind)
+            yield Figure(kind, cost.cpu / loop.cpu, LOOP, _describe_cost(cost), at_most=limit)
+            if kind == "plain":
+                yield Figure("plain, bookkeeping in the sink", bookkeeping, "bytes a task", at_most=20)
+            if kind == "mixed":
+                yield Figure("mixed, its rate", cost.rate / loop.rate, LOOP, at_least=0.6)
+
+
+async def report_variants(lab: Lab) -> AsyncIterator[Figure]:
+    async with run_database("PostgreSQL") as sink:
+        [plain], _ = await workloads.measure_batches(lab, sink, "plain", [3000])
+        for kind, tasks, limit in (("compute", 800, 2), ("python", 800, 2), ("parquet", 1500, 2), ("retry", 1500, 3)):
+            [cost], _ = await workloads.measure_batches(lab, sink, kind, [tasks])
+            yield Figure(kind, cost.cpu / plain.cpu, "x plain", _describe_cost(cost), at_most=limit)
+
+
+async def report_folder_growth(lab: Lab) -> AsyncIterator[Figure]:
+    """Compare the 1,000 tasks around the 20,000th with those around the 1,000th."""
+    async with run_database("PostgreSQL") as sink:
+        [_, early, _, late], _ = await workloads.measure_batches(lab, sink, "parquet", [500, 1000, 18_000, 1000])
+    yield Figure("parquet, the 20,000th task", late.cpu / early.cpu, "x the 1,000th", _describe_cost(late), at_most=1.3)
 
 
 async def report_single_submits(lab: Lab) -> AsyncIterator[Figure]:
@@ -114,6 +142,9 @@ async def report_queues(lab: Lab) -> AsyncIterator[Figure]:
         loop = await measure_plain_loop(lab)
         cpu = meters.measure_queue(lab, f"fetch_with_{name.lower()}", FETCH_TASKS // 2)
         yield Figure(f"fetch in {name} and Redis", cpu / loop, LOOP, f"{cpu * 1000:.2f} ms each")
+        if name == "taskiq":
+            cost = await measure_load(lab, Load(lab.build_fetch_task, FETCH_TASKS))
+            yield Figure("fetch, against taskiq", cost.cpu / cpu, "x taskiq", _describe_cost(cost), at_most=1)
 
 
 async def report_sinks(lab: Lab) -> AsyncIterator[Figure]:
@@ -178,6 +209,9 @@ async def report_bulk_commands(lab: Lab) -> AsyncIterator[Figure]:
 
 ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
     "real": report_real,
+    "responses": report_responses,
+    "variants": report_variants,
+    "folder": report_folder_growth,
     "three-nodes": report_three_nodes,
     "single": report_single_submits,
     "sinks": report_sinks,
@@ -193,7 +227,10 @@ ROWS: dict[str, Callable[[Lab], AsyncIterator[Figure]]] = {
 
 
 def compare_revision(lab: Lab, revision: str) -> Figure:
-    """Compare the rate of empty tasks with that of another revision."""
+    """Compare the rate of empty tasks with that of another revision. The limit is meant for 3.3.0.
+
+    That version ran empty tasks in an executor of their own, which no real task could use.
+    """
     tasks = meters.BATCH_SIZE * lab.scale_count(EMPTY_TASKS // meters.BATCH_SIZE)
     with (
         ratios.extract_revision(revision) as code,
@@ -203,7 +240,7 @@ def compare_revision(lab: Lab, revision: str) -> Figure:
         ours, other = (partial(_measure_rate, urls, tasks) for urls in (our_urls, other_urls))
         result = ratios.compare_alternately(ours, other, rounds=ROUNDS)
     remark = f"{result.ours:,.0f} and {result.other:,.0f} tasks/s"
-    return Figure(f"empty, against {revision}", 100 * result.ratio, "% of its rate", remark, at_least=80)
+    return Figure(f"empty, against {revision}", 100 * result.ratio, "% of its rate", remark, at_least=40)
 
 
 def _measure_rate(urls: Sequence[str], tasks: int) -> float:

@@ -14,11 +14,10 @@ from urllib.parse import urlsplit
 
 import asyncmy
 import asyncpg
-import uvloop
-from aiohttp import web
 from pymongo import AsyncMongoClient
 
 from collect_node.schema.connections import ConnectionSpec
+from tests.bench.small_tasks.api import serve_api
 from tests.scenarios.mesh import LAN_SETUP, Mesh
 from tests.support.servers import run_mongodb, run_mysql, run_postgresql
 
@@ -34,22 +33,22 @@ SERVERS: dict[System, Callable[[Path], AbstractContextManager[str]]] = {
 EMPTY: Spec = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
 SETTLE_SECONDS = 3.0
 """Seconds in which nodes that have just started or got new settings finish their own work."""
+FUNCTION = "jobs.py:read"
+_CODE = """
+import json, urllib.request
 
-
-def _serve_items(listener: socket.socket) -> None:
-    async def get_item(request: web.Request) -> web.Response:
-        return web.json_response([{"id": request.match_info["id"], "note": "x" * 200, "email": "a@example.org"}])
-
-    app = web.Application()
-    app.router.add_get("/items/{id}", get_item)
-    web.run_app(app, sock=listener, print=None, access_log=None, loop=uvloop.new_event_loop())
+def read(config):
+    with urllib.request.urlopen(config["url"]) as answer:
+        yield json.load(answer)
+"""
+_CONFIG = f'[network]\nallow = ["127.0.0.0/8"]\n[exec]\nfunctions = ["{FUNCTION}"]\n'
 
 
 @contextlib.contextmanager
 def run_api() -> Iterator[str]:
-    """Yield the URL of a server that answers `GET /items/ID` with a list of one record."""
+    """Yield the URL of the API, which runs in a process of its own."""
     with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener:
-        process = PROCESSES.Process(target=_serve_items, args=(listener,), daemon=True)
+        process = PROCESSES.Process(target=serve_api, args=(listener,), daemon=True)
         process.start()
         try:
             yield f"http://127.0.0.1:{listener.getsockname()[1]}"
@@ -113,7 +112,8 @@ class Lab:
         """Start a mesh. With a `sink`, it has the connections and the `rate` that the real tasks name."""
         with tempfile.TemporaryDirectory(prefix="bench-") as folder:
             mesh = Mesh(Path(folder), "abc"[:nodes], place=lambda _: LAN_SETUP)
-            mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
+            mesh.config.write_text(mesh.config.read_text() + _CONFIG)
+            mesh.config.with_name("jobs.py").write_text(_CODE)
             async with mesh, mesh.nodes[0].open_client() as client:
                 if sink is not None:
                     await client.add_connection("db", sink.url)

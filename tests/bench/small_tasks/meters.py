@@ -80,10 +80,10 @@ async def measure_load(lab: Lab, load: Load) -> Cost:
         warm_tasks = await _warm_up(mesh, lambda number: load.build_task(count + number))
 
         async with probe_mesh([node.url for node in mesh.nodes], load.requests) as latencies:
-            began, (cpu_before, main_before) = time.monotonic(), _read_cpu_seconds(mesh)
+            began, (cpu_before, main_before) = time.monotonic(), read_cpu_seconds(mesh)
             await _submit_tasks(mesh, lines, is_bulk=load.is_bulk, pace=load.pace)
             await _wait_for_successes(client, warm_tasks + count)
-            seconds, (cpu, main) = time.monotonic() - began, _read_cpu_seconds(mesh)
+            seconds, (cpu, main) = time.monotonic() - began, read_cpu_seconds(mesh)
 
     if load.sink is not None:
         rows = await load.sink.count_rows()
@@ -175,12 +175,12 @@ async def measure_bulk_commands(lab: Lab, sink: Sink, tasks: int) -> dict[str, f
         await asyncio.sleep(SETTLE_SECONDS)
 
         async def measure_step(step: Awaitable[object]) -> float:
-            began = _read_cpu_seconds(mesh)[0]
+            began = read_cpu_seconds(mesh)[0]
             await step
             await asyncio.sleep(1)
-            ended = _read_cpu_seconds(mesh)[0]
+            ended = read_cpu_seconds(mesh)[0]
             await asyncio.sleep(SETTLE_SECONDS)
-            idle = (_read_cpu_seconds(mesh)[0] - ended) / SETTLE_SECONDS
+            idle = (read_cpu_seconds(mesh)[0] - ended) / SETTLE_SECONDS
             return ended - began - idle
 
         async def send_command(action: str) -> None:
@@ -271,7 +271,7 @@ async def _wait_for_successes(client: AsyncClient, count: int) -> None:
             await asyncio.sleep(COUNT_INTERVAL)
 
 
-def _read_cpu_seconds(mesh: Mesh) -> tuple[float, float]:
+def read_cpu_seconds(mesh: Mesh) -> tuple[float, float]:
     """Return the CPU time of all processes of the nodes, and that of their main processes alone."""
     nodes = [psutil.Process(node.pid) for node in mesh.nodes]
     return sum(map(rates.read_cpu_seconds, nodes)), sum(sum(node.cpu_times()[:2]) for node in nodes)
