@@ -79,7 +79,7 @@ def destination(request: pytest.FixtureRequest, tmp_path: Path) -> Destination:
     def read_ids() -> list[int]:
         bucket.download("items", tmp_path / "items")
         query = f"SELECT id FROM read_parquet('{tmp_path}/items/*.parquet', union_by_name = true)"
-        return [number for (number,) in duckdb.sql(query).fetchall()]
+        return [number for (number,) in duckdb.connect().execute(query).fetchall()]
 
     access = {"endpoint": server, "access_key": "me", "secret_key": "secret"}
     connection = ConnectionSpec(url=bucket.base, options={"s3": access})
