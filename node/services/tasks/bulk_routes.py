@@ -29,10 +29,10 @@ from node.api.request import BODY_TIMEOUT, Confirmed, IdempotencyKey
 from node.api.response import NDJSON, Reply
 from node.api.route import post
 from node.api.signature import Param
-from node.core.machine import Core
 from node.problems import Refused, build_refusal, build_validation_error
 from node.runtime.health import SubmitThrottle
 from node.services.tasks.addresses import Destination
+from node.services.tasks.bulk_sinks import UnsharedCommits
 from node.services.tasks.roots import may_have_paths
 from node.services.tasks.submit import Durability, Force, TaskSubmits
 from node.spec.check import CheckedSpec
@@ -92,11 +92,13 @@ class BulkSubmit:
         batch: str,
     ) -> None:
         self._batch = batch
-        self._is_batch_stated = bool(batch) and not is_generated_batch(batch)
+        self._is_batch_stated = not is_generated_batch(batch)
         self._batches = defaultdict[str, set[str]](set)
         self._unbatched: dict[str, str | None] = {}
         self._tasks = tasks
-        self._checker = TemplateChecker(tasks.build_checker(own))
+        checker = tasks.build_checker(own)
+        self._checker = TemplateChecker(checker)
+        self._unshared_commits = UnsharedCommits(checker.plugins.registry)
         self._queue = tasks.check_queues[own]
         self._key = key
         self._durability = durability
@@ -134,6 +136,7 @@ class BulkSubmit:
             if spec is not None:
                 checked.append((index, spec))
                 self._page_tasks.add_source(spec.spec.source)
+                self._unshared_commits.add_task(spec.spec)
 
         for batch, members in self._split_by_batch(checked).items():
             batch_suffix = "" if batch == self._batch else f"/in-{batch}"
@@ -183,6 +186,7 @@ class BulkSubmit:
             raise Refused(details, retry_after=self._refused.retry_after)
 
         self._warnings.update(await self._tasks.addresses.check_destinations(list(self._destinations)))
+        self._warnings.update(self._unshared_commits.list_warnings())
         if self._page_tasks.warning:
             self._warnings.add(self._page_tasks.warning)
         names = set[str]().union(*self._batches.values())
@@ -267,7 +271,6 @@ class BulkSubmits:
     tag = "tasks"
 
     submits: TaskSubmits
-    core: Core
     throttle: SubmitThrottle
 
     @post("/v1/tasks/batch", name="create_tasks_by_older_route", **_BULK_ROUTE)
@@ -293,7 +296,7 @@ class BulkSubmits:
         self.throttle.admit_submit()
         submit = BulkSubmit(
             self.submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant,
-            batch=self._choose_batch(batch, key),
+            batch=batch or derive_batch_name(key),
         )  # fmt: skip
         try:
             async with contextlib.aclosing(read_line_groups(request)) as groups:
@@ -303,16 +306,6 @@ class BulkSubmits:
             return Reply(await submit.collect_results(), {"Idempotency-Key": key})
         finally:
             await submit.finish_pending_submits()
-
-    def _choose_batch(self, stated: str | None, key: str) -> str:
-        """Return the batch of a request; "" while a node of version 3.2.0 would drop it. Raises Refused."""
-        scheduler = self.core.scheduler
-        if not scheduler.outdated_nodes:
-            return stated or derive_batch_name(key)
-        if stated and not is_generated_batch(stated):
-            names = ", ".join(sorted(scheduler.outdated_nodes))
-            raise build_refusal(409, "outdated", f"a batch needs this version on all nodes; upgrade {names}")
-        return ""
 
 
 async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:

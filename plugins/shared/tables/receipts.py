@@ -8,12 +8,14 @@ any time from storing a task's rows again.
 import base64
 import re
 import zlib
+from collections.abc import Iterable
 from typing import NamedTuple, Self
 
 import msgspec
 
 _TASK_ID = re.compile(r"([a-z0-9]+-[0-9a-f]{3}-[a-z2-7]{13})([0-9a-f]{3})")
 """See `sharding.ids`, which plugins may not import."""
+_FIELD_PREFIX = "field:"
 
 
 class Member(NamedTuple):
@@ -27,6 +29,15 @@ def parse_member(task: str) -> Member | None:
     """Split the id of a task. Returns None for any other name of a writer, which cannot have a receipt."""
     match = _TASK_ID.fullmatch(task)
     return Member(match[1], int(match[2], 16)) if match else None
+
+
+def locate_receipt(task: str) -> Member | None:
+    """Do what `parse_member` does, for a database, which lists a submission among its tasks under a special name.
+
+    The first task of a submission keeps its own state. So a task that is submitted alone needs no second entry.
+    """
+    member = parse_member(task)
+    return Member(f"(submission {member.submission})", member.number) if member and member.number else None
 
 
 class Receipts:
@@ -44,6 +55,25 @@ class Receipts:
     def add_state(self, number: int, state: str) -> None:
         """Record the state of a task that has none yet."""
         self._bitmaps[state] = self._bitmaps.get(state, 0) | 1 << number
+
+    def add_receipt(self, number: int, state: str, fields: Iterable[str]) -> None:
+        """Record a state and the written fields. Each field has a bitmap, because documents combine them freely."""
+        self.add_state(number, state)
+        for field in fields:
+            self.add_state(number, _FIELD_PREFIX + field)
+
+    def pop_receipt(self, number: int) -> tuple[str, list[str]] | None:
+        """Forget a task, and return what `add_receipt` has recorded."""
+        parts = [part for part, bitmap in self._bitmaps.items() if bitmap >> number & 1]
+        for part in parts:
+            self._bitmaps[part] ^= 1 << number
+            if not self._bitmaps[part]:
+                del self._bitmaps[part]
+        if not parts:
+            return None
+
+        [state] = (part for part in parts if not part.startswith(_FIELD_PREFIX))
+        return state, sorted(part.removeprefix(_FIELD_PREFIX) for part in parts if part != state)
 
     def encode(self) -> str:
         """Return ASCII text. It is compressed, because states that differ still have most of their text in common."""
