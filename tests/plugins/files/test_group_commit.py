@@ -68,6 +68,7 @@ class Folder(Task):
         )
         sink = {"plugin": self.kind.format, "mode": "append", **self.options}
         fields = {"past": TaskPast((1,), "a"), "replaces": True, "batch": BatchMembership("b", 1), **fields}
+        fields.setdefault("is_mesh_upgraded", True)
 
         async def run_job(number: int) -> JobReport:
             key = JobKey(name_task(number), run, "solo", "0")
@@ -179,7 +180,7 @@ async def test_a_member_ends_as_it_would_alone(tmp_path: Path, kind: Any, varian
 
     alone = Folder(tmp_path / "alone", kind, **options)
     together = Folder(tmp_path / "together", kind, **options)
-    expected = [(await alone.run_jobs({n: rows}, spec=spec, has_outdated_nodes=True))[0] for n, rows in tasks.items()]
+    expected = [(await alone.run_jobs({n: rows}, spec=spec, is_mesh_upgraded=False))[0] for n, rows in tasks.items()]
     for report, other in zip(await together.run_jobs(tasks, spec=spec), expected, strict=True):
         assert (count_stored(report), report.counts.dead) == (count_stored(other), other.counts.dead)
     columns = "id, part, n::BIGINT, note::TEXT, ok::BOOL"
@@ -217,7 +218,7 @@ async def test_later_jobs_know_the_members(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     await folder.append(range(12))
     await folder.append([0, 1, 11], attempt=2)
-    await folder.append([0, 10], has_outdated_nodes=True)
+    await folder.append([0, 10], is_mesh_upgraded=False)
     folder.check(range(12))
 
     await folder.append([0, 11], run=SECOND_RUN, past=TaskPast((1,), "a", FIRST_RUN))
@@ -240,7 +241,7 @@ async def test_a_lone_member_keeps_its_folder_to_itself(tmp_path: Path) -> None:
 async def test_groups_join_the_tasks_from_before_an_upgrade(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     for number in range(7):
-        await folder.append([number], has_outdated_nodes=True)
+        await folder.append([number], is_mesh_upgraded=False)
     await folder.append(range(7, 12))
     await folder.append([0, 3, 6, 12])
     folder.check(range(13))
