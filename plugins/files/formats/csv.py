@@ -15,7 +15,7 @@ import csv
 import io
 import itertools
 import shutil
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from typing import IO, Annotated, Any, Literal, cast
 
@@ -174,7 +174,7 @@ class CsvSink(FileSink[CsvSinkOptions]):
         self.columns = list(self.options.columns) or self.columns
         return checkpoint
 
-    def start_group(self, first_batches: Sequence[Batch], text_columns: Collection[str]) -> None:  # noqa: ARG002 -- a hook
+    def start_group(self, first_batches: Sequence[Batch], is_guessed: Callable[[str], bool]) -> None:  # noqa: ARG002 -- a hook
         self.columns = list(self.options.columns) or self._unify_columns(list(map(self._choose_columns, first_batches)))
 
     def _announce_stream(self, batch: Batch) -> None:

@@ -5,7 +5,7 @@ during a run, the earlier parts are rewritten before the run is published. `parq
 """
 
 import contextlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Annotated, Any
 
 from msgspec.structs import replace
@@ -16,7 +16,6 @@ from collect_node.plugin import (
     Columns,
     Erasure,
     Field,
-    Permanent,
     RecordError,
     RecordsRefused,
     Schema,
@@ -25,8 +24,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
 from collect_node.plugin.data import OutputFiles
-from collect_node.plugin.evolution import SchemaEvolution, transpose_records
-from collect_node.plugin.notices import WIDENED_COLUMN, Notice
+from collect_node.plugin.evolution import SchemaEvolution
 from collect_node.plugin.options import about
 from collect_node.plugin.tables import check_type_names
 from plugins.files.formats import parquet_columns
@@ -99,6 +97,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     def __init__(self) -> None:
         super().__init__()
+        self._is_guessed: Callable[[str], bool] = lambda _: False
         self._folders: dict[str, int] = {}
         """Numbers the partition folders."""
         self._unpartitioned: list[tuple[pa.Table, pa.Array]] = []
@@ -125,47 +124,25 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         self._start_schema(replaces=context.replaces)
         return checkpoint
 
-    def start_group(self, first_batches: Sequence[Batch], text_columns: Collection[str]) -> None:  # noqa: ARG002 -- a hook
-        self._start_schema(replaces=False, text_columns=text_columns)
+    def start_group(self, first_batches: Sequence[Batch], is_guessed: Callable[[str], bool]) -> None:  # noqa: ARG002 -- a hook
+        self._is_guessed = is_guessed
+        self._start_schema(replaces=False)
 
     def list_typed_columns(self, columns: list[str]) -> list[str]:
         return [
             field.name for field in parquet_columns.parse_columns(columns).schema.fields if field.type != types.NULL
         ]
 
-    def find_misfit_columns(self, batch: Batch) -> list[str]:
-        misfits = []
-        for name, values in transpose_records(batch.records).items():
-            schema = Schema(tuple(field for field in batch.schema.fields if field.name == name))
-            try:
-                self._build_table(replace(batch, records=[{name: value} for value in values], schema=schema))
-            except (RecordsRefused, Permanent):
-                misfits.append(name)
-        return [name for name in misfits if name not in self._overrides]
-
     # ---- the schema
 
-    def _start_schema(self, *, replaces: bool, text_columns: Collection[str] = ()) -> None:
+    def _start_schema(self, *, replaces: bool) -> None:
         stored, self._large_integers = parquet_columns.parse_columns(self.columns or self._read_published_columns())
         self._overrides = {name: types.parse_type(text) for name, text in self.options.types.items()}
         self._described: tuple[Schema, frozenset[str]] | None = None
         published = self._read_published_columns()
         self._kept_fields = () if replaces else parquet_columns.parse_columns(published).schema.fields
         """The columns of the published files that stay next to those of this run."""
-        for name in sorted(text_columns):
-            stored = self._widen_to_text(stored, name)
         self._start_evolution(stored, self._read_replaced_fields() if self.context.infers_times else ())
-
-    def _widen_to_text(self, stored: Schema, name: str) -> Schema:
-        """Make a column text in the new files, and tell the user."""
-        self._overrides[name] = types.TEXT
-        columns = stored.index_fields()
-        change = f"column {name} was widened to text"
-        if name in columns:
-            change = f"column {name} was widened from {columns[name].type} to text"
-            columns[name] = replace(columns[name], type=types.TEXT)
-        self.context.report_schema_change(Notice(WIDENED_COLUMN, column=name).attach(change))
-        return Schema(tuple(columns.values()))
 
     def _read_replaced_fields(self) -> Sequence[Field]:
         """Return the columns of the earlier result. `collect copy` has moved a single file out of its work folder."""
@@ -193,6 +170,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             on_special=check_special_value,
             overrides=self._overrides,
             replaced=replaced,
+            is_guessed=self._is_guessed,
         )
 
     def _update_columns(self) -> None:

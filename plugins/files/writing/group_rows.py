@@ -1,6 +1,7 @@
 """Encodes the rows of many small tasks together, and finds the tasks whose rows do not fit. It uses no store."""
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+import contextlib
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from msgspec.structs import replace
@@ -23,10 +24,9 @@ class GroupEncoder(Protocol):
 
     @property
     def typed(self) -> bool: ...
-    def start_group(self, first_batches: Sequence[Batch], text_columns: Collection[str]) -> None: ...
+    def start_group(self, first_batches: Sequence[Batch], is_guessed: Callable[[str], bool]) -> None: ...
     def encode_rows(self, batch: Batch) -> EncodedBatch: ...
     def list_typed_columns(self, columns: list[str]) -> list[str]: ...
-    def find_misfit_columns(self, batch: Batch) -> list[str]: ...
     def write_group(
         self, run: str, encoded: Sequence[EncodedBatch], name_temp: Callable[[], str]
     ) -> list[PartFile]: ...
@@ -54,7 +54,6 @@ class GroupRows:
         self._create_encoder = create_encoder
         self._published = published
         self._guessed = guessed
-        self._text_columns: set[str] = set()
         self._notices: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
         """Calls of the members' contexts. They wait for the commit, because an attempt may be given up."""
         self._changed_values: list[tuple[Any, ...]] = []
@@ -69,7 +68,7 @@ class GroupRows:
                 if self._changed_values:
                     self._trace_changed_values(batches)
             except _REFUSALS:
-                self._settle_refusals(batches)
+                self._drop_refused_members(batches)
             else:
                 return
 
@@ -80,6 +79,9 @@ class GroupRows:
     def list_guessed_columns(self) -> dict[str, str]:
         """Return `PublishLog.guessed` for the version that has these rows."""
         return self._update_guesses(self.encoder.list_typed_columns(self.encoder.columns))
+
+    def _is_guessed(self, column: str) -> bool:
+        return self._update_guesses([column]).get(column) == self._batch_name
 
     def _update_guesses(self, columns: Iterable[str]) -> dict[str, str]:
         older = set(self.encoder.list_typed_columns(self._published))
@@ -113,7 +115,7 @@ class GroupRows:
                 batches[member] = [to_json_batch(batch, count_changed) for batch in member.batches]
 
         with_records = ([batch for batch in of_member if batch.records] for of_member in batches.values())
-        self.encoder.start_group([of_member[0] for of_member in with_records if of_member], self._text_columns)
+        self.encoder.start_group([of_member[0] for of_member in with_records if of_member], self._is_guessed)
         return batches
 
     def _trace_changed_values(self, batches: Mapping[RunCommit, Sequence[Batch]]) -> None:
@@ -124,26 +126,15 @@ class GroupRows:
                 self.encoder.encode_rows(batch)
             self._notices += [(member.plugin.count_changed_values, change) for change in self._changed_values]
 
-    def _settle_refusals(self, batches: Mapping[RunCommit, Sequence[Batch]]) -> None:
-        """Widen the columns whose type this batch has guessed wrongly. If there are none, drop the refused members."""
-        refused = set()
-        misfits = set[str]()
+    def _drop_refused_members(self, batches: Mapping[RunCommit, Sequence[Batch]]) -> None:
+        accepted = []
         for member, of_member in batches.items():
-            for batch in of_member:
-                try:
+            with contextlib.suppress(*_REFUSALS):
+                for batch in of_member:
                     self.encoder.encode_rows(batch)
-                except _REFUSALS:
-                    refused.add(member)
-                    misfits.update(self.encoder.find_misfit_columns(batch))
-
-        guessed = self._update_guesses(misfits)
-        wrong_guesses = {name for name in misfits - self._text_columns if guessed.get(name) == self._batch_name}
-        if wrong_guesses:
-            self._text_columns |= wrong_guesses
-        elif refused:
-            self.members = [member for member in self.members if member not in refused]
-        else:  # the rows fail only together
-            self.members = []
+                accepted.append(member)
+        fail_only_together = len(accepted) == len(self.members)
+        self.members = [] if fail_only_together else accepted
 
 
 def _merge_batches(batches: Iterable[Batch]) -> list[Batch]:

@@ -27,7 +27,7 @@ import itertools
 import shutil
 import threading
 import zlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from typing import IO, Annotated, Any, ClassVar, Self, TypeVar
 
 import msgspec
@@ -467,21 +467,17 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             with self._store.open_file(name) as part:
                 shutil.copyfileobj(part, file, COPY_BYTES)
 
-    def start_group(self, first_batches: Sequence[Batch], text_columns: Collection[str]) -> None:
+    def start_group(self, first_batches: Sequence[Batch], is_guessed: Callable[[str], bool]) -> None:
         """Prepare to encode the rows of many tasks. It takes the place of `open`.
 
         Args:
             first_batches: The first batch with records of each task.
-            text_columns: Results of `find_misfit_columns` that must become text.
+            is_guessed: See `SchemaEvolution`.
 
         """
 
     def list_typed_columns(self, columns: list[str]) -> list[str]:  # noqa: ARG002 -- a hook
         """Return the names of the columns that have a type, from a value of `self.columns`."""
-        return []
-
-    def find_misfit_columns(self, batch: Batch) -> list[str]:  # noqa: ARG002 -- a hook
-        """Return the columns that refuse a value of the batch, except those whose type the task names."""
         return []
 
     # ---- groups of tasks

@@ -205,7 +205,9 @@ async def test_a_type_that_the_batch_has_guessed_widens(tmp_path: Path, first: i
     for part in (rows[:first], rows[first:]):
         reports += await folder.run_jobs({row["id"]: [row] for row in part})
     assert folder.select("size, price, day, new") == [("40", 1, None, None)] * 40 + [("XL", 1.5, "Monday", True)]
-    assert any("size was widened" in change for report in reports for change in report.counts.schema_changes)
+    is_reported = any("size was widened" in change for report in reports for change in report.counts.schema_changes)
+    # A column of the first file is text from the start, and its tasks report their changed values.
+    assert is_reported or (first == len(rows) and reports[0].counts.changed)
 
     (other,) = await folder.run_jobs({50: [{"id": 50}, {"id": "x"}]}, batch=BatchMembership("other", 2))
     assert (count_stored(other), other.counts.dead) == (1, 1)
