@@ -141,7 +141,7 @@ class Destination:
         options = {"path": table} if self._store is None else dict(self._store.locate_table(table))
         if "path" in options:
             options["path"] = f"{self._folder.name}/{options['path']}"
-        return {"plugin": "sql" if self._sink in ("postgresql", "mysql") else self._sink, **options}
+        return {"plugin": "sql" if self._sink in GROUP_SINKS else self._sink, **options}
 
     def read_rows(self, table: str) -> list[Record]:
         if self._store is not None:
@@ -185,7 +185,7 @@ class Trial:
         specs = [self._build_spec("together", name, task, sink) for name, task in tasks.items()]
         result = await self._client.submit_bulk(Encoder().encode_lines(specs))
         assert not result.rejected, result.rejected
-        ids = dict(zip(tasks, result.ids, strict=True))
+        ids = dict(zip(tasks, map(str, result.ids), strict=True))
         return {name: await self._wait_for_ending(ids[name], f"/together/{name}") for name in tasks}
 
     async def run_alone(self, tasks: dict[str, SmallTask], sink: Spec) -> dict[str, Ending]:
