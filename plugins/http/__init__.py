@@ -38,6 +38,7 @@ Below them:
     request     a request, and how errors describe it
     redirects   which redirects are followed, and what their targets may see
     fetch       one HTTP exchange, with size limits
+    timer       stops the timeout of a request while the node itself makes it wait
     buffering   bounds the memory of the bodies that arrive at the same time
     session     the pooled HTTP session of a process, and the limits on requests
     connector   resolves names and opens sockets under the `[network]` rules

@@ -12,6 +12,8 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
+from plugins.http.timer import pause_timeout
+
 if TYPE_CHECKING:
     import aiohttp
 
@@ -71,8 +73,6 @@ class _LargeBodies:
 
     @contextlib.asynccontextmanager
     async def _hold_place(self, server: str) -> AsyncIterator[None]:
-        from plugins.http.connector import pause_timeout
-
         server_places = self._server_places.setdefault(server, asyncio.Semaphore(PLACES_PER_SERVER))
         async with contextlib.AsyncExitStack() as held:
             with pause_timeout():

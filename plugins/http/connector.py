@@ -6,8 +6,7 @@ import functools
 import ipaddress
 import socket
 import ssl
-from collections.abc import AsyncIterator, Iterator
-from contextvars import ContextVar
+from collections.abc import AsyncIterator
 from typing import Any
 
 import aiohttp
@@ -18,6 +17,7 @@ from yarl import URL
 from collect_node.platform.sockets import enable_keepalive
 from collect_node.plugin.hosts import normalize_host
 from plugins.http.buffering import CHUNK_BYTES
+from plugins.http.timer import pause_timeout, request_timer
 from plugins.shared.network.net import NetworkRules, Route, require_valid_host
 from plugins.shared.network.tls import build_plain_scheme_error, create_client_context
 
@@ -29,7 +29,6 @@ MAX_HEADER_BYTES = 64 << 10
 """Bytes of one response header. The Content-Security-Policy of a large site exceeds aiohttp's default of 8 KB."""
 
 _NO_TIMEOUT = aiohttp.ClientTimeout()
-_request_timer: ContextVar[asyncio.Timeout | None] = ContextVar("request_timer", default=None)
 
 
 class FilteringResolver(AbstractResolver):
@@ -160,31 +159,15 @@ async def open_response(
 
     limits = aiohttp.ClientTimeout(sock_connect=seconds, sock_read=seconds) if is_large else _NO_TIMEOUT
     async with asyncio.timeout(None if is_large else seconds) as timer:
-        outer_timer = _request_timer.get()
-        _request_timer.set(timer)
+        outer_timer = request_timer.get()
+        request_timer.set(timer)
         try:
             async with await session.request(method, url, allow_redirects=False, timeout=limits, **options) as response:
                 response.content.on_eof(stop_timer)
                 yield response
         finally:
             stop_timer()  # a task that the caller has started still sees this timer
-            _request_timer.set(outer_timer)  # `reset` would fail if another task closes the caller's generator
-
-
-@contextlib.contextmanager
-def pause_timeout() -> Iterator[None]:
-    """Stop the timer of `open_response` during a wait that is not the server's fault."""
-    timer = _request_timer.get()
-    deadline = None if timer is None else timer.when()
-    if timer is None or deadline is None or timer.expired():
-        yield
-        return
-
-    loop = asyncio.get_running_loop()
-    seconds_left = deadline - loop.time()
-    timer.reschedule(None)
-    yield
-    timer.reschedule(loop.time() + seconds_left)
+            request_timer.set(outer_timer)  # `reset` would fail if another task closes the caller's generator
 
 
 async def prewarm_connection(session: aiohttp.ClientSession, url: URL) -> None:

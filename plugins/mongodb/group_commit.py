@@ -33,7 +33,7 @@ from plugins.mongodb import receipts, runs, staging, upserts, validation, verify
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS
 from plugins.mongodb.types import DocumentEncoder
-from plugins.shared.tables.receipts import Member, Receipts, locate_receipt
+from plugins.shared.tables.receipts import Receipts, SubmissionMember, locate_receipt
 
 MAX_RUN_BYTES = 8 << 20
 """Bytes of the documents of one run. They must fit into its position, which is a document too."""
@@ -59,7 +59,7 @@ class _Run:
     documents: list[bytes] = dataclasses.field(default_factory=list)
     fields: frozenset[str] = frozenset()
     changed: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
-    receipt: Member | None = None
+    receipt: SubmissionMember | None = None
 
 
 class _Aborted(Exception):

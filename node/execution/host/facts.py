@@ -33,7 +33,7 @@ from node.spec.tenant_grants import UPSTREAM
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.registry import PluginRegistry
 from plugins.shared.tables.scopes import add_scope_to_key, name_main_task
-from plugins.traits import takes_turns_with_key
+from plugins.traits import get_traits, takes_turns_with_key
 from state.facts import split_shard_key
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
@@ -156,7 +156,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         is_preview = self.job.key.kind == "try"
         if is_preview or spec.transform or spec.expect.records or spec.mode != "full":
             return False
-        return all(sink["plugin"] == "discard" for sink in spec.sink)
+        return all(get_traits(sink).is_synthetic for sink in spec.sink)
 
     @property
     def can_discard_run(self) -> bool:

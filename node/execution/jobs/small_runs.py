@@ -176,7 +176,7 @@ def _may_call_function_again(facts: JobFacts) -> bool:
     job = facts.job
     if job.target:
         return True
-    is_new_task = job.is_first_run and job.mode == "full" and not job.is_command
+    is_new_task = job.is_first_run and job.mode == "full" and not job.run_policy.keeps_state_in_sink
     return is_new_task and get_traits(facts.spec.source).runs_function
 
 

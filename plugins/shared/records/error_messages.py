@@ -29,7 +29,7 @@ _KNOWN_KEYS = _CONTEXT_KEYS.union(
 )
 _RECORD_MARK = re.compile(r".*(id|name|time|timestamp|date|edat)|at|ts|level|severity|event|url|data|result")
 MAX_OTHER_FIELDS = 2
-_SUCCESS_TEXT = re.compile(r"0+|2\d\d|ok|success|none|no errors?", re.IGNORECASE)
+_SUCCESS_TEXT = re.compile(r"0+|2\d\d|ok|success|none|no.?errors?", re.IGNORECASE)
 _ERROR_TEXT = re.compile(
     r"^[45]\d\d$|error|fail|denied|forbidden|unauthori[sz]ed|authenticat|credentials|not found|no ?such|invalid|expired"
     r"|rate limit|too many|exceeded|unavailable|maintenance|timed? ?out|bad (request|gateway)|try again",

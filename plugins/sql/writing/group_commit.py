@@ -59,7 +59,7 @@ from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
 from plugins.sql.writing.fitting import TableFitter
 from plugins.sql.writing.members import (
-    Member,
+    TableMember,
     describe_member,
     find_owners,
     is_empty_stream,
@@ -216,7 +216,7 @@ class _TableMissing(Exception):
 class _TableUnfit(Exception):
     """Ends a transaction, because these members of a load may need other columns."""
 
-    def __init__(self, load: "_SharedLoad", members: Sequence[Member]) -> None:
+    def __init__(self, load: "_SharedLoad", members: Sequence[TableMember]) -> None:
         self.load = load
         self.members = members
 
@@ -266,7 +266,7 @@ class _GroupWriter(ShardWriter):
     """A writer that leaves the state and the locks to the group."""
 
     schemas: _KnownTable
-    members: Sequence[Member] = ()
+    members: Sequence[TableMember] = ()
     """Set if it writes one batch that has the records of all these."""
 
     async def open_destination(self, name: str) -> Destination:
@@ -422,9 +422,9 @@ class _Load:
 
 
 class _SharedLoad(_Load):
-    """The rows of the runs that join a table and have the same `Member.shape`."""
+    """The rows of the runs that join a table and have the same `TableMember.shape`."""
 
-    def __init__(self, group: "GroupCommit", first: Member, state: StoredState) -> None:
+    def __init__(self, group: "GroupCommit", first: TableMember, state: StoredState) -> None:
         # Only `change_columns` chooses types, and it tells the member concerned.
         context = replace(first.commit.plugin, report_columns=self._report_columns, report_times=lambda _: None)
         super().__init__(group, dataclasses.replace(first.commit, plugin=context), state, WriteKind.JOIN)
@@ -433,7 +433,7 @@ class _SharedLoad(_Load):
         if first.schema is not None:
             self.writer.members = self.members
 
-    def add_member(self, member: Member) -> None:
+    def add_member(self, member: TableMember) -> None:
         self.members.append(member)
         self.commits.append(member.commit)
 
@@ -445,7 +445,7 @@ class _SharedLoad(_Load):
             if member.batches:
                 member.commit.plugin.report_columns([name for name in missing if name in member.fields], present)
 
-    def list_written_columns(self, member: Member) -> list[str]:
+    def list_written_columns(self, member: TableMember) -> list[str]:
         written = self.claims.get((self.name, TableClaim.WROTE), set())
         if member.schema is None:  # all members have the same fields
             return sorted(written)
@@ -466,7 +466,7 @@ class _SharedLoad(_Load):
         state = StateTables(self.writer.db, self.writer.state.place, COMPACT_TASKS, self.name)
         return TableOwnership(self.writer.db, state, schemas, COMPACT_TASKS)
 
-    async def change_columns(self, members: Sequence[Member]) -> set[RunCommit]:
+    async def change_columns(self, members: Sequence[TableMember]) -> set[RunCommit]:
         """Add and widen columns as each member would alone. Call it outside of transactions.
 
         Returns the runs whose records still do not fit.
@@ -552,7 +552,7 @@ class GroupCommit:
             self.stored.update(commit for load in loads for commit in load.commits)
             commits = later
 
-    async def _fit_members(self, load: _SharedLoad, members: Sequence[Member]) -> set[RunCommit]:
+    async def _fit_members(self, load: _SharedLoad, members: Sequence[TableMember]) -> set[RunCommit]:
         """Change the table once for each member. Returns the runs to decline, because that has not helped."""
         untried = [member for member in members if member.commit not in self._fitted and member.schema is not None]
         if not untried:

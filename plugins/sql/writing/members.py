@@ -20,7 +20,7 @@ from plugins.sql.writing.writer import TableWrite, find_last_rows, list_row_keys
 
 
 @dataclasses.dataclass(eq=False)
-class Member:
+class TableMember:
     """A run that joins a table.
 
     Attributes:
@@ -52,7 +52,7 @@ class MemberRow(NamedTuple):
     absent: frozenset[str]
 
 
-def describe_member(commit: RunCommit, columns: Collection[str]) -> Member:
+def describe_member(commit: RunCommit, columns: Collection[str]) -> TableMember:
     """`columns`: those of its table."""
 
     def is_decisive(field: Field) -> bool:
@@ -67,8 +67,8 @@ def describe_member(commit: RunCommit, columns: Collection[str]) -> Member:
 
     deletes = CHANGE in fields or any(batch.removes for batch in batches)
     if deletes or len(schemas) > 1 or any(map(is_empty_stream, commit.batches)):
-        return Member(commit, batches, fields, None)
-    return Member(commit, batches, fields, next(iter(schemas), Schema()))
+        return TableMember(commit, batches, fields, None)
+    return TableMember(commit, batches, fields, next(iter(schemas), Schema()))
 
 
 def is_empty_stream(batch: Batch) -> bool:
@@ -76,7 +76,7 @@ def is_empty_stream(batch: Batch) -> bool:
     return bool(batch.schema.fields) and not batch.records and batch.start == batch.end
 
 
-def merge_batches(members: Sequence[Member]) -> list[Batch]:
+def merge_batches(members: Sequence[TableMember]) -> list[Batch]:
     """Return the records of members with the same shape, in their order, and in one batch if possible."""
     batches = [batch for member in members for batch in member.batches]
     schema = members[0].schema
@@ -89,7 +89,7 @@ def merge_batches(members: Sequence[Member]) -> list[Batch]:
     return [replace(batches[0], records=records, schema=Schema(tuple(fields.values()), schema.key))]
 
 
-def find_owners(members: Sequence[Member], errors: Iterable[RecordError]) -> list[Member]:
+def find_owners(members: Sequence[TableMember], errors: Iterable[RecordError]) -> list[TableMember]:
     """Find the members that have one of the refused records."""
     refused = {id(error.record) for error in errors}
     return [
@@ -98,7 +98,7 @@ def find_owners(members: Sequence[Member], errors: Iterable[RecordError]) -> lis
 
 
 def plan_rounds(
-    write: TableWrite, members: Sequence[Member], key: Sequence[str], fold_case: Callable[[str], str]
+    write: TableWrite, members: Sequence[TableMember], key: Sequence[str], fold_case: Callable[[str], str]
 ) -> list[list[MemberRow]]:
     """Divide the rows of a merged batch into rounds, each of which has a key at most once.
 

@@ -303,9 +303,9 @@ class TableOwnership(SinkPart):
             return
 
         # The user of a shared table is told by only one of its tasks.
-        told = await self._select_other_claims(name, "field", TableClaim.UTC_DEFAULT)
+        claimed = await self._select_other_claims(name, "field", TableClaim.UTC_DEFAULT)
         noted = self._other_claims.setdefault((name, TableClaim.UTC_DEFAULT), set())
-        noted.update(field for (field,) in told)
+        noted.update(field for (field,) in claimed)
         new = [column for column in new if self.db.fold_case(column) not in noted]
 
         await self.store_claims(name, {TableClaim.UTC_DEFAULT: new})
