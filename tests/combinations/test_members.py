@@ -256,7 +256,8 @@ async def test_a_member_ends_as_it_would_alone(
 
             together = await trial.count_rows("together")
             alone = await trial.count_rows("alone")
-            assert not (together - alone or alone - together), (list(together - alone)[:3], list(alone - together)[:3])
+            differences = (together - alone) + (alone - together)
+            assert not differences, [(together[row], alone[row], row) for row in sorted(differences)[:6]]
             assert together
             if any("mask" in transform for transform in transforms):
                 assert PRIVATE not in f"{together} {endings}"
