@@ -174,7 +174,7 @@ class TaskLists:
         scope="tenant",
         answers={200: TaskPage},
         answer_media=(JSON, NDJSON),
-        problems=(409, 503),
+        problems=(503,),
     )
     async def list_tasks(
         self, request: web.Request, selection: QueryFilter, *,

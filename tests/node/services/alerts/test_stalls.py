@@ -86,6 +86,7 @@ async def test_a_task_may_wait_behind_a_run_that_progresses(watch: StallScanner)
 
 async def test_an_idle_stream_is_not_stalled_but_the_tasks_behind_it_are(watch: StallScanner) -> None:
     watch.harness.submit(make_spec(**STREAM))
+    watch.harness.core.executor.concurrency = 0  # a stream itself takes no place from others
     waiting = watch.harness.submit(make_spec(), make_spec(mode="incremental"))
     for _ in MINUTES:
         watch.harness.end_job(watch.harness.only_job("solo"), "progress", written=5, position=5, reached=5)
