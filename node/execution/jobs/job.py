@@ -411,8 +411,12 @@ class JobRun:
         return DoneReport(**self.job.report_header)
 
     def _defer_sinks(self) -> DeferredSinks | None:
-        # After any other failure, the sink is asked first. It may be down or have the rows, so a read would be wasted.
-        may_read_first = self.job.attempt == 1 or SOURCE_FAILED_HINT in self.job.hints
+        # If an earlier attempt or run may have reached the sink, that is asked first. It may be down or have the rows,
+        # so a read would be wasted. A task of a batch that has committed any has a position, and is not deferred.
+        job = self.job
+        is_member = job.batch is not None and not job.target
+        may_continue_run = bool(job.origin) and not is_member
+        may_read_first = (job.attempt == 1 or SOURCE_FAILED_HINT in job.hints) and not may_continue_run
         if may_read_first and may_commit_at_once(self.plugins.facts):
             return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
         return None
