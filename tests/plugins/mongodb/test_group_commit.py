@@ -73,6 +73,7 @@ class Worker:
     async def run(self, task: str, rows: list[Record], sink: Mapping[str, Any] = UPSERT, **fields: Any) -> JobReport:
         table = {"plugin": "mongodb", "url": self.url, "collection": "items", **sink}
         fields = {"key": JobKey(task, FIRST_RUN, "solo", "0"), "past": TaskPast((1,), "a"), "replaces": True, **fields}
+        fields.setdefault("is_mesh_upgraded", True)
         plugins = JobPlugins(job({"plugin": "pages", "pages": [rows]}, table, **fields), self.host)
         reports: list[JobReport] = []
         await JobRun(plugins, self.host, reports.append).run()
@@ -334,7 +335,7 @@ async def test_a_receipt_stands_for_the_state_of_a_task(worker: Worker, sink: di
         return sorted(str(sorted(document.items())).replace(task, "") for document in documents)
 
     await worker.run_all(build_members(range(1)), sink)
-    await worker.run_all(build_members(range(1, 2)), sink, has_outdated_nodes=True)
+    await worker.run_all(build_members(range(1, 2)), sink, is_mesh_upgraded=False)
     await worker.run_all(build_members(range(2, 30)), sink)
     assert worker.database["_collect_tasks"].count_documents({}) == 3
     assert read_state(name_task(1))

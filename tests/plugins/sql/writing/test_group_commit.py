@@ -85,6 +85,7 @@ class Worker:
     async def run(
         self, task: str, *pages: list[Record], sink: dict[str, Any] | None = None, **fields: Any
     ) -> JobReport:
+        fields.setdefault("is_mesh_upgraded", True)
         reports: list[JobReport] = []
         await JobRun(self.load_plugins(task, pages, sink or {}, **fields), self.host, reports.append).run()
         return reports[-1]

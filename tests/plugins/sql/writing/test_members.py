@@ -182,7 +182,7 @@ async def test_a_receipt_takes_a_few_bytes(worker: Worker) -> None:
 async def test_a_task_returns_to_its_receipt(worker: Worker, is_upgraded: bool) -> None:
     pages: list[list[Record]] = [[{"id": n, "a" if n % 2 else "b": n}] for n in range(6)]
     await worker.run(name_task(0), pages[0])
-    await run_tasks(worker, 1, pages[1:], has_outdated_nodes=not is_upgraded)
+    await run_tasks(worker, 1, pages[1:], is_mesh_upgraded=is_upgraded)
     assert len(worker.list_receipts()) == (0 if is_upgraded else 5)
     worker.session.run("UPDATE items SET a = 9, b = 9")
 
@@ -214,7 +214,7 @@ async def test_a_frozen_group_stores_nothing_twice(worker: Worker, rival: str, m
         with monkeypatch.context() as patch:
             if rival == "steps":
                 patch.setattr(small_runs, "MAX_RECORDS", 0)
-            await other.run(name_task(2), [{"id": 2}], sink=APPEND, has_outdated_nodes=rival == "outdated")
+            await other.run(name_task(2), [{"id": 2}], sink=APPEND, is_mesh_upgraded=rival != "outdated")
         assert worker.select("SELECT id FROM items") == [(0,), (1,), (2,)]
         return await write_rows(group, loads)
 
