@@ -33,12 +33,11 @@ from plugins.http.page_status import find_status_change
 from plugins.http.paging import PageState, Paginator
 from plugins.http.probing import Finding, Sample
 from plugins.http.records import PageContent, extract_content, may_be_error, split_items
-from plugins.http.redirects import is_same_origin
 from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
 from plugins.http.template import TemplateValues, render_params, render_template, render_url
-from plugins.http.urls import parse_url, remove_params, resolve_link, set_params
+from plugins.http.urls import is_same_origin, parse_url, remove_params, resolve_link, set_params
 from plugins.shared.options.decoding import MASK
 
 PAST_END_STATUSES = frozenset({400, 416, 422})

@@ -13,7 +13,7 @@ from collect_node.plugin import Permanent
 from collect_node.plugin.context import SecretHosts
 from collect_node.plugin.hosts import is_allowed_host, normalize_host
 from plugins.http.request import HttpRequest, describe_url
-from plugins.http.urls import resolve_link
+from plugins.http.urls import is_same_origin, resolve_link
 from plugins.shared.options.masking import mask_text
 
 REDIRECT_STATUSES = frozenset({301, 302, 303, 307, 308})
@@ -90,19 +90,6 @@ def has_foreign_secret(url: URL, content: str, secrets: SecretHosts) -> bool:
     )
     text = f"{url}\n{content}"
     return mask_text(text, foreign) != text
-
-
-def is_same_origin(url: URL, other: URL) -> bool:
-    """Check whether credentials for the first URL may be sent to the second.
-
-    They may if host and port are the same, or if the same host switches from HTTP to HTTPS on the default ports.
-    """
-    if (url.scheme, url.raw_authority) == (other.scheme, other.raw_authority):
-        return True
-    if url.host != other.host:
-        return False
-    upgraded = (url.scheme, other.scheme) == ("http", "https") and url.is_default_port()
-    return url.origin() == other.origin() or (upgraded and other.is_default_port())
 
 
 def _resolve_location(url: URL, location: str) -> URL:

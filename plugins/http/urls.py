@@ -83,3 +83,16 @@ def _build_url(origin: URL, *, path: str, query: str) -> URL:
 
 def _escape_signs(text: str, safe: str) -> str:
     return quote(text, safe=safe, errors="surrogateescape")  # a header may have bytes that are not UTF-8
+
+
+def is_same_origin(url: URL, other: URL) -> bool:
+    """Check whether credentials for the first URL may be sent to the second.
+
+    They may if host and port are the same, or if the same host switches from HTTP to HTTPS on the default ports.
+    """
+    if (url.scheme, url.raw_authority) == (other.scheme, other.raw_authority):
+        return True
+    if url.host != other.host:
+        return False
+    upgraded = (url.scheme, other.scheme) == ("http", "https") and url.is_default_port()
+    return url.origin() == other.origin() or (upgraded and other.is_default_port())

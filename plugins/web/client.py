@@ -31,10 +31,10 @@ from plugins.http.redirects import (
     build_redirect,
     has_foreign_secret,
     is_redirect,
-    is_same_origin,
 )
 from plugins.http.request import HttpRequest
 from plugins.http.session import require_session, throttle_request
+from plugins.http.urls import is_same_origin
 from plugins.shared.options.masking import mask_text
 from plugins.web.options import CrawlOptions
 from plugins.web.urls import get_origin

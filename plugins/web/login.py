@@ -12,7 +12,8 @@ from urllib.parse import urlencode
 from yarl import URL
 
 from collect_node.plugin import CollectError, Permanent
-from plugins.http.redirects import REDIRECT_STATUSES, is_same_origin
+from plugins.http.redirects import REDIRECT_STATUSES
+from plugins.http.urls import is_same_origin
 from plugins.shared.options.masking import mask_text
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.options import Login

@@ -1,10 +1,9 @@
 """Gives each isolated tenant and each named connection its own network rules and pools, and a tenant its folders."""
 
 import ipaddress
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
-from yarl import URL
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.hosts import has_parent_segment, is_allowed_host, normalize_host
@@ -12,8 +11,11 @@ from collect_node.schema.access import TenantPolicy
 from node.execution.host.roots import FolderRoots
 from node.spec.connections import Connection, list_endpoints, list_servers, list_sign_in_urls
 from node.spec.tenant_grants import UPSTREAM, explain_grant, list_tenant_folders
-from plugins.http.redirects import is_same_origin
 from plugins.http.session import SessionPool
+
+if TYPE_CHECKING:
+    from yarl import URL
+
 from plugins.shared.network.net import (
     METADATA_ADDRESS,
     NetworkRules,
@@ -94,6 +96,9 @@ class ConnectionRules(NetworkRules):
         self.name = connection.info.name
         spec = connection.spec
         self._ssh = spec.ssh
+
+        from yarl import URL  # a copy of local files starts faster without it
+
         self._base = URL(spec.url) if spec.url.startswith(("http://", "https://")) else None
         self._usual = usual
         self._endpoints = list_endpoints(spec)
@@ -116,11 +121,15 @@ class ConnectionRules(NetworkRules):
     def get_endpoint_rules(self, host: str | None, port: int) -> NetworkRules:
         return self._own if self._is_own_endpoint(host, port) else self._usual
 
-    async def check_request(self, url: URL) -> None:
+    async def check_request(self, url: "URL") -> None:
         """Keep placeholders, links and redirects below the connection's URL.
 
         They also may not use the grant of the SSH server, or that of other pages of the sign-in server.
         """
+        from yarl import URL
+
+        from plugins.http.urls import is_same_origin
+
         host = normalize_host(url.raw_host or "", http=True)
         port = url.port or 0
         if any((page.origin(), page.path) == (url.origin(), url.path) for page in map(URL, self._sign_in_urls)):
@@ -131,7 +140,7 @@ class ConnectionRules(NetworkRules):
         elif self._is_own_endpoint(host, port) and self._usual.find_proxy(host) is None:
             await self._usual.check_host(host, port)
 
-    def _require_below_base(self, url: URL) -> None:
+    def _require_below_base(self, url: "URL") -> None:
         folder = "" if self._base is None else self._base.path.rstrip("/")
         if not folder:
             return
