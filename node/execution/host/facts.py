@@ -138,11 +138,6 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return not self.counts_requests
 
     @property
-    def is_mesh_upgraded(self) -> bool:
-        """Whether no node of the previous version may meet what this job stores."""
-        return self.job.is_mesh_upgraded
-
-    @property
     def counts_requests(self) -> bool:
         """Whether the source applies the rate to its requests, or to the calls of its function."""
         if self.source_class.limits_own_rate:

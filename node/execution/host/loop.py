@@ -194,7 +194,7 @@ class JobLoop(Generic[T]):
         self._run = run
         self._turn = turn
         self._queue: dict[str, deque[T]] = {}
-        """Tenant -> its jobs. Tenants take turns, because thousands of jobs may be leased ahead."""
+        """Tenant -> its jobs. Tenants take turns, so that one with many jobs delays no other."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._ready = False
         """A lane will check the queue before the event loop waits for anything."""

@@ -612,7 +612,7 @@ class JobPlugins:
             warn=self.notices.warn,
             note=self.notices.add_plugin_note,
             report_columns=self.notices.report_columns,
-            task_batch=job.batch.name if job.batch and self.facts.is_mesh_upgraded else "",
+            task_batch=job.batch.name if job.batch and job.is_mesh_upgraded else "",
             infers_times=TRAITS[self.facts.source].is_api,
             report_times=self.notices.report_times,
             report_writes=self.notices.report_writes,

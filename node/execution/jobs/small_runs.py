@@ -132,7 +132,7 @@ def _is_small_append(facts: JobFacts) -> bool:
     job = facts.job
     spec = facts.spec
     table = spec.sink[0]
-    if not facts.is_mesh_upgraded or table.get("mode") != "append" or table.get("replace_by"):
+    if not job.is_mesh_upgraded or table.get("mode") != "append" or table.get("replace_by"):
         return False
     if job.run_policy.keeps_state_in_sink or job.site or facts.stream_name or (spec.name and job.batch is None):
         return False
@@ -497,7 +497,7 @@ class DeferredSinks(ShardSinks):
                 to=sink.cipher.encrypt_checkpoint(to),
                 run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, end)),
                 is_full=plugins.facts.job.mode == "full",
-                allows_receipts=plugins.facts.is_mesh_upgraded,
+                allows_receipts=plugins.facts.job.is_mesh_upgraded,
                 needs_fingerprint=needs_fingerprint(plugins.facts, 0),
                 accepts_history=functools.partial(accepts_history, plugins),
                 build_identity=functools.partial(encode_published_identity, plugins, 0),
