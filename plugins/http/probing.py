@@ -71,8 +71,8 @@ class Prober:
         self._fetch = fetch
         self._trials = Counter[tuple[str, ...]]()
         self._effective_parameter = ""
-        self._sent_numbers: dict[str, str] = {}
-        """The last page number or offset that each parameter was tried with."""
+        self._sent_numbers: list[tuple[str, str]] = []
+        """Each parameter that was tried, with its page number or offset."""
         self._are_all_ignored = True
         self.has_found_end = False
 
@@ -80,14 +80,14 @@ class Prober:
         """Return the first convention that passes its test. Uses and updates the `findings` of earlier searches."""
         key = (_name_endpoint(self._first.response), len(self._rows), tuple(conventions))
         earlier = findings.get(key, Finding())
-        if earlier.ignored and await self._confirm_ignored(dict(earlier.ignored)):
+        if earlier.ignored and await self._confirm_ignored(earlier.ignored):
             return None
 
         proof = await self._test_conventions(sorted(conventions, key=lambda each: not _is_like(each, earlier)))
         if proof is not None:
             findings[key] = Finding(proof.convention)
         elif self._are_all_ignored:
-            findings.setdefault(key, Finding(ignored=tuple(self._sent_numbers.items())))
+            findings.setdefault(key, Finding(ignored=tuple(self._sent_numbers)))
         else:  # the server knows one of the parameters, even if it seems to ignore them for another list
             findings[key] = Finding(earlier.convention)
 
@@ -95,10 +95,17 @@ class Prober:
             del findings[next(iter(findings))]
         return proof
 
-    async def _confirm_ignored(self, params: dict[str, str]) -> bool:
-        """Ask for the second page with all parameters in one request, and check that it brings the first again."""
-        sample = await self._fetch(Convention("link"), {"params": params})
-        return sample is not None and sample.rows == self._rows
+    async def _confirm_ignored(self, numbers: Sequence[tuple[str, str]]) -> bool:
+        """Ask for the second page with all parameters together, and check that it brings the first again."""
+        # The second page has the number 1 or 2, and a server may answer a number past the end with its first page.
+        lower = dict(reversed(numbers))
+        higher = dict(numbers)
+        trials = [lower] if lower == higher else [lower, higher]
+        for params in trials:
+            sample = await self._fetch(Convention("link"), {"params": params})
+            if sample is None or sample.rows != self._rows:
+                return False
+        return True
 
     async def _test_conventions(self, conventions: Sequence[Convention]) -> Proof | None:
         tests = {
@@ -133,7 +140,7 @@ class Prober:
 
         is_number = convention.kind in ("page", "offset")  # a token or an id fits only this response
         if is_number and sample is not None and sample.rows == self._rows:
-            self._sent_numbers[convention.parameter] = str(state[convention.kind])
+            self._sent_numbers.append((convention.parameter, str(state[convention.kind])))
         else:
             self._are_all_ignored = False
         return sample

@@ -9,14 +9,14 @@ from tests.plugins.http_server import FakeApi, Handler, serve_api
 PAGE_SIZE = 30
 
 
-def serve_lists(parameter: str, past_end: str) -> Handler:
+def serve_lists(parameter: str, past_end: str, first_page: int = 1) -> Handler:
     """Answer `/lists/N` with a page of N rows, and with no sign of further pages."""
 
     async def answer(request: web.Request) -> web.Response:
         rows = [{"id": number} for number in range(int(request.url.name))]
         start = int(request.query.get(parameter, 0))
         if parameter == "page":
-            start = max(start - 1, 0) * PAGE_SIZE
+            start = max(start - first_page, 0) * PAGE_SIZE
         if start >= len(rows):
             if past_end == "missing":
                 raise web.HTTPNotFound
@@ -35,13 +35,13 @@ async def read_list(api: FakeApi, length: int, name: str = "lists") -> tuple[int
     return len(api.requests), source.describe_choices()
 
 
-async def test_one_request_confirms_that_an_endpoint_has_no_pages() -> None:
+async def test_two_requests_confirm_that_an_endpoint_has_no_pages() -> None:
     async with serve_api() as api:
         api.shared = {}
         api.handler = serve_lists("unknown", "empty")
         requests, note = await read_list(api, 30)
         assert requests == 5
-        assert await read_list(api, 30) == (2, note)
+        assert await read_list(api, 30) == (3, note)
         assert await read_list(api, 30, "others") == (5, note)
         assert (await read_list(api, 20))[0] == 5
 
@@ -57,10 +57,12 @@ async def test_the_proven_parameter_is_tried_first() -> None:
 
 @pytest.mark.costly
 @pytest.mark.parametrize("past_end", ["empty", "missing", "first", "last"])
-@pytest.mark.parametrize("parameter", ["page", "offset", "skip"])
-async def test_lists_of_one_page_do_not_hide_the_pages_of_a_longer_one(parameter: str, past_end: str) -> None:
+@pytest.mark.parametrize(("parameter", "first_page"), [("page", 1), ("page", 0), ("offset", 1), ("skip", 1)])
+async def test_lists_of_one_page_do_not_hide_the_pages_of_a_longer_one(
+    parameter: str, past_end: str, first_page: int
+) -> None:
     async with serve_api() as api:
         api.shared = {}
-        api.handler = serve_lists(parameter, past_end)
+        api.handler = serve_lists(parameter, past_end, first_page)
         for length in (30, 30, 30, 60, 30, 90):
             await read_list(api, length)
