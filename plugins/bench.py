@@ -5,7 +5,7 @@ The records are always the same. The sink also serves runs that only produce dea
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from typing import Annotated
 
 import msgspec
@@ -22,6 +22,7 @@ from collect_node.plugin import (
     Source,
 )
 from collect_node.plugin.options import about
+from plugins.capabilities import CommitsGroups, RunCommit
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
 MAX_CELLS = 500_000
@@ -78,18 +79,22 @@ class DiscardOptions(PluginOptions, kw_only=True):
     """This sink has no options."""
 
 
-class DiscardSink(AppendSink[DiscardOptions], Erasable):
+class DiscardSink(AppendSink[DiscardOptions], Erasable, CommitsGroups):
     """Accepts all rows and stores nothing. It stores no position either, so a crash restarts the shard."""
 
     modes = frozenset({"append", "replace", "upsert"})
     inline = True
     separates_streams = separates_sites = True
+    commits_plans = False
 
     async def open(self, context: SinkContext) -> Checkpoint:  # noqa: ARG002 -- the contract's
         return Checkpoint()
 
     async def write(self, batch: Batch) -> None:
         """Drop the batch."""
+
+    async def commit_many(self, commits: Sequence[RunCommit]) -> set[RunCommit]:
+        return set(commits)
 
     async def erase_records(self, erasure: Erasure) -> int:  # noqa: ARG002 -- the contract's
         return 0

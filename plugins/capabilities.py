@@ -169,7 +169,7 @@ class RunCommit:
     Attributes:
         plugin: The context of the stream's sink.
         shard: The only shard, as `Sink.open` would get it.
-        batches: All its batches.
+        batches: All its batches, as a `typed` sink would get them.
         to: Its end, as `Sink.commit` would get it.
         run: The run, as `Sink.publish` would get it.
         after: Earlier commits of its group. It must be declined if one of them is.
@@ -536,9 +536,21 @@ class DisposesState(Capability):
         """Keep all that the code remembers in `state`. Called before `initialize`."""
 
 
+class TransformsManyRuns(Capability):
+    """The transform remembers nothing and has no side effect, so one instance serves the small runs of many tasks."""
+
+    @abstractmethod
+    def apply_to_many(self, batches: Sequence[Batch]) -> list[Batch] | None:
+        """Return for each batch what `apply` of a new instance would. It is called where `apply` would be.
+
+        If `apply` would report anything to its context, return None instead. The node then lets each task transform
+        its own rows, as it does after an error.
+        """
+
+
 INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
-    ChoosesOptions, DisposesState,
+    ChoosesOptions, DisposesState, TransformsManyRuns,
 )  # fmt: skip

@@ -31,9 +31,10 @@ from node.core.protocol.jobs import (
 from node.core.scheduling.retries import is_outage
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.commit_queue import queue_commit
 from node.execution.jobs.job import JobRun, build_failure_report, build_unstarted_report
 from node.execution.jobs.planning import agree_on_plan
-from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
+from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys
 from node.execution.pipeline.sink_check import verify_sink

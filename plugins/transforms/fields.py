@@ -46,8 +46,10 @@ from collect_node.plugin.options import (
 from collect_node.plugin.ordering import NUMBER
 from collect_node.plugin.types import NULL, TEXT, parse_type
 from collect_node.plugin.values import infer_type, to_json_value
+from plugins.capabilities import TransformsManyRuns
 from plugins.files.reading.casts import get_domain
 from plugins.shared.records import formats
+from plugins.transforms.expressions.rows import NumberedRows
 from plugins.transforms.expressions.syntax import Expressions, parse_expressions
 from plugins.transforms.hash_texts import list_hash_texts
 from plugins.transforms.json_forms import list_json_forms
@@ -318,7 +320,7 @@ class FieldsOptions(PluginOptions, kw_only=True):
             raise InvalidOption(option, f"{name!r} is dropped", remedy=f"{remedy}, or remove it here")
 
 
-class FieldsTransform(Transform[FieldsOptions]):
+class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
     """Renames, drops, converts, computes and masks fields, and filters rows."""
 
     defining_options = frozenset({
@@ -405,15 +407,16 @@ class FieldsTransform(Transform[FieldsOptions]):
         )
 
     def apply(self, batch: Batch) -> Batch:
-        if self.options.stream not in ("", batch.stream):
-            return batch
-        if self._step is not None and self._step.depends_on_zone(batch.schema):
-            self.context.time_zones.report_use("expression")
-        self._changed.clear()
-        result = self._change_batch(batch)
+        [result] = self._change_batches([batch])
         for (name, reason), count in self._changed.items():
             self.context.count_changed_values(name, reason, count)
         return result
+
+    def apply_to_many(self, batches: Sequence[Batch]) -> list[Batch] | None:
+        # A step guesses the type of a null from the rows that it has seen, and those were of other runs.
+        self._step = self._build_expression_step(self.options.expressions) if self._step else None
+        results = self._change_batches(batches)
+        return None if self._changed else results
 
     def _note_changed(self, name: str, reason: str, count: int) -> None:
         """Keep the highest count, not the sum: several steps, or both paths, may parse the same values."""
@@ -424,16 +427,31 @@ class FieldsTransform(Transform[FieldsOptions]):
         hashed = [field for field in schema.fields if self.options.mask.get(field.name) == "hash"]
         report_duplicate_keys(records, hashed, self._note_changed)
 
-    def _change_batch(self, batch: Batch) -> Batch:
+    def _change_batches(self, batches: Sequence[Batch]) -> list[Batch]:
+        """Transform each batch by itself. Those that are rows only share the queries of their expressions."""
+        self._changed.clear()
+        results = list(batches)
+        unchanged: dict[int, NumberedRows] = {}
+        for index, batch in enumerate(batches):
+            if self.options.stream in ("", batch.stream):
+                self._report_inputs(batch)
+                if (changed := self._change_columns(batch)) is None:
+                    unchanged[index] = self._read_rows(batch)
+                else:
+                    results[index] = changed
+
+        evaluated = list(unchanged.values())
+        if self._step:
+            evaluated = self._step.apply_to_rows(evaluated)
+        for (index, given), rows in zip(unchanged.items(), evaluated, strict=True):
+            results[index] = self._change_rows(batches[index], given, rows)
+        return results
+
+    def _report_inputs(self, batch: Batch) -> None:
+        if self._step is not None and self._step.depends_on_zone(batch.schema):
+            self.context.time_zones.report_use("expression")
         parsed = [field for field in batch.schema.fields if self.options.flatten or field.name in self.options.types]
         report_duplicate_keys(batch.records, parsed, self._note_changed)
-        if isinstance(batch.records, Columns) and not self.options.flatten and batch.origins is None:
-            from plugins.transforms.columns import ERRORS
-
-            with contextlib.suppress(*ERRORS):
-                if (changed := self._change_table(batch.records.table, batch.schema)) is not None:
-                    return replace(batch, records=Columns(changed[0]), schema=changed[1])
-        return self._change_records(batch)
 
     def apply_to_keys(self, batch: Batch) -> Batch:
         if self.options.stream not in ("", batch.stream):
@@ -474,6 +492,17 @@ class FieldsTransform(Transform[FieldsOptions]):
         return nested
 
     # ---- columns
+
+    def _change_columns(self, batch: Batch) -> Batch | None:
+        """Transform a batch of columns. None: it needs the row path."""
+        if not isinstance(batch.records, Columns) or self.options.flatten or batch.origins is not None:
+            return None
+        from plugins.transforms.columns import ERRORS
+
+        with contextlib.suppress(*ERRORS):
+            if (changed := self._change_table(batch.records.table, batch.schema)) is not None:
+                return replace(batch, records=Columns(changed[0]), schema=changed[1])
+        return None
 
     def _change_table(self, table: "pa.Table", schema: Schema) -> "tuple[pa.Table, Schema] | None":
         """Return the changed table and its schema. None, or one of `columns.ERRORS`: the batch needs the row path."""
@@ -519,35 +548,35 @@ class FieldsTransform(Transform[FieldsOptions]):
 
     # ---- rows
 
-    def _change_records(self, batch: Batch) -> Batch:
-        """Apply all steps to rows. `errors` collects the reasons, by the number of the record, for rejecting one."""
+    def _read_rows(self, batch: Batch) -> NumberedRows:
+        """Return the rows as the other options name their fields."""
         options = self.options
-        records = list(batch.records)
         errors = dict[int, str]()
         if options.flatten:
             schema = flatten_schema(batch.schema, options.flatten)
             inputs = self._flatten_records(batch, schema, errors, options.flatten)
         else:
             schema = batch.schema
-            inputs = dict(enumerate(records))
+            inputs = dict(enumerate(batch.records))
         for name in self._nested_names:
             refuse_nested_name(inputs.values(), name, options.flatten, must_reach=name in self._hidden_names)
+        return NumberedRows(inputs, schema, errors)
 
-        unfiltered = inputs.values()
-        if self._step:
-            inputs, schema = self._step.apply_to_records(inputs, schema, errors)
-
+    def _change_rows(self, batch: Batch, unfiltered: NumberedRows, evaluated: NumberedRows) -> Batch:
+        """Apply the steps that follow the expressions. It gets the rows of `batch` before and after these."""
+        inputs, schema, errors = evaluated
         self._note_hashed_json(list(inputs.values()), schema)
         output = {number: self._reshape_record(number, record, errors) for number, record in inputs.items()}
         self._cast_and_mask(inputs, output, schema, errors)
 
+        records = list(batch.records) if errors else []
         kept = [number for number in output if number not in errors]
         return replace(
             batch,
             records=[output[number] for number in kept],
             origins=None if batch.origins is None else kept,
             rejected=[Rejected(records[number], reason, "field") for number, reason in sorted(errors.items())],
-            schema=self._map_schema(schema, chain.from_iterable(unfiltered)),
+            schema=self._map_schema(schema, chain.from_iterable(unfiltered.records.values())),
         )
 
     def _cast_and_mask(

@@ -566,7 +566,6 @@ class JobPlugins:
 
         # These services call the node.
         ask = host.ask
-        locks = None if ask is None else TaskLocks(ask, job.tenant, self.notices.describe_holder)
         settings = None if ask is None else PluginSettings(ask, plugin)
         resources = None if ask is None else TenantResources(ask, job.tenant)
         cache = NO_CACHE if ask is None else TenantCache(ask, job.tenant, table.get("connection", ""))
@@ -574,17 +573,15 @@ class JobPlugins:
         if ask is not None and self.notices.key.kind in _PLANNED:
             is_run_reading = self.is_run_reading or functools.partial(_check_run_reading, ask, self.notices.key)
 
-        return PluginContext(
+        context = PluginContext(
             options=options,
             roots=host.roots,
             budget=budget,
             metrics=host.metrics(plugin),
             clock=host.clock,
-            log=functools.partial(self.notices.log_masked_event, plugin),
-            alert=self.notices.raise_alert,
+            log=host.log,
             http=http,
             network=network,
-            locks=locks,
             isolated=isolated,
             connection_url="" if connection is None else connection.info.url,
             password=grant.password,
@@ -606,22 +603,34 @@ class JobPlugins:
             shared=None if self.facts.job.key.shard == CONNECTION_TEST else host.shared,
             scope=scope,
             site=self.facts.job.site,
-            count_changed_values=self.notices.count_changed_values,
-            report_schema_change=self.notices.report_schema_change,
-            refresh=self.facts.suggest_rerun(stream=self.facts.stream_name),
-            warn=self.notices.warn,
-            note=self.notices.add_plugin_note,
-            report_columns=self.notices.report_columns,
             task_batch=job.batch.name if job.batch and job.is_mesh_upgraded else "",
             infers_times=TRAITS[self.facts.source].is_api,
-            report_times=self.notices.report_times,
-            report_writes=self.notices.report_writes,
             replace_secret=lambda path, value: self.credentials.replace_secret(
                 table, path, value, self.notices.key.task
             ),
             open_rotation=functools.partial(self._open_rotation, secrets),
             is_run_reading=is_run_reading,
             time_zones=self.get_time_zones(),
+        )
+        return self.adopt_context(context, plugin)
+
+    def adopt_context(self, context: PluginContext, plugin: str) -> PluginContext:
+        """Return a context in which all that the plugin logs, reports or locks belongs to this job."""
+        notices = self.notices
+        ask = self._host.ask
+        return msgspec.structs.replace(
+            context,
+            log=functools.partial(notices.log_masked_event, plugin),
+            alert=notices.raise_alert,
+            warn=notices.warn,
+            note=notices.add_plugin_note,
+            count_changed_values=notices.count_changed_values,
+            report_schema_change=notices.report_schema_change,
+            report_columns=notices.report_columns,
+            report_times=notices.report_times,
+            report_writes=notices.report_writes,
+            refresh=self.facts.suggest_rerun(stream=self.facts.stream_name),
+            locks=None if ask is None else TaskLocks(ask, self.facts.job.tenant, notices.describe_holder),
         )
 
     def _open_rotation(self, secrets: dict[str, Sequence[str] | None], stated: str, issuer: str) -> JobRotation:

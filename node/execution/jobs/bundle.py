@@ -1,6 +1,6 @@
 """Reports the successes of a bundle's members together.
 
-The members run side by side in a worker, and share their commits; see `small_runs`. `BundleSuccesses` collects the
+The members run side by side in a worker, and share their commits; see `members`. `BundleSuccesses` collects the
 reports of those that end with a plain success. With any other report a member leaves its bundle, and continues where
 it is.
 

@@ -40,7 +40,6 @@ from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
     CONNECTION_TEST,
-    SOURCE_FAILED_HINT,
     DoneReport,
     FailedReport,
     FixedPlan,
@@ -68,7 +67,9 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
+from node.execution.jobs.commit_queue import queue_commit
 from node.execution.jobs.inspection import InspectJob, TaskInspector
+from node.execution.jobs.members import LeaseContext, Member
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.omissions import OmissionsJob, find_differences
 from node.execution.jobs.planning import (
@@ -79,7 +80,7 @@ from node.execution.jobs.planning import (
     narrow_to_only_stream,
 )
 from node.execution.jobs.sink_changes import SINK_CHANGES
-from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once, queue_commit
+from node.execution.jobs.small_runs import DeferredSinks, may_read_before_sink
 from node.execution.jobs.trial import read_short_sample
 from node.execution.jobs.weekly_runs import warn_of_separate_twin
 from node.execution.pipeline.bookmarks import build_bookmark
@@ -120,15 +121,23 @@ class JobRun:
     """One job from its start to its last report.
 
     `emit` receives the reports: exactly one last report with state done, planned, failed or stopped. `run`
-    raises only if something other than `control` cancels its asyncio task.
+    raises only if something other than `control` cancels its asyncio task. `lease`: that of the job's bundle.
     """
 
-    def __init__(self, plugins: JobPlugins, host: PluginHost, emit: Callable[[JobReport], None]) -> None:
+    def __init__(
+        self,
+        plugins: JobPlugins,
+        host: PluginHost,
+        emit: Callable[[JobReport], None],
+        lease: LeaseContext | None = None,
+    ) -> None:
         self.plugins = plugins
         self.job: Job = plugins.facts.job
         self.control = JobControl()
         self._host = host
         self._emit = emit
+        self._lease = lease
+        self._member: Member | None = None
         self._pipeline: Pipeline | None = None
         self._sinks: tuple[Sink, ...] = ()
         """The sinks that this job publishes. A pipeline has its own."""
@@ -164,7 +173,8 @@ class JobRun:
             self.control.close()
             await self._close_plugins()
 
-        progress: Mapping[str, object] = self._pipeline.progress.build_final_fields() if self._pipeline else {}
+        shard = self._pipeline or self._member
+        progress: Mapping[str, object] = shard.progress.build_final_fields() if shard else {}
         report = msgspec.structs.replace(report, **progress, seconds=self._host.monotonic() - self._started)
 
         try:
@@ -193,6 +203,8 @@ class JobRun:
             report: JobReport = await load_extension("targets:job")(self.plugins, self.control, self._emit)
             return report
 
+        if self.job.key.kind == "solo" and self.job.batch is not None and await self._run_member():
+            return DoneReport(**self.job.report_header)
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
 
@@ -378,6 +390,17 @@ class JobRun:
             report = msgspec.structs.replace(report, **planner.published, published=True)
         return msgspec.structs.replace(report, counts=counts)
 
+    async def _run_member(self) -> bool:
+        """Run a task of a batch as a member, if it can be one. Returns whether its run is published."""
+        lease = self._lease or LeaseContext(self.job, self._host)
+        if (writer := await lease.find_writer(self.plugins)) is None:
+            return False
+        self._member = Member(self.plugins, writer, self.control, self._emit)
+        self._step = self._member.source.step
+        is_published = await self._member.run()
+        self._step = ""
+        return is_published
+
     async def _run_shard(self, *, publish: bool) -> JobReport:
         # This is an incremental solo job at a site, which writes to a buffer. A replay (`letters`) uses no cursor.
         if publish and self.job.since is not None and not self.job.replay and self.plugins.facts.writes_to_buffer:
@@ -387,7 +410,7 @@ class JobRun:
             self.plugins.drain_job = lambda: self.control.request_stop(StopReason.DRAIN)
 
         sinks = self._defer_sinks() if publish else None
-        self._pipeline = pipeline = build_pipeline(self.plugins, self.control, self._emit, sinks)
+        self._pipeline = pipeline = self._build_pipeline(sinks)
         try:
             await pipeline.run()
         except RewindNeeded as needed:
@@ -410,16 +433,20 @@ class JobRun:
             await self._publish_run(("0",), msgspec.structs.replace(progress.counts, written=progress.records))
         return DoneReport(**self.job.report_header)
 
+    def _build_pipeline(self, sinks: DeferredSinks | None) -> Pipeline:
+        """Build the pipeline of the shard. The first one takes over what the job has read as a member."""
+        member = self._member
+        if member is None or self._pipeline is not None:
+            return build_pipeline(self.plugins, self.control, self._emit, sinks)
+        pipeline = build_pipeline(self.plugins, self.control, self._emit, sinks, member.source)
+        pipeline.progress.adopt_stage_times(member.progress)
+        return pipeline
+
     def _defer_sinks(self) -> DeferredSinks | None:
-        # If an earlier attempt or run may have reached the sink, that is asked first. It may be down or have the rows,
-        # so a read would be wasted. A task of a batch that has committed any has a position, and is not deferred.
-        job = self.job
-        is_member = job.batch is not None and not job.target
-        may_continue_run = bool(job.origin) and not is_member
-        may_read_first = (job.attempt == 1 or SOURCE_FAILED_HINT in job.hints) and not may_continue_run
-        if may_read_first and may_commit_at_once(self.plugins.facts):
-            return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
-        return None
+        was_declined = self._member is not None and self._member.was_declined
+        if was_declined or not may_read_before_sink(self.plugins.facts):
+            return None
+        return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
 
     async def _agree_on_cursor(self) -> None:
         """Store where a run without a plan starts. A restored site learns here where the run that it continues did."""
@@ -554,7 +581,9 @@ class JobRun:
 
         closers = [sink.shutdown for sink in self._sinks]
         if self._pipeline is not None:
-            closers += [self._pipeline.close]
+            closers.append(self._pipeline.close)
+        elif self._member is not None:
+            closers.append(self._member.source.close)
         for close in closers:
             try:
                 await close()

@@ -5,22 +5,15 @@ are too many, if a commit is due, or if the sink declines, the sink is checked a
 batches as usual. Until then the shard assumes that the sink holds nothing of it. If an earlier attempt has committed,
 this one starts over as after any `PositionMoved`.
 
-The small tasks of a batch are *members*. A member holds its batches however long its server takes, and its commit waits
-briefly for those of other members. The sink then types and stores their rows together. Each member still passes its own
-transforms: casts and expressions learn formats and types from the rows that they see, so merged rows could give a task
-another result than it has alone.
+The small tasks of a batch mostly need no pipeline at all; see `members`.
 
 A run that needs a plan takes three jobs. If it is small, the job that plans runs its shard too. Should the sink
 decline, that job drops the records, and the run continues as usual. `small_streams` does so for many streams at once.
 """
 
-import asyncio
 import contextlib
 import dataclasses
-import functools
-import time
-from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Sequence
-from typing import Any
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -30,9 +23,11 @@ from collect_node.plugin import (
     Checkpoint,
     CollectError,
     Effect,
+    PluginContext,
     PositionMoved,
     RunSummary,
     Sink,
+    SinkHistory,
     Source,
     Transform,
     Verifiable,
@@ -40,7 +35,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.data import list_batch_fields
-from node.core.protocol.jobs import FixedPlan, JobCounts
+from node.core.protocol.jobs import SOURCE_FAILED_HINT, FixedPlan, JobCounts
 from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
@@ -49,6 +44,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.fallbacks import report_unexpected_error
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.commit_queue import queue_commit
 from node.execution.pipeline.bookmarks import add_planned_notes, build_bookmark, get_draft
 from node.execution.pipeline.mask_keys import bind_run_keys, bind_table_keys
 from node.execution.pipeline.progress import FinalProgress, ShardProgress
@@ -62,7 +58,7 @@ from node.execution.pipeline.sink_check import (
     verify_sink,
 )
 from node.execution.pipeline.sinks import ShardSinks
-from node.execution.pipeline.source import CreateSource
+from node.execution.pipeline.source import CreateSource, ShardSource
 from node.execution.stages.assembly import build_pipeline
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
@@ -77,18 +73,6 @@ MAX_BATCHES = 20
 """The limits of a small run. A larger one gains little from a shared commit, and delays the others in it."""
 MAX_PLANNED_BYTES = 64 << 10
 """The largest source that is read while it is planned. It is read in vain if the sink declines."""
-MAX_GROUP_TASKS = 400
-MAX_GROUP_RECORDS = 20_000
-"""The limits of one group in a `CommitQueue`."""
-MAX_LINGER = 0.1
-"""Seconds for which a group waits for more commits, while other jobs keep the event loop busy."""
-MAX_MEMBER_WAIT = 0.2
-"""Seconds for which a group waits for the members that are still reading. Its own members keep their places so long."""
-MEMBER_POLL_INTERVAL = 0.02
-MIN_EARLY_GROUP = 16
-"""So many members need not wait for the `commit_interval` of their sink, if no other can join them."""
-IDLE_ROUND = 0.0003
-"""Seconds. In a shorter round of the event loop, no job has come nearer to its commit."""
 FALLBACK_EVENT = "a small run is copied step by step"
 
 OfferCommit = Callable[[RunCommit], Awaitable[bool]]
@@ -180,6 +164,19 @@ def _may_call_function_again(facts: JobFacts) -> bool:
     return is_new_task and get_traits(facts.spec.source).runs_function
 
 
+def may_read_before_sink(facts: JobFacts) -> bool:
+    """Check whether a solo job may read its source before it has asked its sink, and so may share its commit.
+
+    If an earlier attempt or run may have reached the sink, that is asked first. It may be down or have the rows, so a
+    read would be wasted. A task of a batch that has committed any has a position, and `may_commit_at_once` sees that.
+    """
+    job = facts.job
+    is_in_batch = job.batch is not None and not job.target
+    may_continue_run = bool(job.origin) and not is_in_batch
+    has_left_sink_alone = job.attempt == 1 or SOURCE_FAILED_HINT in job.hints
+    return has_left_sink_alone and not may_continue_run and may_commit_at_once(facts)
+
+
 def may_run_in_plan(facts: JobFacts) -> bool:
     """Check whether the job that plans a small run may also read and commit it.
 
@@ -228,23 +225,14 @@ async def run_planned_shard(
     shard: JobPlugins, control: JobControl, offer: OfferCommit, source: CreateSource | None = None
 ) -> ShardProgress | None:
     """Run a shard in the job that plans it. Returns None unless its commit was accepted."""
-    pipeline = build_pipeline(shard, control, lambda _: None, DeferredSinks(shard, offer), source)
+    reader = ShardSource(shard, source or shard.create_source)
+    pipeline = build_pipeline(shard, control, lambda _: None, DeferredSinks(shard, offer), reader)
     try:
         with fall_back_on_error(shard):
             await pipeline.run()
     finally:
         await pipeline.close()
     return pipeline.progress if pipeline.done and pipeline.published else None
-
-
-async def commit_group(sink: Sink, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
-    """Return the commits that are known to be stored. Each of the others meets an error again, and reports it."""
-    try:
-        return await require_capability(sink, CommitsGroups).commit_many(commits)
-    except Exception as error:  # noqa: BLE001 -- one run's fault must not stop the others
-        report_unexpected_error(error, sink.context.log)
-        await sink.shutdown()  # the next group connects again
-        return ()
 
 
 async def commit_in_steps(plugins: JobPlugins, commit: RunCommit) -> bool:
@@ -280,110 +268,44 @@ async def finish_steps(plugins: JobPlugins, sink: Sink, run: RunSummary) -> None
         await store_fingerprint(plugins, 0, sink)
 
 
-async def queue_commit(facts: JobFacts, commit: RunCommit) -> bool:
-    """Commit together with the other tasks of this process that have an equal sink. Returns False if it is declined."""
-    context = commit.plugin
-    shared = {} if context.shared is None else context.shared
-    sink_class = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
-    key = (sink_class, context.network, context.roots, context.scope.column, msgspec.json.encode(context.options))
-    if key not in shared:
-        shared[key] = CommitQueue(sink_class(), shared, key)
-    stored = asyncio.Future[bool]()
-    shared[key].waiting[commit] = stored
-    return await stored
+def is_small_run(batches: Sequence[Batch]) -> bool:
+    records = sum(len(batch.records) for batch in batches)
+    return records <= MAX_RECORDS and len(batches) <= MAX_BATCHES and sum(batch.bytes for batch in batches) <= MAX_BYTES
 
 
-@dataclasses.dataclass
-class _Members:
-    """The members in this process: all that have begun, and those among them that wait for their commit."""
+class HistoryCheck:
+    """Answers for a job the two questions that a sink asks during a shared commit; see `RunCommit`."""
 
-    running: set[object] = dataclasses.field(default_factory=set)
-    waiting: int = 0
+    def __init__(self, plugins: JobPlugins) -> None:
+        self._plugins = plugins
+        self.needs_fingerprint = needs_fingerprint(plugins.facts, 0)
 
-    @property
-    def reading(self) -> int:
-        return len(self.running) - self.waiting
+    def accepts_history(self, history: SinkHistory, has_lost_rows: bool) -> bool:  # noqa: FBT001 -- a callback
+        return accepts_history(self._plugins, history, has_lost_rows)
 
-
-def _ensure_members(shared: dict[Hashable, Any] | None) -> _Members:
-    members: _Members = _Members() if shared is None else shared.setdefault(_Members, _Members())
-    return members
+    def build_identity(self, fingerprint: str) -> str:
+        return encode_published_identity(self._plugins, 0, fingerprint)
 
 
-class CommitQueue:
-    """The commits that wait for one destination. It is in `shared` under its `key` for as long as there are any.
-
-    Those that arrive during a transaction, or while the process is busy, form the next group. So a single task waits
-    for nothing, the groups grow with the load, and a locked table delays only its own tasks.
-    """
-
-    def __init__(self, sink: Sink, shared: dict[Hashable, Any], key: Hashable) -> None:
-        self.waiting: dict[RunCommit, asyncio.Future[bool]] = {}
-        self._members = _ensure_members(shared)
-        self._interval = require_capability(sink, CommitsGroups).commit_interval
-        self._next_commit_at = 0.0
-        self._task = asyncio.create_task(self._drain_queue(sink, functools.partial(shared.pop, key, None)))
-
-    async def close(self) -> None:
-        """Wait for the transactions that are under way."""
-        await self._task
-
-    async def _drain_queue(self, sink: Sink, unregister: Callable[[], object]) -> None:
-        try:
-            await sink.initialize(next(iter(self.waiting)).plugin)
-            while group := await self._form_group():
-                self._next_commit_at = time.monotonic() + self._interval
-                stored = await commit_group(sink, group)
-                if len(group) == len(self.waiting):  # a job that has ended must not leave a file open
-                    await sink.shutdown()
-                self._answer_commits(group, stored)
-        finally:
-            unregister()
-            self._answer_commits(list(self.waiting), ())
-            await sink.shutdown()
-
-    async def _wait_for_members(self) -> None:
-        """Wait for the sink's interval, and then briefly while most members are still reading."""
-        members = self._members
-        deadline = time.monotonic() + MAX_MEMBER_WAIT
-        while not self._is_full():
-            now = time.monotonic()
-            # Members that have all ended may take every place of the node, so a wait would bring no others.
-            is_complete = len(self.waiting) >= MIN_EARLY_GROUP and not members.reading
-            is_too_soon = now < self._next_commit_at and not is_complete
-            expects_more = bool(self.waiting) and now < deadline and 0 < members.waiting < members.reading
-            if not (is_too_soon or expects_more):
-                return
-            await asyncio.sleep(MEMBER_POLL_INTERVAL)
-
-    def _is_full(self) -> bool:
-        records = sum(commit.run.records for commit in self.waiting)
-        return len(self.waiting) >= MAX_GROUP_TASKS or records >= MAX_GROUP_RECORDS
-
-    async def _linger_while_busy(self) -> None:
-        """A transaction costs as much CPU time as several small jobs, so let the jobs that can run go first."""
-        deadline = time.monotonic() + MAX_LINGER
-        while 0 < len(self.waiting) < MAX_GROUP_TASKS and (began := time.monotonic()) < deadline:
-            await asyncio.sleep(0)
-            if time.monotonic() - began < IDLE_ROUND:
-                return
-
-    async def _form_group(self) -> list[RunCommit]:
-        await self._wait_for_members()
-        await self._linger_while_busy()
-        group = list[RunCommit]()
-        records = 0
-        for commit, stored in self.waiting.items():
-            if len(group) < MAX_GROUP_TASKS and records < MAX_GROUP_RECORDS and not stored.cancelled():
-                group.append(commit)
-                records += commit.run.records
-        return group
-
-    def _answer_commits(self, group: Sequence[RunCommit], stored: Collection[RunCommit]) -> None:
-        for commit in group:
-            result = self.waiting.pop(commit)
-            if not result.cancelled():
-                result.set_result(commit in stored)
+def build_run_commit(
+    plugins: JobPlugins, batches: Sequence[Batch], end: Checkpoint, *, sink: PluginContext, check: HistoryCheck
+) -> RunCommit:
+    """Describe a whole run for the job's only sink, whose context is `sink`. `end` has the number of its records."""
+    facts = plugins.facts
+    cipher = facts.checkpoints
+    shard = facts.build_sink_context(0)
+    return RunCommit(
+        plugin=sink,
+        shard=shard,
+        batches=list(map(cipher.encrypt_batch, batches)),
+        to=cipher.encrypt_checkpoint(Checkpoint(end.position, max_cursor=end.max_cursor)),
+        run=facts.build_summary(0, (shard.shard,), end.committed_records or 0, build_bookmark(plugins, end)),
+        is_full=facts.job.mode == "full",
+        allows_receipts=facts.job.is_mesh_upgraded,
+        needs_fingerprint=check.needs_fingerprint,
+        accepts_history=check.accepts_history,
+        build_identity=check.build_identity,
+    )
 
 
 def _list_null_fields(batch: Batch) -> list[str]:
@@ -412,23 +334,11 @@ class DeferredSinks(ShardSinks):
         """The batches that the sink has not seen. None: it is open, or the run is published."""
         self._refused = 0
         """Records of held batches that the sink has refused, and that the shard still counts as written."""
-        job = plugins.facts.job
-        self._is_member = job.key.kind == "solo" and job.batch is not None
-        self._members = _ensure_members(plugins.process_host.shared if self._is_member else None)
-
-    @property
-    def awaits_source_end(self) -> bool:
-        return self._is_member and self._held is not None
-
-    async def close(self) -> None:
-        self._members.running.discard(self)
-        await super().close()
 
     async def open(self) -> None:
         if self._held is None:
             await super().open()
             return
-        self._members.running.add(self)
         self.opened_at = Checkpoint(committed_records=0)
         await self._create_sink(0)
         await recover_sink_bindings(self._plugins)
@@ -436,9 +346,7 @@ class DeferredSinks(ShardSinks):
         bind_table_keys(self._plugins)
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
-        batches = [batch, *(held for held, _ in self._held or ())]
-        records = sum(len(held.records) for held in batches)
-        if records > MAX_RECORDS or sum(held.bytes for held in batches) > MAX_BYTES or len(batches) > MAX_BATCHES:
+        if not is_small_run([batch, *(held for held, _ in self._held or ())]):
             await self._open_late()
         if self._held is None:
             return await super().write(batch, letters)
@@ -484,33 +392,10 @@ class DeferredSinks(ShardSinks):
             return False
 
         self._remember_empty_fields()
-        shard = plugins.facts.build_sink_context(0)
+        batches = [batch for batch, _ in self._held or ()]
         end = Checkpoint(to.position, records, to.max_cursor)
-        if not (sink.plugin.typed or isinstance(sink.plugin, WritesFiles)):
-            return False
-
-        return await self._wait_for_commit(
-            RunCommit(
-                plugin=sink.plugin.context,
-                shard=shard,
-                batches=[sink.cipher.encrypt_batch(batch) for batch, _ in self._held or ()],
-                to=sink.cipher.encrypt_checkpoint(to),
-                run=plugins.facts.build_summary(0, (shard.shard,), records, build_bookmark(plugins, end)),
-                is_full=plugins.facts.job.mode == "full",
-                allows_receipts=plugins.facts.job.is_mesh_upgraded,
-                needs_fingerprint=needs_fingerprint(plugins.facts, 0),
-                accepts_history=functools.partial(accepts_history, plugins),
-                build_identity=functools.partial(encode_published_identity, plugins, 0),
-            )
-        )
-
-    async def _wait_for_commit(self, commit: RunCommit) -> bool:
-        self._members.waiting += 1
-        try:
-            return await self._offer(commit)
-        finally:
-            self._members.waiting -= 1
-            self._members.running.discard(self)
+        commit = build_run_commit(plugins, batches, end, sink=sink.plugin.context, check=HistoryCheck(plugins))
+        return await self._offer(commit)
 
     def _remember_empty_fields(self) -> None:
         """Put the fields without a value into the bookmark, which is built before the sink can report them."""
@@ -530,7 +415,6 @@ class DeferredSinks(ShardSinks):
             raise _Declined
 
         self._held = None
-        self._members.running.discard(self)
         await self._open_sink(0)
         if self.opened_at.position is not None:
             raise PositionMoved(self.opened_at.position)

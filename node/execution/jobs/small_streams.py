@@ -30,8 +30,8 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.commit_queue import commit_group
 from node.execution.jobs.small_runs import (
-    commit_group,
     commit_in_steps,
     derive_shard,
     fall_back_on_error,

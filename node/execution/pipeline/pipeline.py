@@ -39,10 +39,9 @@ from collect_node.plugin import (
 from node.core.protocol.jobs import DeadLetter
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
-from node.execution.host.records import close_stream
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sinks import ShardSinks
-from node.execution.pipeline.source import ShardSource, read_batch
+from node.execution.pipeline.source import ShardSource
 from node.execution.pipeline.stage import ReadBatch, Stage
 
 
@@ -136,7 +135,7 @@ class Pipeline:
 
     def on_tick(self, now: float) -> None:
         """While the job waits for a slow source, commit in the background and report progress when due."""
-        if not self._control.waiting or self._sinks.awaits_source_end:
+        if not self._control.waiting:
             return
         is_due = now - self.progress.committed_at >= self.progress.cadence.commit_seconds
         if is_due and self._dirty and not self._continues and self._background_commit is None:
@@ -185,13 +184,13 @@ class Pipeline:
             self.progress.position = resume
 
         self._step = self._source.step
-        source, context = await self._source.open(resume, self._sinks)
+        context = await self._source.open(resume, self._sinks)
         for stage in self._stages:
             context = stage.prepare_source(context)
         self._may_flush = context.changes.whole_transactions
         await self._host.turn.keep_in_step()
-        stream = source.collect(context)
-        read_next = functools.partial(read_batch, stream)
+        self._source.start_reading(context)
+        read_next: ReadBatch = self._source.read_batch
         for stage in self._stages:
             read_next = functools.partial(stage.read, read_next)
 
@@ -205,7 +204,7 @@ class Pipeline:
                 await self._share_loop(is_first_batch=is_first)
                 is_first = False
         finally:
-            await close_stream(stream)
+            await self._source.stop_reading()
 
         if self._exhausted:
             for stage in self._stages:
@@ -228,8 +227,10 @@ class Pipeline:
     async def _fetch_batch(self, read_next: ReadBatch) -> Batch | None:
         """Fetch the next batch. Returns None if the source ended, the job must stop, or a background commit failed."""
         self._step = self._source.step
+        # A job that drains or has run out of time still commits the batches that it has in memory.
+        is_in_memory = self._source.has_read_ahead and self._control.stop_reason is not StopReason.STOP
         try:
-            batch = await self._control.wait_interruptibly(read_next)
+            batch = await (read_next() if is_in_memory else self._control.wait_interruptibly(read_next))
         except StopAsyncIteration:
             self._exhausted = True
             return None
@@ -238,7 +239,8 @@ class Pipeline:
             raise
         finally:
             self.progress.record_stage_time("source")
-        if self._control.stop_reason is not None or self._background_commit_failed():
+        must_stop = self._control.stop_reason is not None and not is_in_memory
+        if must_stop or self._background_commit_failed():
             return None
         return batch
 
@@ -272,7 +274,7 @@ class Pipeline:
                 stage.on_commit(None)
         elif not self._continues and self._is_commit_due(now):
             await self._commit_writes(last=False)
-        elif not self._sinks.awaits_source_end:
+        else:
             self.progress.report_if_due(now)
 
         self.progress.record_stage_time("sinks")
@@ -286,9 +288,8 @@ class Pipeline:
 
     def _is_commit_due(self, now: float) -> bool:
         cadence = self.progress.cadence
-        is_late = now - self.progress.committed_at >= cadence.commit_seconds and not self._sinks.awaits_source_end
         has_reached_limit = (
-            is_late
+            now - self.progress.committed_at >= cadence.commit_seconds
             or self._bytes >= cadence.commit_bytes
             or len(self.progress.letters.uncommitted) >= cadence.commit_letters
         )

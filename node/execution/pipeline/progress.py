@@ -264,6 +264,10 @@ class ShardProgress:
         self._spent[stage] += now - self._lap_at
         self._lap_at = now
 
+    def adopt_stage_times(self, earlier: "ShardProgress") -> None:
+        """Go on from the times of a member whose rows this shard has taken over."""
+        self._spent = earlier._spent  # noqa: SLF001 -- its own class
+
     def _round_stage_times(self) -> StageTimes:
         return tuple([int(seconds * 1000) for seconds in self._spent.values()])
 

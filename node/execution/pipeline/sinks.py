@@ -216,11 +216,6 @@ class ShardSinks:
         self.published = False
         """Whether the sinks have published the run together with their last commit."""
 
-    @property
-    def awaits_source_end(self) -> bool:
-        """Whether the run is still small and shares its only commit, so that time makes no commit or report due."""
-        return False
-
     async def open(self) -> None:
         for index in range(len(self._facts.spec.sink)):
             await self._create_sink(index)

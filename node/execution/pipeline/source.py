@@ -1,11 +1,14 @@
 """Reads the source of one shard, and checks that its batches follow each other."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, Permanent, Position, Source
+from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Position, Source
+from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.host.records import close_stream
 from node.execution.pipeline.sinks import ShardSinks, is_same_position
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.masks import conceal_position
@@ -24,6 +27,12 @@ class ShardSource:
         self.position: Position = None
         """Where the last batch ended, or else where the pass began."""
         self._at_first_batch = True
+        self._stream: AsyncIterator[Batch] | None = None
+
+    @property
+    def has_read_ahead(self) -> bool:
+        """Whether `read_batch` would answer from memory."""
+        return False
 
     @property
     def repeats_batches(self) -> bool:
@@ -31,14 +40,31 @@ class ShardSource:
         facts = self._plugins.facts
         return not (facts.job.replay or facts.job.target) and facts.source_class.deterministic
 
-    async def open(self, resume: Position, sinks: ShardSinks) -> tuple[Source, CollectContext]:
-        """Create the plugin, and the context with which it gives its records in the best form for these sinks."""
+    async def open(self, resume: Position, sinks: ShardSinks) -> CollectContext:
+        """Create the plugin. Returns the context with which it gives its records in the best form for these sinks."""
         self.position = resume
         self._at_first_batch = True
         self.plugin = await self._create()
         context = self._plugins.build_collect_context(type(self.plugin), resume, structs=sinks.accepts_structs)
         encoding = "" if self._plugins.facts.spec.transform else sinks.accepted_encoding
-        return self.plugin, replace(context, accepts_encoding=encoding, interrupted=sinks.has_position)
+        return replace(context, accepts_encoding=encoding, interrupted=sinks.has_position)
+
+    def start_reading(self, context: CollectContext) -> None:
+        assert self.plugin is not None
+        self._stream = self.plugin.collect(context)
+
+    async def read_batch(self) -> Batch:
+        """Return the next batch. Raises StopAsyncIteration at the end of the source."""
+        assert self._stream is not None
+        batch = await self._stream.__anext__()
+        check_batch_type(batch)
+        return batch
+
+    async def stop_reading(self) -> None:
+        stream = self._stream
+        self._stream = None
+        if stream is not None:
+            await close_stream(stream)
 
     def advance(self, batch: Batch) -> bool:
         """Move to the end of a batch. Returns whether that is a new position. Raises Permanent after a gap."""
@@ -76,7 +102,71 @@ class ShardSource:
             await plugin.shutdown()
 
 
-async def read_batch(stream: AsyncIterator[Batch]) -> Batch:
-    batch = await stream.__anext__()
-    check_batch_type(batch)
-    return batch
+class ReadAheadSource(ShardSource):
+    """A source that is read from its start before a pipeline exists. One that takes over fetches nothing again.
+
+    `batches`: those that were read ahead. `has_ended`: they are all that the source has.
+    """
+
+    def __init__(self, plugins: JobPlugins) -> None:
+        super().__init__(plugins, plugins.create_source)
+        self.batches = deque[Batch]()
+        self.has_ended = False
+        self._error: CollectError | None = None
+        self._context: CollectContext | None = None
+
+    async def read_ahead(self, control: JobControl, may_go_on: Callable[[Sequence[Batch]], bool]) -> None:
+        """Read to the end, unless the job must stop, a commit is due, or `may_go_on` refuses the batches so far.
+
+        Raises the error of the source. After the first batch it is kept instead, so that a pipeline commits them first.
+        """
+        self.plugin = plugin = await self._create()
+        self._context = self._plugins.build_collect_context(type(plugin), None)
+        super().start_reading(self._context)
+
+        try:
+            while (batch := await control.wait_interruptibly(super().read_batch)) is not None:
+                self.advance(batch)
+                self.batches.append(batch)
+                if plugin.needs_commit or not may_go_on(self.batches):
+                    return
+        except StopAsyncIteration:
+            self.has_ended = True
+        except CollectError as error:
+            if not self.batches:
+                raise
+            self._error = error
+
+    @property
+    def has_read_ahead(self) -> bool:
+        return bool(self.batches) or self.has_ended
+
+    async def open(self, resume: Position, sinks: ShardSinks) -> CollectContext:
+        if self._context is None or resume is not None:  # a sink has the first rows, from an earlier attempt
+            await self.close()
+            return await super().open(resume, sinks)
+        self.position = None
+        self._at_first_batch = True
+        return self._context
+
+    def start_reading(self, context: CollectContext) -> None:
+        if self._stream is None:
+            super().start_reading(context)
+
+    async def read_batch(self) -> Batch:
+        if self.batches:
+            return self.batches.popleft()
+        if self.has_ended:
+            raise StopAsyncIteration
+        if self._error is not None:
+            raise self._error
+        return await super().read_batch()
+
+    async def close(self) -> None:
+        self.batches.clear()
+        self.has_ended = False
+        self._error = self._context = None
+        try:
+            await self.stop_reading()
+        finally:
+            await super().close()

@@ -12,7 +12,7 @@ from node.execution.pipeline.merged_keys import can_compare_before_run, list_mer
 from node.execution.pipeline.pipeline import Pipeline
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sinks import ShardSinks
-from node.execution.pipeline.source import CreateSource, ShardSource
+from node.execution.pipeline.source import ShardSource
 from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.transforms import needs_transforms
 from node.execution.stages.buffering import BufferStage
@@ -62,12 +62,12 @@ def build_pipeline(
     control: JobControl,
     emit: Callable[[JobReport], None],
     sinks: ShardSinks | None = None,
-    source: CreateSource | None = None,
+    source: ShardSource | None = None,
 ) -> Pipeline:
     """`emit` receives the progress reports. `sinks`, `source`: in place of those that the task names."""
     host = plugins.process_host
     progress = ShardProgress(plugins, _SINGLE_COMMIT if plugins.facts.job.replay else host.cadence, emit)
-    reader = ShardSource(plugins, source or plugins.create_source)
+    source = source or ShardSource(plugins, plugins.create_source)
     sinks = sinks or ShardSinks(plugins)
-    stages = [stage(plugins, reader, sinks, progress, control) for stage in list_stages(plugins)]
-    return Pipeline(reader, stages, sinks, progress=progress, control=control, host=host)
+    stages = [stage(plugins, source, sinks, progress, control) for stage in list_stages(plugins)]
+    return Pipeline(source, stages, sinks, progress=progress, control=control, host=host)

@@ -2,9 +2,10 @@
 
 from collections.abc import Sequence
 
-from collect_node.plugin import Batch, Record
+from collect_node.plugin import Batch, Record, Source
 from node.core.protocol.run_notes import CHOICES, PROPOSED_KEY
 from node.execution.host.facts import JobFacts
+from node.execution.host.notices import JobNotices
 from node.execution.pipeline.stage import Stage
 from node.execution.stages.keyless_appends import ID_FIELDS, appends_for_lack_of_key
 from plugins.capabilities import ChoosesOptions
@@ -27,6 +28,16 @@ def propose_key(facts: JobFacts, records: Sequence[Record]) -> list[str]:
     return []
 
 
+def report_choices(source: Source | None, notices: JobNotices, reported: str = "") -> str:
+    """Note what the source has chosen so far, unless that is `reported` already, and return it."""
+    if not isinstance(source, ChoosesOptions):  # a replay of dead letters has another source
+        return ""
+    choices = source.describe_choices()
+    if choices and choices != reported:
+        notices.add_note(CHOICES, choices.split("; "))
+    return choices
+
+
 class ChoicesStage(Stage):
     """Reports the choices of a source that `ChoosesOptions`."""
 
@@ -34,13 +45,7 @@ class ChoicesStage(Stage):
     _reported_choices = ""
 
     async def apply(self, batch: Batch) -> Batch:
-        source = self.source.plugin
-        choices = ""
-        if isinstance(source, ChoosesOptions):  # a replay of dead letters has another source
-            choices = source.describe_choices()
-        if choices and choices != self._reported_choices:
-            self._reported_choices = choices
-            self.plugins.notices.add_note(CHOICES, choices.split("; "))
+        self._reported_choices = report_choices(self.source.plugin, self.plugins.notices, self._reported_choices)
 
         if batch.records and not self._has_seen_records:
             self._has_seen_records = True

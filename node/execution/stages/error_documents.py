@@ -30,7 +30,7 @@ class ErrorDocumentStage(Stage):
         batch = await read_next()
         facts = self.plugins.facts
         is_first = self.source.position is None or not (self.progress.has_read_records or facts.job.resume)
-        return _reject_error_document(facts, batch, is_first=is_first) if batch.records else batch
+        return reject_error_document(facts, batch, is_first=is_first) if batch.records else batch
 
 
 def may_replace_by_document(facts: JobFacts) -> bool:
@@ -39,7 +39,7 @@ def may_replace_by_document(facts: JobFacts) -> bool:
     return replaces and not (facts.job.replay or facts.source_class.reads_tables)
 
 
-def _reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> Batch:
+def reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> Batch:
     """Reject the records of a batch that are an error page or message. `is_first`: the shard has no records yet."""
     (first,) = _list_records(batch, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)

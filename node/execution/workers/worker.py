@@ -34,6 +34,7 @@ from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, replace_surrogates
 from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
 from node.execution.jobs.job import JobRun, build_refusal_report
+from node.execution.jobs.members import LeaseContext
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
     Heartbeat,
@@ -134,13 +135,15 @@ class NodeConnection(asyncio.Protocol):
         self._send(Ready())
 
     def _start_members(self, number: int, bundle: JobBundle) -> None:
+        lease = LeaseContext(bundle.first, self._host)
         for job in bundle:
             self._bundle_numbers[job.key] = number
-            self._start_job(job)
+            self._start_job(job, lease)
 
-    def _start_job(self, job: Job) -> None:
+    def _start_job(self, job: Job, lease: LeaseContext | None = None) -> None:
         try:
-            job_run = self._job_runs[job.key] = JobRun(JobPlugins(job, self._host), self._host, self._send_report)
+            plugins = JobPlugins(job, self._host)
+            job_run = self._job_runs[job.key] = JobRun(plugins, self._host, self._send_report, lease)
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
             self._send_report(build_refusal_report(job, error))
         else:

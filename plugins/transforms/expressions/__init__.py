@@ -4,6 +4,7 @@
     trees           reads and rewrites DuckDB's syntax trees
     functions       which functions an expression may call
     syntax          parses the options, and refuses what does not depend on one row alone
+    rows            the rows that a transform passes to its expressions
     inputs          gives each value of a column its SQL type
     binding         checks an expression against these types, and writes its queries
     shared_queries  lets the small batches of several jobs share one query

@@ -15,6 +15,7 @@ import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from collect_node.grouping import group_by
 from collect_node.plugin import Field, JsonText, Permanent, Type, arrow, types
 from collect_node.plugin.times import format_interval
 from collect_node.plugin.values import convert_value, infer_type, to_json_value
@@ -32,9 +33,11 @@ from plugins.transforms.expressions.binding import (
 from plugins.transforms.expressions.inputs import (
     INTERVAL,
     InputColumn,
+    InputRows,
     RowGroup,
     Signature,
     cast_arrow_column,
+    concatenate_rows,
     group_rows,
     to_arrow_type,
 )
@@ -128,6 +131,42 @@ class Evaluator:
             return None
         fields = self._build_fields(self._list_types(query), columns)
         return Results(list(map(_convert_output, outputs, fields)), fields, {})
+
+    def evaluate_batches(self, batches: Sequence[InputRows]) -> list[Results]:
+        """Evaluate each batch as if it were the only one. Those with values of the same types share their queries."""
+        if len(batches) == 1:
+            return [self.evaluate_rows(*batches[0])]
+
+        results = {}
+        for indexes in group_by(range(len(batches)), lambda index: batches[index].describe_types()).values():
+            self._forget_queries()
+            columns, size = concatenate_rows([batches[index] for index in indexes])
+            merged = self.evaluate_rows(columns, size)
+            start = 0
+            for index in indexes:
+                stop = start + batches[index].size
+                results[index] = self._slice_results(merged, columns, start, stop)
+                start = stop
+        return [results[index] for index in range(len(batches))]
+
+    def _forget_queries(self) -> None:
+        """The types of earlier rows serve as guesses for nulls, so they must not reach the rows of other runs."""
+        self._queries.clear()
+        for part in self._parts:
+            part._forget_queries()  # noqa: SLF001 -- its own part
+
+    def _slice_results(self, merged: Results, columns: Mapping[str, InputColumn], start: int, stop: int) -> Results:
+        outputs = [values[start:stop] for values in merged.columns]
+        errors = {row - start: reason for row, reason in merged.errors.items() if start <= row < stop}
+        if self._are_conditions:
+            return Results(outputs, merged.fields, errors)
+
+        fields = []
+        for expression, field, values in zip(self._expressions, merged.fields, outputs, strict=True):
+            is_typed_by_values = any(columns[name].expected_type == types.NULL for name in expression.inputs)
+            has_no_value = values.count(None) == len(values)
+            fields.append(Field("", types.NULL, inferred=True) if is_typed_by_values and has_no_value else field)
+        return Results(outputs, fields, errors)
 
     def evaluate_rows(self, columns: Mapping[str, InputColumn], count: int) -> Results:
         """Evaluate `count` rows of lists. The values of an inferred field are in their JSON form."""

@@ -11,7 +11,7 @@ its padding, which its database ignores too.
 
 import contextlib
 import re
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -116,6 +116,28 @@ def _select_suspects(texts: Any, keys: Collection[str]) -> Any:
 
 def _has_wide_decimal(source: Type) -> bool:
     return (source.precision or 0) > MAX_DIGITS or any(_has_wide_decimal(child.type) for child in source.children)
+
+
+class InputRows(NamedTuple):
+    """The inputs of a query in the `size` rows of one batch, as lists."""
+
+    columns: Mapping[str, InputColumn]
+    size: int
+
+    def describe_types(self) -> Hashable:
+        """Return what is equal for the batches that have the same fields, and values of the same types."""
+        typed = (_type_column(name, column, {})[0] for name, column in self.columns.items())
+        signatures = frozenset(zip(*map(_merge_nulls, typed), strict=True))
+        return tuple(column.field for column in self.columns.values()), signatures
+
+
+def concatenate_rows(batches: Sequence[InputRows]) -> InputRows:
+    """Join batches whose inputs have the same fields."""
+    columns = {
+        name: InputColumn([value for rows in batches for value in rows.columns[name].values], column.field)
+        for name, column in batches[0].columns.items()
+    }
+    return InputRows(columns, sum(rows.size for rows in batches))
 
 
 class RowGroup(NamedTuple):

@@ -1,7 +1,7 @@
 """Filters a batch by `where`, and then adds the columns of `compute` to the rows that remain."""
 
 import datetime as dt
-from collections.abc import Callable, Collection, Hashable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any
 
@@ -13,10 +13,12 @@ from collect_node.plugin.duplicate_keys import AMBIGUOUS_KEY
 from plugins.transforms.expressions.evaluation import Evaluator, Results
 from plugins.transforms.expressions.inputs import (
     InputColumn,
+    InputRows,
     list_opened_columns,
     read_record_column,
     read_table_column,
 )
+from plugins.transforms.expressions.rows import NumberedRows
 from plugins.transforms.expressions.shared_queries import SharedQueries
 from plugins.transforms.expressions.syntax import ANY_KEY, Expressions
 
@@ -61,7 +63,7 @@ class ExpressionStep:
         )
 
     def apply_to_table(self, table: pa.Table, schema: Schema) -> tuple[pa.Table, Schema] | None:
-        """Return the new table and its schema. None: the batch needs `apply_to_records`."""
+        """Return the new table and its schema. None: the batch needs `apply_to_rows`."""
         present = table.column_names
         self._refuse_ambiguous_names(schema, present)
         if self._has_conditions:
@@ -75,25 +77,25 @@ class ExpressionStep:
         columns = dict(zip(present, table.columns, strict=True)) | dict(zip(self._names, results.columns, strict=True))
         return pa.table(columns), self._extend_schema(schema, present, results)
 
-    def apply_to_records(
-        self, records: dict[int, Record], schema: Schema, errors: dict[int, str]
-    ) -> tuple[dict[int, Record], Schema]:
-        """Return the new records by their numbers, and their schema. Those that fail are added to `errors`."""
-        present = dict.fromkeys(chain.from_iterable(dict.fromkeys(map(tuple, records.values()))))
-        self._refuse_ambiguous_names(schema, present)
+    def apply_to_rows(self, batches: Sequence[NumberedRows]) -> list[NumberedRows]:
+        """Return the new rows of each batch, whatever the other batches hold. Those that fail join its `errors`."""
+        present = [_list_present_fields(rows.records.values()) for rows in batches]
+        for rows, names in zip(batches, present, strict=True):
+            self._refuse_ambiguous_names(rows.schema, names)
+
         if self._has_conditions:
-            [verdicts] = self._evaluate_records(self._filter, records, schema, errors).columns
-            judged = zip(records.items(), verdicts, strict=True)
-            records = {number: record for (number, record), is_kept in judged if is_kept and number not in errors}
-        if not self._names:
-            return records, schema
-        results = self._evaluate_records(self._computation, records, schema, errors)
+            batches = list(map(_filter_rows, batches, self._evaluate_rows(self._filter, batches)))
+        if self._names:
+            batches = list(map(self._extend_rows, batches, present, self._evaluate_rows(self._computation, batches)))
+        return list(batches)
+
+    def _extend_rows(self, rows: NumberedRows, present: Collection[str], results: Results) -> NumberedRows:
         extended = {
             number: record | dict(zip(self._names, values, strict=True))
-            for (number, record), *values in zip(records.items(), *results.columns, strict=True)
-            if number not in errors
+            for (number, record), *values in zip(rows.records.items(), *results.columns, strict=True)
+            if number not in rows.errors
         }
-        return extended, self._extend_schema(schema, present, results)
+        return NumberedRows(extended, self._extend_schema(rows.schema, present, results), rows.errors)
 
     def _evaluate_table(self, evaluator: Evaluator, table: pa.Table, schema: Schema) -> Results | None:
         declared = schema.index_fields()
@@ -107,23 +109,33 @@ class ExpressionStep:
                 self._note_duplicate_keys(name, columns[name], keys)
         return results
 
-    def _evaluate_records(
-        self, evaluator: Evaluator, records: Mapping[int, Record], schema: Schema, errors: dict[int, str]
-    ) -> Results:
-        declared = schema.index_fields()
-        numbers = list(records)
-        rows = list(records.values())
-        columns = {name: self._cast_input(name, read_record_column(rows, declared, name)) for name in evaluator.inputs}
-        results = evaluator.evaluate_rows(columns, len(rows))
+    def _evaluate_rows(self, evaluator: Evaluator, batches: Sequence[NumberedRows]) -> list[Results]:
+        inputs = [self._read_inputs(evaluator, rows) for rows in batches]
+        all_results = evaluator.evaluate_batches(inputs)
+        for rows, (columns, _), results in zip(batches, inputs, all_results, strict=True):
+            numbers = list(rows.records)
+            rows.errors.update((numbers[row], reason) for row, reason in results.errors.items())
+            self._note_json_inputs(evaluator, rows, columns, results)
+        return all_results
 
-        errors |= {numbers[row]: reason for row, reason in results.errors.items()}
+    def _read_inputs(self, evaluator: Evaluator, rows: NumberedRows) -> InputRows:
+        declared = rows.schema.index_fields()
+        records = list(rows.records.values())
+        columns = {name: read_record_column(records, declared, name) for name in evaluator.inputs}
+        return InputRows({name: self._cast_input(name, column) for name, column in columns.items()}, len(records))
+
+    def _note_json_inputs(
+        self, evaluator: Evaluator, rows: NumberedRows, columns: Mapping[str, InputColumn], results: Results
+    ) -> None:
+        """Count the JSON texts in which a key that the expressions have looked up is ambiguous."""
         for name, keys in evaluator.find_json_keys(results).items():
             self._note_duplicate_keys(name, columns[name], keys)
+
+        declared = rows.schema.index_fields()
         for name in evaluator.inputs:
             for outer in list_opened_columns(declared, name):
                 keys = {ANY_KEY} if _has_documents(columns[name]) else set(name.removeprefix(f"{outer}.").split("."))
-                self._note_duplicate_keys(outer, read_record_column(rows, declared, outer), keys)
-        return results
+                self._note_duplicate_keys(outer, read_record_column(list(rows.records.values()), declared, outer), keys)
 
     def _note_duplicate_keys(self, name: str, column: InputColumn, keys: Collection[str]) -> None:
         if count := column.count_duplicate_keys(keys):
@@ -144,6 +156,17 @@ class ExpressionStep:
         fields |= {name: Field(name, types.NULL, inferred=True) for name in present if name not in fields}
         fields |= {name: replace(field, name=name) for name, field in zip(self._names, results.fields, strict=True)}
         return Schema(tuple(fields.values()), schema.key if set(schema.key).isdisjoint(self._names) else ())
+
+
+def _list_present_fields(records: Iterable[Record]) -> Collection[str]:
+    return dict.fromkeys(chain.from_iterable(dict.fromkeys(map(tuple, records))))
+
+
+def _filter_rows(rows: NumberedRows, results: Results) -> NumberedRows:
+    [verdicts] = results.columns
+    judged = zip(rows.records.items(), verdicts, strict=True)
+    kept = {number: record for (number, record), is_kept in judged if is_kept and number not in rows.errors}
+    return rows._replace(records=kept)
 
 
 def _has_documents(column: InputColumn) -> bool:

@@ -1,0 +1,162 @@
+"""Gathers the commits of small runs that have equal sinks, and stores each group with one `commit_many`."""
+
+import asyncio
+import contextlib
+import time
+from collections import Counter
+from collections.abc import Collection, Hashable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from collect_node.plugin import PluginContext, Sink
+from node.execution.host.facts import JobFacts
+from node.execution.host.fallbacks import report_unexpected_error
+from plugins.capabilities import CommitsGroups, RunCommit, require_capability
+
+MAX_GROUP_TASKS = 400
+MAX_GROUP_RECORDS = 20_000
+"""The limits of one group."""
+MAX_LINGER = 0.1
+"""Seconds for which a group waits for more commits, while other jobs keep the event loop busy."""
+MAX_MEMBER_WAIT = 0.2
+"""Seconds for which a group waits for the members that are still reading. Its own members keep their places so long."""
+MEMBER_POLL_INTERVAL = 0.02
+MIN_EARLY_GROUP = 16
+"""So many members need not wait for the `commit_interval` of their sink, if no other can join them."""
+IDLE_ROUND = 0.0003
+"""Seconds. In a shorter round of the event loop, no job has come nearer to its commit."""
+
+
+async def commit_group(sink: Sink, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
+    """Return the commits that are known to be stored. Each of the others meets an error again, and reports it."""
+    try:
+        return await require_capability(sink, CommitsGroups).commit_many(commits)
+    except Exception as error:  # noqa: BLE001 -- one run's fault must not stop the others
+        report_unexpected_error(error, sink.context.log)
+        await sink.shutdown()  # the next group connects again
+        return ()
+
+
+async def queue_commit(facts: JobFacts, commit: RunCommit) -> bool:
+    """Commit together with the other tasks of this process that have an equal sink. Returns False if it is declined."""
+    sink_class = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
+    return await GroupSink(sink_class, commit.plugin).store_run(commit)
+
+
+class GroupSink:
+    """The way to the queue of all sinks in this process that are equal to one with this `context`.
+
+    The options include the secrets, so a changed password or connection leads to another queue.
+    """
+
+    def __init__(self, sink_class: type[Sink], context: PluginContext) -> None:
+        self.context = context
+        self.sink_class = sink_class
+        self._shared: dict[Hashable, Any] = {} if context.shared is None else context.shared
+        options = msgspec.json.encode(context.options)
+        self._key = (sink_class, context.network, context.roots, context.scope.column, options)
+        self._readers: Counter[Hashable] = self._shared.setdefault(GroupSink, Counter())
+
+    @property
+    def readers(self) -> int:
+        """The members that will soon bring a commit."""
+        return self._readers[self._key]
+
+    @contextlib.contextmanager
+    def announce_commit(self) -> Iterator[None]:
+        """Count the caller among the `readers` until the block ends."""
+        self._readers[self._key] += 1
+        try:
+            yield
+        finally:
+            self._readers[self._key] -= 1
+            if not self._readers[self._key]:
+                del self._readers[self._key]
+
+    def store_run(self, commit: RunCommit) -> "asyncio.Future[bool]":
+        """Add a commit to the next group. The result is False if the sink declines it."""
+        if self._key not in self._shared:
+            self._shared[self._key] = _CommitQueue(self)
+        stored = asyncio.Future[bool]()
+        self._shared[self._key].add_commit(commit, stored)
+        return stored
+
+    def forget_queue(self) -> None:
+        del self._shared[self._key]
+
+
+class _CommitQueue:
+    """The commits that wait for one destination. It exists for as long as there are any.
+
+    Those that arrive during a transaction, or while the process is busy, form the next group. So a single task waits
+    for nothing, the groups grow with the load, and a locked table delays only its own tasks.
+    """
+
+    def __init__(self, destination: GroupSink) -> None:
+        self._destination = destination
+        self._waiting: dict[RunCommit, asyncio.Future[bool]] = {}
+        sink = destination.sink_class()
+        self._interval = require_capability(sink, CommitsGroups).commit_interval
+        self._next_commit_at = 0.0
+        self._task = asyncio.create_task(self._drain_queue(sink))
+
+    def add_commit(self, commit: RunCommit, stored: "asyncio.Future[bool]") -> None:
+        self._waiting[commit] = stored
+
+    async def _drain_queue(self, sink: Sink) -> None:
+        try:
+            await sink.initialize(next(iter(self._waiting)).plugin)
+            while group := await self._form_group():
+                self._next_commit_at = time.monotonic() + self._interval
+                stored = await commit_group(sink, group)
+                if len(group) == len(self._waiting):  # a job that has ended must not leave a file open
+                    await sink.shutdown()
+                self._answer_commits(group, stored)
+        finally:
+            self._destination.forget_queue()
+            self._answer_commits(list(self._waiting), ())
+            await sink.shutdown()
+
+    async def _wait_for_members(self) -> None:
+        """Wait for the sink's interval, and then briefly while most members are still reading."""
+        deadline = time.monotonic() + MAX_MEMBER_WAIT
+        while not self._is_full():
+            now = time.monotonic()
+            readers = self._destination.readers
+            # Members that have all ended may take every place of the node, so a wait would bring no others.
+            is_complete = len(self._waiting) >= MIN_EARLY_GROUP and not readers
+            is_too_soon = now < self._next_commit_at and not is_complete
+            expects_more = now < deadline and 0 < len(self._waiting) < readers
+            if not (is_too_soon or expects_more):
+                return
+            await asyncio.sleep(MEMBER_POLL_INTERVAL)
+
+    def _is_full(self) -> bool:
+        records = sum(commit.run.records for commit in self._waiting)
+        return len(self._waiting) >= MAX_GROUP_TASKS or records >= MAX_GROUP_RECORDS
+
+    async def _linger_while_busy(self) -> None:
+        """A transaction costs as much CPU time as several small jobs, so let the jobs that can run go first."""
+        deadline = time.monotonic() + MAX_LINGER
+        while 0 < len(self._waiting) < MAX_GROUP_TASKS and (began := time.monotonic()) < deadline:
+            await asyncio.sleep(0)
+            if time.monotonic() - began < IDLE_ROUND:
+                return
+
+    async def _form_group(self) -> list[RunCommit]:
+        await self._wait_for_members()
+        await self._linger_while_busy()
+        group = list[RunCommit]()
+        records = 0
+        for commit, stored in self._waiting.items():
+            if len(group) < MAX_GROUP_TASKS and records < MAX_GROUP_RECORDS and not stored.cancelled():
+                group.append(commit)
+                records += commit.run.records
+        return group
+
+    def _answer_commits(self, group: Sequence[RunCommit], stored: Collection[RunCommit]) -> None:
+        for commit in group:
+            result = self._waiting.pop(commit)
+            if not result.cancelled():
+                result.set_result(commit in stored)

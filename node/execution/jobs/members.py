@@ -1,0 +1,237 @@
+"""Runs the small tasks of a batch as *members*: each reads its source alone, and all are written together.
+
+    member: source ─┐
+    member: source ─┼─> `shared_transforms` ─> `commit_queue`: one commit of rows and receipts
+    member: source ─┘
+
+A member has its own source, limits, log and errors. Its rows wait in memory until the source has ended, however long
+that takes. All else is worked out once for a lease, because its jobs differ only in the plain options of their source.
+
+A member handles only the usual case, in which all rows are stored as they are. In any other, it hands its open source
+and its rows to the pipeline of its job, which fetches nothing again. So dead letters, conflicts with the sink and the
+errors of transforms have one implementation, and a member ends as its task would alone. The pipeline takes over if
+
+- the run outgrows `is_small_run`, or its source asks for a commit;
+- the source fails, or the job must stop, after the first batch;
+- a row is rejected, or the run may not be published;
+- a transform runs the user's code, whose calls cannot be repeated or traced. That pipeline still shares its commit;
+- the sink declines the commit.
+
+The rows of the members are merged only in the sink, and in the queries of expressions. A transform never sees a merged
+batch, because its fields and types could give a task another result than it has alone.
+
+Invariant: a member that is not published has written nothing.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from collect_node.plugin import Batch, Checkpoint, CollectError, SinkHistory
+from node.core.protocol.jobs import Job, JobCounts, JobReport
+from node.execution.checks.checklist import check_finished_run
+from node.execution.checks.subjects import FinishedRun
+from node.execution.host.facts import JobFacts
+from node.execution.host.fallbacks import suppress_shortcut_error
+from node.execution.host.loop import JobControl, StopReason
+from node.execution.host.plugin_host import PluginHost
+from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.commit_queue import GroupSink
+from node.execution.jobs.small_runs import HistoryCheck, build_run_commit, is_small_run, may_read_before_sink
+from node.execution.pipeline.progress import ShardProgress
+from node.execution.pipeline.shared_transforms import SharedTransforms, can_share_transforms
+from node.execution.pipeline.source import ReadAheadSource
+from node.execution.stages.assembly import list_stages
+from node.execution.stages.choices import ChoicesStage, report_choices
+from node.execution.stages.cursor_warnings import CursorStage
+from node.execution.stages.error_documents import ErrorDocumentStage, reject_error_document
+from node.execution.stages.limits import QuotaStage
+from node.execution.stages.transforming import TransformStage
+from node.spec.streams import needs_source_key
+from plugins.capabilities import RunCommit
+
+_MEMBER_STAGES = frozenset({ErrorDocumentStage, TransformStage, ChoicesStage, QuotaStage, CursorStage})
+"""A member does the work of the first three. The others do nothing in a small run without a cursor."""
+
+
+def _may_be_member(facts: JobFacts) -> bool:
+    job = facts.job
+    is_plain_run = job.mode == "full" and not (job.target or job.is_command or facts.source_class.compares_runs)
+    return is_plain_run and may_read_before_sink(facts) and not needs_source_key(facts.spec, facts.registry)
+
+
+class _SharedHistoryCheck(HistoryCheck):
+    """Answers once for all members of a lease. They have the same past, so the sink holds the same for each."""
+
+    _last_history: tuple[SinkHistory, bool] | None = None
+    _is_accepted = False
+    _identity = ""
+
+    def accepts_history(self, history: SinkHistory, has_lost_rows: bool) -> bool:  # noqa: FBT001 -- the parent's
+        if (history, has_lost_rows) != self._last_history:
+            if history.identity or history.run:  # that of one task, whose own job must look at it
+                return False
+            self._is_accepted = super().accepts_history(history, has_lost_rows)
+            self._last_history = history, has_lost_rows
+            self._identity = ""
+        return self._is_accepted
+
+    def build_identity(self, fingerprint: str) -> str:
+        self._identity = self._identity or super().build_identity(fingerprint)
+        return self._identity
+
+
+class LeaseWriter:
+    """The transforms and the sink that the members of one lease share.
+
+    Attributes:
+        plugins: Those of the first job of the lease. They have read the secrets that all members use.
+        transforms: None if the members need no transforms and bind no names.
+        is_shared: False if each member needs transforms of its own.
+
+    """
+
+    def __init__(self, plugins: JobPlugins, stages: Sequence[type]) -> None:
+        self.plugins = plugins
+        self.sink = GroupSink(*plugins.prepare_sink(0))
+        self.history_check = _SharedHistoryCheck(plugins)
+        self.is_shared = can_share_transforms(plugins.facts)
+        self.transforms = SharedTransforms(plugins) if TransformStage in stages and self.is_shared else None
+        self.rejects_error_documents = ErrorDocumentStage in stages
+
+
+class LeaseContext:
+    """What the jobs of a bundle have in common. A job that was leased by itself is a bundle of one."""
+
+    def __init__(self, first: Job, host: PluginHost) -> None:
+        self._first = first
+        self._host = host
+        self._opening: asyncio.Task[LeaseWriter | None] | None = None
+
+    async def find_writer(self, member: JobPlugins) -> LeaseWriter | None:
+        """Return the writer of the lease. None: the job needs a pipeline, which also reports any error of its sink."""
+        if self._opening is None:
+            self._opening = asyncio.create_task(self._open_writer())
+        writer = await asyncio.shield(self._opening)  # the other members wait for the same task
+
+        # This is the one option of a source that the identity in a sink depends on.
+        if writer is None or member.facts.spec.source.get("filter") != writer.plugins.facts.spec.source.get("filter"):
+            return None
+        member.credentials.secret_values.update(writer.plugins.credentials.secret_values)
+        return writer
+
+    async def _open_writer(self) -> LeaseWriter | None:
+        with suppress_shortcut_error(self._host.log):
+            plugins = JobPlugins(self._first, self._host)
+            if not _may_be_member(plugins.facts):
+                return None
+            stages = list_stages(plugins)
+            if not _MEMBER_STAGES.issuperset(stages):
+                return None
+
+            async with plugins.open_sink(0):  # invalid options must show before a source sends its request
+                writer = LeaseWriter(plugins, stages)
+            if writer.transforms is not None:
+                await writer.transforms.open()
+            return writer
+        return None
+
+
+class Member:
+    """One small task. If `run` does not publish it, a pipeline goes on with its `source`."""
+
+    def __init__(
+        self, plugins: JobPlugins, writer: LeaseWriter, control: JobControl, emit: Callable[[JobReport], None]
+    ) -> None:
+        self._plugins = plugins
+        self._writer = writer
+        self._control = control
+        self.source = ReadAheadSource(plugins)
+        self.progress = ShardProgress(plugins, plugins.process_host.cadence, emit)
+        self.was_declined = False
+
+    async def run(self) -> bool:
+        """Read, transform and commit. Returns whether the run is published. Raises only the errors of its source."""
+        self.progress.on_sinks_opened(Checkpoint(committed_records=0))
+        with self._writer.sink.announce_commit():
+            try:
+                await self.source.read_ahead(self._control, is_small_run)
+            finally:
+                self.progress.record_stage_time("source")
+            commit = await self._prepare_commit() if self.source.has_ended and self._writer.is_shared else None
+
+        if commit is None or self._control.stop_reason is StopReason.STOP or not await self._store_run(commit):
+            return False
+        await self._finish_run()
+        return True
+
+    async def _prepare_commit(self) -> RunCommit | None:
+        """Return the commit of the whole run, or None if the run needs a pipeline."""
+        plugins = self._plugins
+        batches = []
+        for batch in self.source.batches:
+            if (result := await self._transform_batch(batch)) is None:
+                return None
+            batches.append(result)
+        self.progress.record_stage_time("transforms")
+
+        if (records := self.progress.count_publishable_records()) is None:
+            return None
+        try:
+            await check_finished_run(FinishedRun(plugins, JobCounts(written=records)))
+        except CollectError:
+            return None
+
+        sink = plugins.adopt_context(self._writer.sink.context, plugins.facts.spec.sink[0]["plugin"])
+        end = Checkpoint(self.source.position, records)
+        return build_run_commit(plugins, batches, end, sink=sink, check=self._writer.history_check)
+
+    async def _transform_batch(self, batch: Batch) -> Batch | None:
+        """Count and transform a batch. Returns None if any of its records is rejected."""
+        progress = self.progress
+        if batch.rejected or self._is_error_document(batch):
+            return None
+        progress.count_read_records(batch, self.source.step)
+
+        result: Batch | None = batch
+        if self._writer.transforms is not None:
+            result = await self._writer.transforms.transform_batch(self._plugins, batch)
+            if result is None:
+                return None
+            progress.count_dropped_records(result.dropped)
+        assert result is not None
+        progress.count_written_records(written=len(result.records), skipped=len(batch.records) - len(result.records))
+        return result
+
+    def _is_error_document(self, batch: Batch) -> bool:
+        if not (self._writer.rejects_error_documents and batch.records):
+            return False
+        is_first = not self.progress.has_read_records
+        return reject_error_document(self._plugins.facts, batch, is_first=is_first) is not batch
+
+    async def _store_run(self, commit: RunCommit) -> bool:
+        notices = self._plugins.notices.pending
+        changed = notices.changed
+        self._control.shielded = True  # it stays set if the run is published, which must then be reported as done
+        if await self._writer.sink.store_run(commit):
+            return True
+
+        self._control.shielded = False
+        self.was_declined = True
+        notices.changed = changed  # the sink counts them again
+        return False
+
+    async def _finish_run(self) -> None:
+        plugins = self._plugins
+        lease = self._writer.plugins
+        source = self.source.plugin
+        assert source is not None
+        await source.acknowledge(self.source.position)
+
+        if self.source.batches:
+            report_choices(source, plugins.notices)
+        await plugins.raise_held_alerts()
+        plugins.binder.found = lease.binder.found.add(plugins.binder.found)
+        if notices := lease.notices.take_notices():  # such as the time zone of the table; one member tells of it
+            plugins.notices.add_notices(0, notices)
+        self.progress.mark_committed(self.source.position, moved=True, stored=True)
+        self.progress.record_stage_time("sinks")

@@ -1,0 +1,159 @@
+"""Sends the batches of many members through one instance of each transform; see `node.execution.jobs.members`.
+
+A transform that runs in a thread evaluates expressions, and a query costs the same for one row as for a thousand. So
+the batches for it wait in a queue, with those of all leases that have equal transforms. Others are applied at once.
+
+Names are bound for each member afterwards, by the code of a shard. A member gets no result if that would take more: a
+dead letter, a notice or an error. Its own pipeline then transforms its rows again, which has no side effect.
+"""
+
+import asyncio
+import time
+from collections.abc import Hashable, Sequence
+from typing import Any, NamedTuple
+
+import msgspec
+
+from collect_node.grouping import chunk_by_size
+from collect_node.plugin import Batch, CollectError, Transform
+from node.execution.host.dead_letters import DeadLetters
+from node.execution.host.facts import JobFacts
+from node.execution.host.fallbacks import report_unexpected_error
+from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.mask_keys import bind_mask_keys, bind_solo_keys
+from node.execution.pipeline.transform_thread import TransformThread
+from node.execution.pipeline.transforms import ShardTransforms
+from plugins.capabilities import TransformsManyRuns, require_capability
+
+CALL_INTERVAL = 0.05
+"""The least seconds between the starts of two calls from a queue. The first batch waits for nothing."""
+MAX_CALL_RECORDS = 20_000
+
+StepResults = list[Batch]
+"""What each transform has made of one batch."""
+
+
+def can_share_transforms(facts: JobFacts) -> bool:
+    """Check whether one instance of each transform may serve many tasks. The user's code may remember its rows."""
+    classes = (facts.registry.get_transform(str(table["plugin"])) for table in facts.spec.transform)
+    return all(issubclass(plugin, TransformsManyRuns) for plugin in classes)
+
+
+class SharedTransforms:
+    """The transforms of one lease. `plugins`: those of the lease, which get the bindings of its mask keys."""
+
+    def __init__(self, plugins: JobPlugins) -> None:
+        self._plugins = plugins
+        self._transforms: list[Transform] = []
+        self._queue_key: Hashable = None
+        self._shared = {} if plugins.process_host.shared is None else plugins.process_host.shared
+
+    async def open(self) -> None:
+        """Create the transforms. Raises the errors that a shard would."""
+        plugins = self._plugins
+        for index in range(len(plugins.facts.spec.transform)):
+            self._transforms.append(await plugins.create_transform(index))
+        bind_solo_keys(plugins, is_resumed=False)
+        bind_mask_keys(plugins, self._transforms, Batch("", [], None, None), None)
+
+        if any(transform.runs_in_thread for transform in self._transforms):
+            reads_clock = any(names.run_fields or names.filters_by_time for names in plugins.binder.transforms)
+            self._queue_key = SharedTransforms, *(_describe_transform(each, reads_clock) for each in self._transforms)
+
+    async def transform_batch(self, member: JobPlugins, batch: Batch) -> Batch | None:
+        """Return what `ShardTransforms.apply` would for this member. None: it needs its own transforms."""
+        if self._queue_key is None:
+            [results] = self.apply_steps([batch])
+        else:
+            if self._queue_key not in self._shared:
+                self._shared[self._queue_key] = _TransformQueue(self, self._shared, self._queue_key)
+            results = await self._shared[self._queue_key].add_batch(batch)
+        if results is None or any(result.rejected for result in results):
+            return None
+
+        try:
+            return _AppliedTransforms(member, self._transforms, results).apply(batch, _NO_LETTERS)
+        except CollectError:  # a name has no match
+            return None
+
+    def apply_steps(self, batches: Sequence[Batch]) -> Sequence[StepResults | None]:
+        """Send the batches through all transforms. If one of them fails, none has a result."""
+        steps: list[StepResults] = [[] for _ in batches]
+        for transform in self._transforms:
+            given = [msgspec.structs.replace(batch, rejected=(), dropped=()) for batch in batches]
+            try:
+                results = require_capability(transform, TransformsManyRuns).apply_to_many(given)
+            except Exception as error:  # noqa: BLE001 -- the member concerned meets it again, and reports it
+                report_unexpected_error(error, self._plugins.notices.log_event)
+                results = None
+            if results is None:
+                return [None] * len(batches)
+
+            for own, result in zip(steps, results, strict=True):
+                own.append(result)
+            batches = results
+        return steps
+
+
+def _describe_transform(transform: Transform, reads_clock: bool) -> Hashable:  # noqa: FBT001 -- a fact, not a mode
+    """Return all that the results of a transform depend on. Its options include the value of a mask key."""
+    context = transform.context
+    run = (context.run, context.load_time) if reads_clock else None
+    return type(transform), msgspec.json.encode(context.options), context.time_zone, run
+
+
+_NO_LETTERS = DeadLetters("", secrets=set())
+
+
+class _AppliedTransforms(ShardTransforms):
+    """The transforms of one member, whose results for its batch are known already."""
+
+    def __init__(self, plugins: JobPlugins, transforms: list[Transform], results: StepResults) -> None:
+        super().__init__(plugins)
+        self._transforms = transforms
+        self._results = results
+
+    def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:  # noqa: ARG002 -- the parent's
+        return self._results[index]
+
+
+class _Request(NamedTuple):
+    batch: Batch
+    results: "asyncio.Future[StepResults | None]"
+
+
+class _TransformQueue:
+    """The batches that wait for equal transforms. It is in `shared` under its `key` for as long as there are any."""
+
+    def __init__(self, transforms: SharedTransforms, shared: dict[Hashable, Any], key: Hashable) -> None:
+        self._transforms = transforms
+        self._shared = shared
+        self._key = key
+        self._waiting: list[_Request] = []
+        self._task = asyncio.create_task(self._drain_queue())
+
+    def add_batch(self, batch: Batch) -> "asyncio.Future[StepResults | None]":
+        self._waiting.append(_Request(batch, asyncio.Future()))
+        return self._waiting[-1].results
+
+    async def _drain_queue(self) -> None:
+        try:
+            while self._waiting:
+                next_call_at = time.monotonic() + CALL_INTERVAL
+                await self._answer_first_requests()
+                await asyncio.sleep(next_call_at - time.monotonic())
+        finally:
+            del self._shared[self._key]
+            self._answer_requests([None] * len(self._waiting))
+
+    async def _answer_first_requests(self) -> None:
+        batches = (request.batch for request in self._waiting)
+        first = next(chunk_by_size(batches, lambda batch: len(batch.records), MAX_CALL_RECORDS))
+        self._answer_requests(await TransformThread(self._shared).run(lambda: self._transforms.apply_steps(first)))
+
+    def _answer_requests(self, answers: Sequence[StepResults | None]) -> None:
+        """Answer the oldest requests, one for each answer."""
+        for request, results in zip(self._waiting, answers, strict=False):
+            if not request.results.cancelled():
+                request.results.set_result(results)
+        del self._waiting[: len(answers)]
