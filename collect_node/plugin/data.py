@@ -3,6 +3,7 @@
 import contextlib
 import datetime as dt
 import enum
+import itertools
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict, overload
@@ -210,7 +211,7 @@ def list_batch_fields(batch: Batch) -> list[str]:
     """List the fields that the schema or any record of a batch has."""
     records = () if isinstance(batch.records, EncodedRows) else batch.records
     shapes = [records.table.column_names] if isinstance(records, Columns) else dict.fromkeys(map(tuple, records))
-    return list(dict.fromkeys([*batch.schema.index_fields(), *(name for shape in shapes for name in shape)]))
+    return list(dict.fromkeys(itertools.chain(batch.schema.index_fields(), *shapes)))
 
 
 class TransformNames(msgspec.Struct, frozen=True, kw_only=True):

@@ -3,12 +3,14 @@
 Hundreds of requests may be open at once, and nothing tells beforehand how large their answers are. A small body never
 waits. Large ones share an allowance. When that is used up, a body is read on only with one of a few places, and TCP
 holds the others back. One server gets only some of the places, so a slow one does not hold up the rest.
+
+The rows of a body take more memory than the body. So a small task keeps its room until they are stored: see `BodyRoom`.
 """
 
 import asyncio
 import contextlib
 import functools
-from collections.abc import AsyncIterator
+from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -25,8 +27,43 @@ PLACES = 16
 PLACES_PER_SERVER = 4
 
 
+class BodyRoom:
+    """A block in which a large body keeps its room after it has arrived, until the next body or the end of the block.
+
+    A job that may wait without end must not use it, because it would keep a place from all others.
+    """
+
+    def __init__(self) -> None:
+        self._kept: contextlib.ExitStack | None = None
+        self._is_open = True
+
+    def __enter__(self) -> None:
+        self._token = _body_room.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        _body_room.reset(self._token)
+        self._is_open = False  # a task that the block has started may still see it
+        self.release_room()
+
+    def keep_room(self, held: contextlib.ExitStack) -> None:
+        self.release_room()
+        if self._is_open:
+            self._kept = held.pop_all()
+
+    def release_room(self) -> None:
+        if self._kept is not None:
+            self._kept.close()
+
+
+_body_room = ContextVar[BodyRoom | None]("body_room", default=None)
+
+
 async def receive_body(response: "aiohttp.ClientResponse", max_bytes: int) -> bytes:
     """Read the whole body, within `open_response`. Raises OverflowError above `max_bytes`."""
+    room = _body_room.get()
+    if room is not None:
+        room.release_room()  # otherwise it might wait for its own place
+
     body = bytearray()
     is_large = (response.content_length or 0) > SMALL_BODY_BYTES
     while not is_large:
@@ -34,7 +71,10 @@ async def receive_body(response: "aiohttp.ClientResponse", max_bytes: int) -> by
             return bytes(body)
         is_large = len(body) > SMALL_BODY_BYTES
 
-    await _get_large_bodies(asyncio.get_running_loop()).read_rest(response, body, max_bytes)
+    with contextlib.ExitStack() as held:
+        await _get_large_bodies(asyncio.get_running_loop()).read_rest(response, body, max_bytes, held)
+        if room is not None:
+            room.keep_room(held)
     return bytes(body)
 
 
@@ -55,30 +95,27 @@ class _LargeBodies:
         self._places = asyncio.Semaphore(PLACES)
         self._server_places = WeakValueDictionary[str, asyncio.Semaphore]()
 
-    async def read_rest(self, response: "aiohttp.ClientResponse", body: bytearray, max_bytes: int) -> None:
-        taken = 0
-        try:
-            while self._shared_bytes < SHARED_BYTES:
-                size = await _read_chunk(response, body, max_bytes)
-                if not size:
-                    return
-                taken += size
-                self._shared_bytes += size
+    async def read_rest(
+        self, response: "aiohttp.ClientResponse", body: bytearray, max_bytes: int, held: contextlib.ExitStack
+    ) -> None:
+        """Read to the end. Closing `held` frees the room that this has taken."""
+        while self._shared_bytes < SHARED_BYTES:
+            size = await _read_chunk(response, body, max_bytes)
+            if not size:
+                return
+            self._shared_bytes += size
+            held.callback(self._free_bytes, size)
 
-            async with self._hold_place(response.url.raw_authority):
-                while await _read_chunk(response, body, max_bytes):
-                    pass
-        finally:
-            self._shared_bytes -= taken
+        server_places = self._server_places.setdefault(response.url.raw_authority, asyncio.Semaphore(PLACES_PER_SERVER))
+        with pause_timeout():
+            for places in (server_places, self._places):
+                await places.acquire()
+                held.callback(places.release)
+        while await _read_chunk(response, body, max_bytes):
+            pass
 
-    @contextlib.asynccontextmanager
-    async def _hold_place(self, server: str) -> AsyncIterator[None]:
-        server_places = self._server_places.setdefault(server, asyncio.Semaphore(PLACES_PER_SERVER))
-        async with contextlib.AsyncExitStack() as held:
-            with pause_timeout():
-                await held.enter_async_context(server_places)
-                await held.enter_async_context(self._places)
-            yield
+    def _free_bytes(self, size: int) -> None:
+        self._shared_bytes -= size
 
 
 @functools.lru_cache(maxsize=4)

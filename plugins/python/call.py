@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import inspect
 import time
 from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterator, Mapping
@@ -17,7 +18,11 @@ CLOSE_SECONDS = 2.0
 """How long a job waits for the `finally` blocks of a function that it has stopped."""
 MAX_HUNG_THREADS = 100
 """Nothing can stop a thread. With more, the node replaces the worker, which interrupts its other jobs."""
+MAX_IDLE_THREADS = 64
+"""That a process keeps, because starting a thread costs a small task more than its call does."""
 _hung_threads: set[Future[int]] = set()
+_idle_threads: list[tuple[Any, ThreadPoolExecutor]] = []
+"""Each with the function that it has run. It serves no other, which would see what this one has left in the thread."""
 
 
 def select_arguments(function: Any, offered: Mapping[str, Any]) -> dict[str, Any]:
@@ -36,12 +41,26 @@ def select_arguments(function: Any, offered: Mapping[str, Any]) -> dict[str, Any
     return arguments
 
 
+def _take_thread(function: Any) -> ThreadPoolExecutor:
+    for index, (owner, _) in enumerate(_idle_threads):
+        if owner is function:
+            return _idle_threads.pop(index)[1]
+    return ThreadPoolExecutor(1, "source")
+
+
+def _keep_thread(function: Any, thread: ThreadPoolExecutor) -> None:
+    _idle_threads.insert(0, (function, thread))
+    if len(_idle_threads) > MAX_IDLE_THREADS:
+        _idle_threads.pop()[1].shutdown(wait=False)
+
+
 def _abandon_thread(thread: ThreadPoolExecutor) -> None:
     end = thread.submit(int)  # it ends when the thread is free again
     _hung_threads.add(end)
     end.add_done_callback(_hung_threads.discard)
     if len(_hung_threads) > MAX_HUNG_THREADS:
         watch_call(end)
+    thread.shutdown(wait=False)
 
 
 class FunctionCall:
@@ -50,12 +69,12 @@ class FunctionCall:
     `error`: what has ended it. `active_at`: the monotonic time at which it has last yielded, or was continued.
     """
 
-    def __init__(self, function: Callable[[], Any], segments: RowSegments, output: FunctionOutput) -> None:
+    def __init__(self, function: "functools.partial[Any]", segments: RowSegments, output: FunctionOutput) -> None:
         self._output = output
         self._capture = Capture(output)
         self._function = function
         self._segments = segments
-        self._thread = ThreadPoolExecutor(1, "source")
+        self._thread = _take_thread(function.func)
         self._steps = self._run_function()
         self._step: asyncio.Task[None] | None = None
         self._is_stopped = False
@@ -80,7 +99,8 @@ class FunctionCall:
 
     async def _run_function(self) -> AsyncGenerator[None, None]:
         is_async = inspect.isasyncgenfunction(self._function) or inspect.iscoroutinefunction(self._function)
-        result = self._function() if is_async else await self._call_in_thread(self._function)
+        returns_at_once = is_async or inspect.isgeneratorfunction(self._function)
+        result = self._function() if returns_at_once else await self._call_in_thread(self._function)
         if inspect.isawaitable(result):
             result = await result
         if result is None:
@@ -127,9 +147,10 @@ class FunctionCall:
             if not self.has_ended:
                 await asyncio.wait([asyncio.create_task(self._stop_steps())], timeout=CLOSE_SECONDS)
         finally:
-            if not self.has_ended or self.error:
+            if self.has_ended and not self.error:
+                _keep_thread(self._function.func, self._thread)
+            else:
                 _abandon_thread(self._thread)
-            self._thread.shutdown(wait=False)
             self._capture.close()
             self._output.flush()
 

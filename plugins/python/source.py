@@ -5,8 +5,8 @@ import contextlib
 import copy
 import functools
 import time
-from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Annotated
+from collections.abc import AsyncGenerator, AsyncIterator, Hashable
+from typing import Annotated, Any, NamedTuple
 
 from collect_node.plugin import (
     Batch,
@@ -34,6 +34,14 @@ from plugins.transforms.sent_code import find_code
 
 CHECKPOINT_SECONDS = 1.0
 """How long a checkpoint waits for its commit at first. A commit may create a file, so a long run commits less often."""
+REUSE_SECONDS = 1.0
+"""For so long, the tasks of a batch do not read the files of their function again to compare them with its digest."""
+
+
+class _LoadedFunction(NamedTuple):
+    key: Hashable
+    function: Any
+    expires_at: float
 
 
 class PythonSourceOptions(PluginOptions, kw_only=True):
@@ -71,15 +79,32 @@ class PythonSource(Source[PythonSourceOptions]):
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
         self._output = FunctionOutput(context, self.options.function)
-        try:
-            code = find_code(self.options.function, self.options.digest, context)
-            thread_key = code.choose_thread([self.options.function])
-            with self._output.capture():
-                self._function = await asyncio.wrap_future(submit_call(thread_key, code.load_function))
-        except InvalidFunction as error:
-            raise Permanent(str(error), code="function") from None
+        self._function = await self._ensure_function()
         self._began_at = self._committed_at = time.monotonic()
         self._has_ended = False
+
+    async def _ensure_function(self) -> Any:
+        """Load the function, unless another task of the same batch has just done so in this process."""
+        context = self.context
+        if not context.task_batch or context.shared is None:
+            return await self._load_function()
+
+        options = self.options
+        key = context.task_batch, options.function, options.digest, context.sent_code, *context.functions.items()
+        recent: _LoadedFunction | None = context.shared.get(_LoadedFunction)
+        if recent is None or recent.key != key or time.monotonic() > recent.expires_at:
+            function = await self._load_function()
+            recent = context.shared[_LoadedFunction] = _LoadedFunction(key, function, time.monotonic() + REUSE_SECONDS)
+        return recent.function
+
+    async def _load_function(self) -> Any:
+        try:
+            code = find_code(self.options.function, self.options.digest, self.context)
+            thread_key = code.choose_thread([self.options.function])
+            with self._output.capture():
+                return await asyncio.wrap_future(submit_call(thread_key, code.load_function))
+        except InvalidFunction as error:
+            raise Permanent(str(error), code="function") from None
 
     @property
     def needs_commit(self) -> bool:

@@ -345,8 +345,7 @@ class NameBinder:
             # complete, or its records are a sufficient sample. A single row that may have a renamed field only causes a
             # warning.
             is_proof = use.name in declared or is_closed or self._is_sample(stream, use, source, batch)
-            is_single_row = len(batch.records) == 1 and _has_rows(batch)
-            if not (is_proof or (is_single_row and self._may_be_renamed(stream, use, source))):
+            if not (is_proof or (_is_single_row(batch) and self._may_be_renamed(stream, use, source))):
                 continue
 
             if use.name not in declared and fields is None:
@@ -660,6 +659,10 @@ def _is_outer_name(outer: str, name: str) -> bool:
 
 def _is_loaded(batch: Batch) -> bool:
     return batch.change is None or batch.change.is_page
+
+
+def _is_single_row(batch: Batch) -> bool:
+    return len(batch.records) == 1 and _has_rows(batch)
 
 
 def _has_rows(batch: Batch) -> bool:

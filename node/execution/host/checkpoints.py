@@ -45,9 +45,7 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
     def encrypt(self, position: Position) -> Position:
         if position is None or not self.encrypts or (self.spares_log and _is_bare_log_position(position)):
             return position
-        data = encode_position(position).encode()
-        encrypted = _build_aead(self.key).encrypt(data + b" " * (-len(data) % _PADDING), None)
-        return {_FIELD: base64.b64encode(encrypted).decode()}
+        return {_FIELD: _encrypt_text(self.key, encode_position(position))}
 
     def decrypt(self, stored: Position) -> Position:
         """Return a plain position as it is. Raises Retryable without a key, and Permanent with another one."""
@@ -80,6 +78,12 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         if stored.position is None and stored.max_cursor is None:
             return stored
         return Checkpoint(self.decrypt(stored.position), stored.committed_records, self.decrypt(stored.max_cursor))
+
+
+@functools.lru_cache(maxsize=16)  # most small tasks end at the same position
+def _encrypt_text(key: str, text: str) -> str:
+    data = text.encode()
+    return base64.b64encode(_build_aead(key).encrypt(data + b" " * (-len(data) % _PADDING), None)).decode()
 
 
 @functools.lru_cache(maxsize=64)  # the tasks of a bulk submit have one key

@@ -103,7 +103,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """The buffer of a site takes plain positions. It encrypts them itself before they leave the site."""
         return hides_values(self.task_spec) and not self.writes_to_buffer
 
-    @property
+    @functools.cached_property
     def checkpoints(self) -> CheckpointCipher:
         if not (key := self.job.checkpoint_key):
             return NO_CIPHER

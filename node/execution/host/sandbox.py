@@ -1,5 +1,6 @@
 """Gives each isolated tenant and each named connection its own network rules and pools, and a tenant its folders."""
 
+import functools
 import ipaddress
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -102,6 +103,7 @@ class ConnectionRules(NetworkRules):
         self._base = URL(spec.url) if spec.url.startswith(("http://", "https://")) else None
         self._usual = usual
         self._endpoints = list_endpoints(spec)
+        self._is_own_endpoint = functools.lru_cache(maxsize=64)(self._match_endpoints)  # each request asks
         self._servers = list_servers(spec)
         self._sign_in_urls = list_sign_in_urls(spec)
 
@@ -112,7 +114,7 @@ class ConnectionRules(NetworkRules):
 
             self.route = Route(*list_servers(spec)[0], Tunnel(spec.ssh, self) if spec.ssh else None, spec.tls)
 
-    def _is_own_endpoint(self, host: str | None, port: int) -> bool:
+    def _match_endpoints(self, host: str | None, port: int) -> bool:
         return any(
             own_port in (0, port) and (host is None or is_allowed_host(normalize_host(host, http=True), [own_host]))
             for own_host, own_port in self._endpoints

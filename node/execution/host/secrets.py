@@ -46,7 +46,7 @@ second change might leave the same one."""
 MAX_CACHED_FILES = 256
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}(?<!__HOSTS)(?<!\.(?i:hosts))")
 _STORED_NAME = re.compile(rf"{_NAME.pattern}|{NAME_PATTERN}@[a-z0-9-]{{1,63}}")
-_decode_connection = msgspec.json.Decoder(Connection).decode
+_decode_connection = functools.lru_cache(MAX_CACHED_FILES)(msgspec.json.Decoder(Connection).decode)
 
 
 class Secrets:

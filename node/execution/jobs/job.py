@@ -101,6 +101,7 @@ from node.problems import Refused
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
 from plugins.capabilities import BUFFER_SINK, BuffersRecords, HasReferences, require_capability
+from plugins.http.buffering import BodyRoom
 from plugins.registry import format_plugin_error
 from plugins.shared.network.endpoint_errors import EndpointUnavailable
 from state.facts import merge_schema_changes
@@ -203,8 +204,9 @@ class JobRun:
             report: JobReport = await load_extension("targets:job")(self.plugins, self.control, self._emit)
             return report
 
-        if self.job.key.kind == "solo" and self.job.batch is not None and await self._run_member():
-            return DoneReport(**self.job.report_header)
+        self._member = await self._create_member()
+        if self._member is not None:
+            return await self._run_member(self._member)
         if self.job.key.kind in ("solo", "shard", "publish") and self.job.stream is None:
             await self._adopt_source_key()
 
@@ -390,16 +392,20 @@ class JobRun:
             report = msgspec.structs.replace(report, **planner.published, published=True)
         return msgspec.structs.replace(report, counts=counts)
 
-    async def _run_member(self) -> bool:
-        """Run a task of a batch as a member, if it can be one. Returns whether its run is published."""
+    async def _create_member(self) -> Member | None:
+        if self.job.key.kind != "solo" or self.job.batch is None:
+            return None
         lease = self._lease or LeaseContext(self.job, self._host)
-        if (writer := await lease.find_writer(self.plugins)) is None:
-            return False
-        self._member = Member(self.plugins, writer, self.control, self._emit)
-        self._step = self._member.source.step
-        is_published = await self._member.run()
-        self._step = ""
-        return is_published
+        writer = await lease.find_writer(self.plugins)
+        return None if writer is None else Member(self.plugins, writer, self.control, self._emit)
+
+    async def _run_member(self, member: Member) -> JobReport:
+        with BodyRoom():
+            self._step = member.source.step
+            if await member.run():
+                return DoneReport(**self.job.report_header)
+            self._step = ""
+            return await self._run_shard(publish=True)
 
     async def _run_shard(self, *, publish: bool) -> JobReport:
         # This is an incremental solo job at a site, which writes to a buffer. A replay (`letters`) uses no cursor.
