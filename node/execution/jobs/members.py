@@ -24,13 +24,12 @@ Invariant: a member that is not published has written nothing.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from collect_node.plugin import Batch, Checkpoint, CollectError, SinkHistory
 from node.core.protocol.jobs import Job, JobCounts, JobReport
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
-from node.execution.host.facts import JobFacts
 from node.execution.host.fallbacks import suppress_shortcut_error
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
@@ -40,23 +39,22 @@ from node.execution.jobs.small_runs import HistoryCheck, build_run_commit, is_sm
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.shared_transforms import SharedTransforms, can_share_transforms
 from node.execution.pipeline.source import ReadAheadSource
-from node.execution.stages.assembly import list_stages
-from node.execution.stages.choices import ChoicesStage, report_choices
-from node.execution.stages.cursor_warnings import CursorStage
-from node.execution.stages.error_documents import ErrorDocumentStage, reject_error_document
-from node.execution.stages.limits import QuotaStage
-from node.execution.stages.transforming import TransformStage
+from node.execution.pipeline.transforms import needs_transforms
+from node.execution.stages.assembly import has_only_member_stages
+from node.execution.stages.choices import report_choices
+from node.execution.stages.error_documents import may_replace_by_document, reject_error_document
 from node.spec.streams import needs_source_key
 from plugins.capabilities import RunCommit
 
-_MEMBER_STAGES = frozenset({ErrorDocumentStage, TransformStage, ChoicesStage, QuotaStage, CursorStage})
-"""A member does the work of the first three. The others do nothing in a small run without a cursor."""
 
-
-def _may_be_member(facts: JobFacts) -> bool:
+def _may_be_member(plugins: JobPlugins) -> bool:
+    """Check that a job has a single shard, reads it in full, and needs to know nothing of its sink before."""
+    facts = plugins.facts
     job = facts.job
-    is_plain_run = job.mode == "full" and not (job.target or job.is_command or facts.source_class.compares_runs)
-    return is_plain_run and may_read_before_sink(facts) and not needs_source_key(facts.spec, facts.registry)
+    compares_with_sink = job.run_policy.keeps_state_in_sink or facts.source_class.compares_runs
+    if job.mode != "full" or job.target or compares_with_sink or needs_source_key(facts.spec, facts.registry):
+        return False
+    return may_read_before_sink(facts) and has_only_member_stages(plugins)
 
 
 class _SharedHistoryCheck(HistoryCheck):
@@ -90,13 +88,13 @@ class LeaseWriter:
 
     """
 
-    def __init__(self, plugins: JobPlugins, stages: Sequence[type]) -> None:
+    def __init__(self, plugins: JobPlugins) -> None:
         self.plugins = plugins
         self.sink = GroupSink(*plugins.prepare_sink(0))
         self.history_check = _SharedHistoryCheck(plugins)
         self.is_shared = can_share_transforms(plugins.facts)
-        self.transforms = SharedTransforms(plugins) if TransformStage in stages and self.is_shared else None
-        self.rejects_error_documents = ErrorDocumentStage in stages
+        self.transforms = SharedTransforms(plugins) if needs_transforms(plugins) and self.is_shared else None
+        self.rejects_error_documents = may_replace_by_document(plugins.facts)
 
 
 class LeaseContext:
@@ -122,14 +120,11 @@ class LeaseContext:
     async def _open_writer(self) -> LeaseWriter | None:
         with suppress_shortcut_error(self._host.log):
             plugins = JobPlugins(self._first, self._host)
-            if not _may_be_member(plugins.facts):
-                return None
-            stages = list_stages(plugins)
-            if not _MEMBER_STAGES.issuperset(stages):
+            if not _may_be_member(plugins):
                 return None
 
             async with plugins.open_sink(0):  # invalid options must show before a source sends its request
-                writer = LeaseWriter(plugins, stages)
+                writer = LeaseWriter(plugins)
             if writer.transforms is not None:
                 await writer.transforms.open()
             return writer
@@ -192,13 +187,12 @@ class Member:
             return None
         progress.count_read_records(batch, self.source.step)
 
-        result: Batch | None = batch
-        if self._writer.transforms is not None:
-            result = await self._writer.transforms.transform_batch(self._plugins, batch)
-            if result is None:
-                return None
+        transforms = self._writer.transforms
+        result = batch if transforms is None else await transforms.transform_batch(self._plugins, batch)
+        if result is None:
+            return None
+        if transforms is not None:
             progress.count_dropped_records(result.dropped)
-        assert result is not None
         progress.count_written_records(written=len(result.records), skipped=len(batch.records) - len(result.records))
         return result
 

@@ -118,6 +118,13 @@ def large_state(state):
 def bad_parameter(settings):
     yield {}
 
+def rounding():
+    decimal.getcontext().prec = 2
+    yield {"id": str(decimal.Decimal(1000) / 8)}
+
+def dividing():
+    yield {"id": str(decimal.Decimal(1000) / 8)}
+
 def no_rows():
     pass
 
@@ -184,6 +191,14 @@ def route(running: RunningNode) -> Route:
 def test_each_form_of_rows_is_stored(route: Route, function: str) -> None:
     assert not route.run(function).error
     assert route.read_column("id") == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.costly
+def test_a_function_does_not_inherit_the_thread_of_another(running: RunningNode) -> None:
+    for function, quotient in (("rounding", "1.2E+2"), ("dividing", "125")):
+        route = Route(running)
+        assert not route.run(function).error
+        assert route.read_column("id") == [quotient]
 
 
 @pytest.mark.costly

@@ -1,0 +1,283 @@
+"""Members with the real source `http`, transforms and SQLite, in this process. A plain SELECT is the judge.
+
+`tests/combinations/test_members.py` compares generated members with the same tasks alone, on a real node.
+"""
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from aiohttp import web
+
+from collect_node.plugin import Batch, Record
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import BatchMembership, Job, JobKey, JobReport, ShardResults, TaskPast
+from node.execution.host.loop import StopReason
+from node.execution.host.plugin_context import PluginCounters
+from node.execution.host.plugin_host import PluginHost
+from node.execution.host.plugins import JobPlugins
+from node.execution.host.roots import FolderRoots
+from node.execution.host.secrets import Secrets
+from node.execution.jobs import small_runs
+from node.execution.jobs.job import JobRun
+from node.execution.jobs.members import LeaseContext
+from node.execution.pipeline.pipeline import Pipeline
+from plugins.http import buffering
+from plugins.registry import Registry
+from plugins.transforms.fields import FieldsTransform
+from state.facts import FIRST_RUN
+from tests.node.execution.pipeline.real_jobs import FUNCTIONS, OpaqueTransform, query_sqlite, use_fields, use_function
+from tests.plugins.databases import shared
+from tests.plugins.http_server import FakeApi, serve_api
+from tests.support.waiting import NEVER, wait_until
+
+__all__ = ["shared"]
+
+pytestmark = pytest.mark.costly
+
+HANGS = 0
+"""In the place of a page: the server never answers."""
+Page = list[Record] | int
+"""Rows, or the status of an error."""
+
+
+class Worker:
+    """Runs bundles as a worker process does. `requests`: by path. `pipelines`: how many have run."""
+
+    def __init__(self, api: FakeApi, folder: Path, shared: dict[Any, Any]) -> None:
+        self._api = api
+        self._file = folder / "copy.db"
+        self._numbers = itertools.count()
+        self.pages: dict[str, Page] = {}
+        self.requests = Counter[str]()
+        self.pipelines = 0
+        self.runs: list[JobRun] = []
+        self.environment = {"COLLECT_SECRET_MASK": "first key"}
+        api.handler = self._answer
+
+        registry = Registry.from_entry_points()
+        registry.add("transform", "opaque", OpaqueTransform)
+        self._host = PluginHost(
+            registry=registry,
+            roots=FolderRoots({"default": folder}),
+            secrets=Secrets(None, self.environment),
+            metrics=PluginCounters().get_metrics,
+            log=lambda event, **fields: pytest.fail(f"{event}: {fields}"),
+            http=api.pool.get_session,
+            shared=shared,
+        )
+
+    async def _answer(self, request: web.Request) -> web.Response:
+        self.requests[request.path] += 1
+        page = self.pages[request.path]
+        if page == HANGS:
+            await asyncio.sleep(NEVER)
+        if isinstance(page, int):
+            return web.Response(status=page)
+
+        task, _, number = request.path.rpartition("/")
+        following = f"{task}/{int(number) + 1}"
+        return web.json_response({"rows": page, "next": following if following in self.pages else None})
+
+    def build_job(self, *pages: Page, load_ms: int = 1000, **sections: Any) -> Job:
+        task = f"local-1f8-alwfuau3wyvr6{next(self._numbers):03x}"
+        self.pages |= {f"/{task}/{number}": page for number, page in enumerate(pages)}
+        spec = {
+            "source": {"plugin": "http", "url": self._api.build_url(f"/{task}/0"), "records": "rows", "next": "next"},
+            "sink": [{"plugin": "sql", "url": "sqlite:copy.db", "table": "items", "mode": "append"}],
+            **sections,
+        }
+        return Job(
+            key=JobKey(task, FIRST_RUN, "solo", "0"),
+            tenant="default",
+            spec=msgspec.json.encode(msgspec.convert(spec, TaskSpec)),
+            token=(1, "node", 1),
+            results=ShardResults(shards=("0",)),
+            replaces=True,
+            is_first_run=True,
+            is_mesh_upgraded=True,
+            load_ms=load_ms,
+            past=TaskPast((1,), "request"),
+            checkpoint_key="key",
+            batch=BatchMembership("batch", 1),
+        )
+
+    async def run_bundle(self, jobs: Sequence[Job]) -> list[JobReport]:
+        """Return the last report of each job."""
+        reports: dict[JobKey, JobReport] = {}
+
+        def keep_report(report: JobReport) -> None:
+            reports[report.key] = report
+
+        lease = LeaseContext(jobs[0], self._host)
+        self.runs = [JobRun(JobPlugins(job, self._host), self._host, keep_report, lease) for job in jobs]
+        await asyncio.gather(*(run.run() for run in self.runs))
+        return [reports[job.key] for job in jobs]
+
+    def select(self, columns: str = "id") -> list[tuple[Any, ...]]:
+        return query_sqlite(self._file, f"SELECT {columns} FROM items ORDER BY id")
+
+
+@pytest.fixture
+async def worker(tmp_path: Path, shared: dict[Any, Any], monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Worker]:
+    run_pipeline = Pipeline.run
+
+    async def count_pipeline(pipeline: Pipeline) -> None:
+        made.pipelines += 1
+        await run_pipeline(pipeline)
+
+    monkeypatch.setattr(Pipeline, "run", count_pipeline)
+    async with serve_api() as api:
+        made = Worker(api, tmp_path, shared)
+        yield made
+
+
+def list_rows(*ids: int) -> list[Record]:
+    return [{"id": number, "n": number} for number in ids]
+
+
+async def test_members_need_no_pipeline_and_share_their_expressions(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = []
+    apply_to_many = FieldsTransform.apply_to_many
+
+    def note_call(transform: FieldsTransform, batches: Sequence[Batch]) -> list[Batch] | None:
+        calls.append(len(batches))
+        return apply_to_many(transform, batches)
+
+    monkeypatch.setattr(FieldsTransform, "apply_to_many", note_call)
+    transform = [use_fields(where="id % 4 <> 3", compute={"twice": "n * 2"})]
+    jobs = [worker.build_job(list_rows(2 * n, 2 * n + 1), transform=transform) for n in range(40)]
+    reports = await worker.run_bundle(jobs)
+
+    assert worker.select("id, twice") == [(n, 2 * n) for n in range(80) if n % 4 != 3]
+    assert [(each.state, each.counts.written, each.counts.skipped) for each in reports] == [
+        ("done", 2, 0),
+        ("done", 1, 1),
+    ] * 20
+    assert worker.pipelines == 0
+    assert sum(calls) == 40 > len(calls)
+
+
+async def test_only_the_member_with_a_bad_row_or_name_needs_a_pipeline(worker: Worker) -> None:
+    transform = [use_fields(types={"n": "integer"}, compute={"twice": "id * 2"})]
+    pages: list[Page] = [list_rows(1), [{"id": 2, "n": "many"}, *list_rows(3)], [{"id": 4}], 404, list_rows(5)]
+    reports = await worker.run_bundle([worker.build_job(page, transform=transform) for page in pages])
+
+    assert [(report.state, report.code, report.counts.dead) for report in reports] == [
+        ("done", "", 0),
+        ("done", "", 1),
+        ("failed", "field", 0),
+        ("failed", "http-404", 0),
+        ("done", "", 0),
+    ]
+    assert [letter.record for letter in reports[1].letters] == [{"id": 2, "n": "many"}]
+    assert worker.select() == [(1,), (3,), (5,)]
+    assert worker.pipelines == 2
+    assert set(worker.requests.values()) == {1}
+
+
+async def test_a_member_that_outgrows_memory_fetches_nothing_again(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(small_runs, "MAX_RECORDS", 3)
+    await worker.run_bundle([worker.build_job(list_rows(0))])  # it creates the table
+    long = worker.build_job(list_rows(1, 2), list_rows(3, 4), list_rows(5))
+    reports = await worker.run_bundle([long, worker.build_job(list_rows(6), list_rows(7))])
+
+    assert [(report.state, report.counts.written) for report in reports] == [("done", 5), ("done", 2)]
+    assert worker.select() == [(n,) for n in range(8)]
+    assert worker.pipelines == 1
+    assert set(worker.requests.values()) == {1}
+
+
+@pytest.mark.parametrize("reason", [None, StopReason.DRAIN, StopReason.TIMEOUT])
+async def test_an_interrupted_member_commits_its_first_pages(worker: Worker, reason: StopReason | None) -> None:
+    """Without a `reason`, the server fails. The next attempt goes on at that page."""
+    job = worker.build_job(list_rows(1), list_rows(2), HANGS if reason else 500, limits={"timeout": NEVER})
+    last_page = f"/{job.key.task}/2"
+    attempt = asyncio.create_task(worker.run_bundle([job]))
+    if reason is not None:
+        await wait_until(lambda: worker.requests[last_page])
+        worker.runs[0].control.request_stop(reason)
+    [report] = await attempt
+    assert (report.state, report.counts.written) == ("stopped" if reason is StopReason.DRAIN else "failed", 2)
+
+    worker.pages[last_page] = list_rows(3)
+    [report] = await worker.run_bundle([msgspec.structs.replace(job, attempt=2, resume=report.position)])
+    assert report.state == "done"
+    assert worker.select() == [(1,), (2,), (3,)]
+    assert list(worker.requests.values()) == [1, 1, 2]
+
+
+async def test_a_member_that_runs_twice_is_stored_once(worker: Worker) -> None:
+    """That happens if a node was frozen, or has died before its report."""
+    jobs = [worker.build_job(list_rows(n)) for n in range(3)]
+    await worker.run_bundle(jobs[:2])
+    reports = await worker.run_bundle(jobs)
+
+    assert [(report.state, report.initial_records) for report in reports] == [("done", 1), ("done", 1), ("done", 0)]
+    assert worker.select() == [(0,), (1,), (2,)]
+
+
+async def test_the_users_code_sees_each_row_once(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    seen = []
+
+    def note_row(row: Record) -> list[Record]:
+        seen.append(row["id"])
+        return [{"id": row["id"], "twice": row["n"] * 2}]
+
+    monkeypatch.setitem(FUNCTIONS, "note", note_row)
+    pages = [list_rows(1), [{"id": 2}], list_rows(3)]
+    reports = await worker.run_bundle([worker.build_job(page, transform=[use_function("note")]) for page in pages])
+
+    assert [report.counts.dead for report in reports] == [0, 1, 0]
+    assert sorted(seen) == [1, 2, 3]
+    assert worker.select("id, twice") == [(1, 2), (3, 6)]
+
+
+async def test_leases_with_other_start_times_or_mask_keys_share_no_results(worker: Worker) -> None:
+    clock = [use_fields(compute={"value": "CAST(epoch(now()) AS int)"})]
+    bundles = [[worker.build_job(list_rows(n), transform=clock, load_ms=1000 * n)] for n in (1, 2, 3)]
+    await asyncio.gather(*map(worker.run_bundle, bundles))
+    assert worker.select("value") == [(1,), (2,), (3,)]
+
+    masked = [use_fields(compute={"hidden": "'same'"}, mask={"hidden": "hash"}, mask_key={"secret": "MASK"})]
+    for number, key in ((4, "first key"), (5, "first key"), (6, "second key")):
+        worker.environment["COLLECT_SECRET_MASK"] = key
+        [report] = await worker.run_bundle([worker.build_job(list_rows(number), transform=masked)])
+        assert "(mask key)" in str(report.counts.names)
+    first, again, second = worker.select("hidden")[3:]
+    assert first == again != second
+
+
+async def test_invalid_options_of_the_sink_show_before_any_request(worker: Worker) -> None:
+    sink = [{"plugin": "sql", "url": "sqlite:copy.db", "table": "_collect_items", "mode": "append"}]
+    reports = await worker.run_bundle([worker.build_job(list_rows(n), sink=sink) for n in range(3)])
+    assert {report.code for report in reports} == {"options"}
+    assert not worker.requests
+
+
+async def test_large_answers_are_parsed_only_as_fast_as_they_are_stored(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(buffering, "SHARED_BYTES", 0)
+    monkeypatch.setattr(buffering, "SMALL_BODY_BYTES", 100)
+    in_memory = []
+    is_small_run = small_runs.is_small_run
+
+    def count_parsed_answers(batches: Sequence[Batch]) -> bool:
+        sources = (run._member.source for run in worker.runs if run._member)
+        in_memory.append(sum(bool(source.batches) for source in sources))
+        return is_small_run(batches)
+
+    monkeypatch.setattr("node.execution.jobs.members.is_small_run", count_parsed_answers)
+    await worker.run_bundle([worker.build_job([{"id": n, "text": "x" * 200}]) for n in range(16)])
+    assert len(worker.select()) == 16
+    assert max(in_memory) <= buffering.PLACES_PER_SERVER
