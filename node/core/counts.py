@@ -64,16 +64,31 @@ def iter_bulk_ends(submission: SubmissionFacts, indices: BitMap) -> Iterator[tup
             yield outcome.at_ms, tasks, tasks * outcome.group.written
 
 
-def find_last_end(submission: SubmissionFacts, index: int) -> tuple[int, int]:
-    """Return `(ended_ms, rows written)` of the last run of a task that has ended; zeros if none has."""
+def find_last_end(reader: TaskReader) -> tuple[int, int]:
+    """Return `(ended_ms, rows written)` of the last run of a task that has ended; zeros if none has.
+
+    A replay writes only dead letters, so its rows are added to those of the run before it.
+    """
+    submission = reader.submission
+    index = reader.id.task_index
     runs = submission.tasks[index].runs if index in submission.tasks else {}
     outcome = submission.find_outcome(index)
+
+    ended_ms = 0
+    written = 0
     for name in sorted(runs, reverse=True):
         fact = merge.pick_run_fact(runs[name].facts)
         has_bulk_outcome = name == FIRST_RUN and outcome is not None
-        if fact is not None and fact.state in merge.TERMINAL and not has_bulk_outcome:
-            return fact.finished_ms, fact.totals.written
-    return (outcome.at_ms, outcome.group.written) if outcome else (0, 0)
+        if fact is None or fact.state not in merge.TERMINAL or has_bulk_outcome:
+            continue
+        ended_ms = ended_ms or fact.finished_ms
+        written += fact.totals.written
+        if name not in reader.live_task.replay_runs:
+            return ended_ms, written
+
+    if outcome is None:
+        return ended_ms, written
+    return ended_ms or outcome.at_ms, written + outcome.group.written
 
 
 class SubmissionEnd(NamedTuple):
@@ -132,7 +147,7 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
             states[state] += 1
         has_undeleted_task = True
         if submission.batch:
-            records += find_last_end(submission, index)[1]
+            records += find_last_end(reader)[1]
         _mark_letters_and_warnings(states, reader)
 
     lasting = submission.name is not None and (has_undeleted_task or bool(bulk))

@@ -309,7 +309,7 @@ class BatchIndex:
             return _TaskResult(state)
         if state not in TERMINAL:
             return _TaskResult(state, after_batch=reader.live_task.effective.spec.after_batch)
-        ended_ms, records = find_last_end(reader.submission, index)
+        ended_ms, records = find_last_end(reader)
         causes = TaskCauses(reader, state, reason)
         return _TaskResult(state, ended_ms or reader.desired.updated_ms, records, None if causes.is_empty else causes)
 

@@ -125,6 +125,10 @@ async def test_causes_outlast_the_archive_and_follow_the_dead_letters(
         replayed = await finish(client, "one")
         assert (replayed.rejections, replayed.warnings) == ([], status.warnings)
 
+        assert replayed.records == len(tenant.database.read_table("items")) == status.records + negative.rows
+        archive_everything(tenant.apps[0])
+        assert (await client.get_batch("one")).records == replayed.records
+
 
 async def test_a_cause_shows_no_hidden_value(tmp_path: Path, postgresql: str) -> None:
     transforms = [
