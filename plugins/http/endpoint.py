@@ -27,7 +27,7 @@ from plugins.http.client import HttpClient
 from plugins.http.conventions import Convention
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import find_graphql_errors
-from plugins.http.lists import choose_records, has_key
+from plugins.http.lists import choose_records
 from plugins.http.options import Endpoint, HttpOptions
 from plugins.http.page_status import find_status_change
 from plugins.http.paging import PageState, Paginator
@@ -204,7 +204,8 @@ class EndpointReader:
         if not self._yields_rows or not is_one_row or find_graphql_errors(response):
             return
         is_accepted = find_matching_rule(response, self._endpoint.response_actions) is not None
-        if not (is_accepted or self._client.context.expects_one_record or has_key(response.document, self._key)):
+        # The sink's key proves nothing here. An error may have an `id` or a `code` too, and would overwrite that row.
+        if not (is_accepted or self._client.context.expects_one_record):
             refuse_error_message(response)
 
     def _extract_content(self, response: HttpResponse, *, first: bool, is_row: bool = False) -> PageContent:

@@ -62,7 +62,7 @@ class KeyedRow(NamedTuple):
     rival: str = ""
 
 
-def has_key(value: Any, key: Sequence[str]) -> bool:
+def _has_key(value: Any, key: Sequence[str]) -> bool:
     """Check whether a value is an object with a plain value in each field of a key."""
     if not key or not isinstance(value, dict):
         return False
@@ -75,7 +75,7 @@ def find_keyed_row(response: HttpResponse, key: Sequence[str]) -> KeyedRow | Non
     An envelope may have that key too, such as the `id` of a request. So may the parts of a row, such as its tags.
     """
     document = response.document
-    if not has_key(document, key):
+    if not _has_key(document, key):
         return None
 
     resource = _name_resource(response)
@@ -112,7 +112,7 @@ def _may_hold_rows(candidate: _Candidate, key: Sequence[str], resource: str) -> 
     objects = [row for row in candidate.rows if isinstance(row, dict)]
     if candidate.name in RESULT_LISTS:  # each entry may wrap its row, as in `edges[].node` or `entry[].resource`
         objects += [value for row in objects for value in row.values()]
-    return any(has_key(row, key) for row in objects)
+    return any(_has_key(row, key) for row in objects)
 
 
 def _has_own_fields(lists: Sequence[_Candidate], key: Sequence[str]) -> bool:

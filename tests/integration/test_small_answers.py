@@ -118,6 +118,25 @@ async def test_a_record_that_looks_like_an_error_is_appended(trial: Trial, docum
     assert (run.state, trial.select(), list(run.warnings)) == ("succeeded", [1], [])
 
 
+@pytest.mark.parametrize(
+    ("document", "key"),
+    [
+        ({"jsonrpc": "2.0", "id": 1, "error": {"code": -32601}}, "id"),
+        ({"ok": False, "error": "invalid_auth", "timestamp": 1700000000}, "timestamp"),
+        (EXPIRED, "code"),
+    ],
+)
+async def test_an_error_message_that_has_the_key_is_no_row(trial: Trial, document: Any, key: str) -> None:
+    run = await trial.store(document, {"key": [key]})
+    assert (run.state, trial.select()) == ("failed", [])
+    assert "the response is an error message" in str(run.error)
+
+
+async def test_a_record_of_a_failure_is_stored_by_its_key(trial: Trial) -> None:
+    run = await trial.store({"id": 7, "success": False, "error": "timeout"}, {"key": ["id"]})
+    assert (run.state, trial.select("id")) == ("succeeded", [7])
+
+
 @pytest.mark.parametrize("plugin", ["http", "json"])
 async def test_the_remedy_stores_an_error_message(trial: Trial, plugin: str) -> None:
     run = await trial.store(EXPIRED, {"mode": "append"}, {"plugin": plugin}, expect={"records": 1})
