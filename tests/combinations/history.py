@@ -416,8 +416,11 @@ class History:
     def add_bad_input(self) -> None:
         """The user first retries the partial run, which must not change the sink, and then corrects the source."""
         self._add_bad_rows()
+        has_stopped = bool(self._task.find_stop())
         with contextlib.suppress(ProblemError):
             self._task.retry()
+            # These sinks would not show a repeated run. `test_batches` retries tasks that append all their rows.
+            assert has_stopped, "a run with only rejected rows is retried"
         self._wait_for_outcome(self._model.read_copy())
         self._correct_bad_rows(7)
         self._run()

@@ -162,6 +162,7 @@ class Backlog:
         assert stored == wanted, f"after the batch {batch}:\n{describe_difference(wanted, stored)}"
 
 
+@pytest.mark.core("sqlite")
 @pytest.mark.parametrize("sink", SINKS)
 def test_the_shared_table_equals_the_model(sink: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     faults = []
