@@ -5,4 +5,5 @@ subject      the state of the compared task
 sides        reads both sides of a stream
 recheck      finds out which differences last, and repairs them
 repair_risk  decides whether a repair could destroy data
+unknown_zone refuses to guess the time zone of a table that no copy has written
 """

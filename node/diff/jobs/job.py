@@ -26,6 +26,7 @@ from node.diff.jobs.recheck import RowChecker, count_kinds, identify_row
 from node.diff.jobs.repair_risk import find_repair_loss, require_current_state
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
+from node.diff.jobs.unknown_zone import refuse_shifted_differences
 from node.diff.rows import results
 from node.diff.rows.comparison import MAX_KEPT_KEYS
 from node.execution.host.plugins import JobPlugins
@@ -213,10 +214,11 @@ class DiffJob:
         """Compare the shard, and add to the result. Returns None if that is final, and otherwise the repaired rows."""
         first = await checker.compare_shard()
         self._is_counting = False
+        refuse_shifted_differences(first.differences, rows.unknown_zone_fields)
         confirmed, unsettled = await checker.confirm_differences(first.differences)
         # Find out what a repair would destroy, unless none is possible or the user has agreed already
         # (`comparison.confirmed`). The local `confirmed` holds the differences that have lasted.
-        if confirmed and not (rows.copy.repair_obstacle or subject.comparison.confirmed):
+        if confirmed and not (rows.repair_obstacle or subject.comparison.confirmed):
             result.losses = await _list_repair_losses(subject, rows, result.name, result.sink, first)
 
         remaining = confirmed
@@ -248,8 +250,8 @@ class DiffJob:
         if result.losses:
             result.notes.append("not repaired, because that would destroy data and was not confirmed")
             return confirmed
-        if rows.copy.repair_obstacle:
-            result.notes.append(f"not repaired: {rows.copy.repair_obstacle}")
+        if rows.repair_obstacle:
+            result.notes.append(f"not repaired: {rows.repair_obstacle}")
             return confirmed
 
         try:

@@ -26,6 +26,7 @@ from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.plugin.values import to_json_value
 from node.diff.jobs.subject import Subject
+from node.diff.jobs.unknown_zone import explain_unknown_zone, find_converted_times
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.records import close_stream, protect_verbatim_fields
 from node.execution.pipeline.change_transforms import create_transforms
@@ -49,6 +50,7 @@ class StreamRows:
         seeks: The source can read the rows with some values of `key`, without reading the others.
         rejected: The number of rows that the last reading could not convert or transform, and the first reason.
         has_duplicate_keys: The source has parsed a JSON object that repeats a key, and kept only its last value.
+        unknown_zone_fields: Those in which a time that was read gains or loses a zone that nothing states.
 
     """
 
@@ -70,6 +72,7 @@ class StreamRows:
         self.seeks = False
         self.rejected = (0, "")
         self.has_duplicate_keys = False
+        self.unknown_zone_fields: set[str] = set()
         self.step = ""
         self._source_step = f"source {plugins.facts.source}"
         self._sink_step = f"sink {plugins.facts.spec.sink[index]['plugin']}"
@@ -101,6 +104,13 @@ class StreamRows:
         self.seeks = self.seeks and not self._has_converted_key()
         await self._find_mask_keys()
         self.step = ""
+
+    @property
+    def repair_obstacle(self) -> str:
+        """Why the rows that were read cannot be repaired, and what to do instead; "" if they can."""
+        if self.unknown_zone_fields and not self.copy.repair_obstacle:
+            return explain_unknown_zone(self.unknown_zone_fields)
+        return self.copy.repair_obstacle
 
     def _has_converted_key(self) -> bool:
         """Check whether the sink may have converted a time of the key, by which the source would not find its row."""
@@ -279,6 +289,8 @@ class StreamRows:
                 transformed = await self._transform_batch(kept, letters)
                 reason = reason or next((letter.reason for letter in letters.uncommitted), "")
                 letters.uncommitted = []
+                if self.plugins.get_time_zones(self._index).is_unrecorded:
+                    self.unknown_zone_fields |= find_converted_times(transformed, self.copy.schema)
                 yield transformed
         self.rejected = letters.count, reason
         self.has_duplicate_keys = self.plugins.notices.has_duplicate_keys

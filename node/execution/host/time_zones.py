@@ -96,6 +96,8 @@ class JobTimeZones(TimeZones):
         self._record: ZoneRecord | None = None
         self._assumes_utc = False
         """Rows were transformed in UTC before the record was read."""
+        self.is_unrecorded = False
+        """After `choose_zones`: neither the task nor the sink states the zones, so those of the servers apply."""
 
     @property
     def record(self) -> ZoneRecord:
@@ -164,6 +166,7 @@ class JobTimeZones(TimeZones):
     def choose_zones(self, history: SinkHistory) -> TableZones:
         self._sink_server = history.time_zone or UTC
         stored = _read_record(history)
+        self.is_unrecorded = stored is None and not (self._stated or self._has_scope)
 
         if self._stated:
             self._record = ZoneRecord(TableZones(self._stated, self._stated, self._stated))
