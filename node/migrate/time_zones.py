@@ -4,11 +4,15 @@ They are converted in UTC, unless `--data-timezone` states another zone. The zon
 application: Django keeps UTC on any server. The copies of a migration always work in UTC. Another zone is part of each
 column's `Conversion`, so that the plan, the load and the comparison all apply it.
 
+No `Conversion` reaches into an array or a range. The sink's server converts an array in UTC. A range is compared as
+text, so one that gains or loses its zone would never count as equal.
+
 An earlier version has not recorded a zone. The identities of its copies show in which zones they have converted.
 """
 # ruff: noqa: S608 -- identifiers are quoted
 
 import contextlib
+import re
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
@@ -35,6 +39,7 @@ _EFFECTS = {
     "gained": "times without a zone are read as {zone} in {columns}",
     "lost": "times lose their zone, and are stored as {zone} in {columns}",
 }
+_TIME_RANGE = re.compile(r"(date|ts|tstz)(?:multi)?range(?:\[\])*")
 
 
 class ZoneChange(NamedTuple):
@@ -53,10 +58,14 @@ async def plan_time_zone(
 
     `earlier`: the zones that the servers had when the migration began.
     """
+    arrays, ranges = await _find_nested_changes(endpoints, plan)
+    plan.findings += map(_refuse_range, ranges)
+
     server_zones = {endpoints.source.server_zone, endpoints.sink.server_zone, *earlier}
     if server_zones | {zone} == {UTC}:
         return []
 
+    plan.findings += _describe_arrays(arrays, zone)
     changes = await _find_zone_changes(endpoints, plan)
     other = min(server_zones - {zone}, default=UTC)
     remedy = (
@@ -77,6 +86,26 @@ def _describe_changes(changes: Sequence[ZoneChange], direction: str, zone: str, 
     names = [f"{change.table}.{change.conversion.column}" for change in changes if change.direction == direction]
     message = _EFFECTS[direction].format(zone=zone, columns=", ".join(names))
     return Finding("note", TIME_ZONE, direction, message, remedy)
+
+
+def _refuse_range(name: str) -> Finding:
+    message = "its ranges would gain or lose their time zone, which the migration cannot verify"
+    remedy = "give the sink's column the type of the source's, and change it after the migration"
+    return Finding("obstacle", TIME_ZONE, name, message, remedy)
+
+
+def _describe_arrays(names: Sequence[str], zone: str) -> list[Finding]:
+    """Name the arrays. If the other times get another zone than UTC, the user must accept each array."""
+    if not names:
+        return []
+
+    message = f"times in arrays gain or lose their zone in UTC, whatever --data-timezone states, in {', '.join(names)}"
+    remedy = "for another zone, give the sink's column the type of the source's, and change it after the migration"
+    findings = [Finding("note", TIME_ZONE, "arrays", message, remedy)]
+    if zone != UTC:
+        message = f"the times in its arrays would be converted in UTC, not in {zone}"
+        findings += [Finding("loss", TIME_ZONE, name, message, remedy) for name in names]
+    return findings
 
 
 def _set_zone(table: TablePair, changes: Sequence[ZoneChange], zone: str) -> TablePair:
@@ -133,6 +162,53 @@ async def _find_zone_changes(endpoints: Endpoints, plan: StructurePlan) -> list[
             if direction := await _find_direction(source, relation, column, conversion):
                 changes.append(ZoneChange(table.source, relation, conversion, direction))
     return changes
+
+
+async def _find_nested_changes(endpoints: Endpoints, plan: StructurePlan) -> tuple[list[str], list[str]]:
+    """Name the columns of arrays, and those of ranges, whose times gain or lose their zone."""
+    source = endpoints.source
+    arrays: list[str] = []
+    ranges: list[str] = []
+    if plan.route != "prepared" or not is_postgresql(source):
+        return arrays, ranges
+
+    described = await source.catalog.describe_tables(choose_schema(source), [table.source for table in plan.tables])
+    for table in plan.tables:
+        columns = described[table.source].columns.values() if table.source in described else ()
+        nested = [column for column in columns if _has_nested_instants(column.field) is not None]
+        if not nested:
+            continue
+
+        targets = await _describe_targets(endpoints.sink, table)
+        for column in nested:
+            target = targets.get(column.name)
+            if target is None or _has_nested_instants(target) in (None, _has_nested_instants(column.field)):
+                continue
+            name = f"{table.source}.{column.name}"
+            if not _TIME_RANGE.fullmatch(column.declaration):
+                arrays.append(name)
+                continue
+
+            # NULL and a range without bounds arrive as they are.
+            relation = await describe_values(source, table.source, described[table.source])
+            if await source.fetch_rows(
+                f"SELECT 1 FROM {relation.source} WHERE {column.quoted}::text ~ '[0-9]' LIMIT 1"
+            ):
+                ranges.append(name)
+    return arrays, ranges
+
+
+def _has_nested_instants(field: Field) -> bool | None:
+    """Check whether the times in an array or a range have a zone. None: the field is no array or range of times."""
+    if match := _TIME_RANGE.fullmatch(field.native[1] if field.native else ""):
+        return match[1] == "tstz"
+
+    item = field.type
+    while item.kind == "list":
+        item = item.children[0].type
+    if field.type.kind == "list" and item.kind in TIME_KINDS:
+        return item.kind == "timestamp"
+    return None
 
 
 async def _describe_targets(sink: Database, table: TablePair) -> dict[str, Field]:

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from yarl import URL
 
+from tests.node.copy.conftest import COMMAND
 from tests.node.copy.test_servers import run_psql
 from tests.node.copy.test_time_zones import BERLIN, SHANGHAI, berlin_mysql, create_zoned_database, read_values
 from tests.node.migrate.conftest import list_problems, read_report, run_migration, start_migration
@@ -129,6 +130,83 @@ def test_the_plan_names_only_what_a_zone_changes(postgresql: str) -> None:
     require_converted(source, sink, BERLIN)
 
 
+def create_changed_columns(server: str, zone: str, columns: dict[str, tuple[str, str, str]]) -> tuple[str, str]:
+    """Create a source with one row, and a sink. `columns`: a name -> its value, and its type on each side."""
+    old, new = (", ".join(f"{name} {form[side]}" for name, form in columns.items()) for side in (1, 2))
+    row = f"INSERT INTO t VALUES (1, {', '.join(form[0] for form in columns.values())})"
+    source = create_zoned_database(server, zone, f"CREATE TABLE t (id int PRIMARY KEY, {old}); {row}")
+    return source, create_zoned_database(server, zone, f"CREATE TABLE t (id int PRIMARY KEY, {new})")
+
+
+@pytest.mark.core
+def test_arrays_are_named_and_must_be_accepted_beside_another_zone(postgresql: str) -> None:
+    columns = {
+        "gains": ("'{2024-07-01 12:00}'", "timestamp[]", "timestamptz[]"),
+        "loses": ("'{{2024-07-01 12:00Z}}'", "timestamptz[][]", "timestamp[][]"),
+        "days": ("'{2024-07-01}'", "date[]", "timestamptz[]"),
+        "same": ("'{2024-07-01 12:00}'", "timestamp[]", "timestamp[]"),
+    }
+    source, sink = create_changed_columns(postgresql, BERLIN, columns)
+    report = read_report(source, sink, *state_zone(BERLIN), code=1)
+    assert list_problems(report) == ["time-zone:t.gains", "time-zone:t.loses", "time-zone:t.days"]
+
+    for text in run_migration(source, sink).split("Safe to switch"):
+        assert "in UTC, whatever --data-timezone states, in t.gains, t.loses, t.days\n" in text
+    assert run_psql(sink, f"SELECT id FROM t WHERE gains[1] = {INSTANT} AND loses[1][1] = {NOON}") == ["1"]
+
+
+def test_a_range_that_changes_its_zone_is_refused_before_the_load(postgresql: str) -> None:
+    columns = {
+        "gains": ("'[2024-07-01 12:00,)'", "tsrange", "tstzrange"),
+        "loses": ("'{[2024-07-01 12:00Z,)}'", "tstzmultirange", "tsmultirange"),
+        "unbounded": ("'(,)'", "tsrange", "tstzrange"),
+        "same": ("'[2024-07-01 12:00Z,)'", "tstzrange", "tstzrange"),
+    }
+    source, sink = create_changed_columns(postgresql, "UTC", columns)
+    assert list_problems(read_report(source, sink, code=1)) == ["time-zone:t.gains", "time-zone:t.loses"]
+    assert run_psql(sink, "TABLE t") == []
+
+    run_psql(sink, "ALTER TABLE t ALTER gains TYPE tsrange USING NULL, ALTER loses TYPE tstzmultirange USING NULL")
+    run_migration(source, sink)
+    assert run_psql(sink, "TABLE t") == run_psql(source, "TABLE t")
+
+
+def read_diff(*arguments: str, code: int) -> str:
+    done = subprocess.run([COMMAND[0], "diff", *arguments], capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stdout + done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.mark.core("Europe/Berlin-UTC")
+@pytest.mark.parametrize(("servers", "zone"), [(BERLIN, "UTC"), ("UTC", SHANGHAI)])
+def test_a_later_diff_does_not_guess_the_zone(postgresql: str, servers: str, zone: str) -> None:
+    source = create_zoned_database(postgresql, servers, OLD_TABLE)
+    sink = create_zoned_database(postgresql, servers, NEW_TABLE)
+    run_migration(source, sink, *state_zone(zone))
+
+    for _ in range(2):  # the first repair leaves state tables in the sink
+        refusal = read_diff(source, sink, "--repair", "--yes", code=3)
+        assert "the times in gains, loses" in refusal
+        assert "--set data_timezone=" in refusal
+        require_converted(source, sink, zone)
+
+        run_psql(sink, "DELETE FROM t WHERE id = 1")
+        read_diff(source, sink, "--repair", "--yes", "--set", f"data_timezone={zone}", code=0)
+        require_converted(source, sink, zone)
+
+
+def test_a_missing_row_is_reported_but_not_repaired_in_a_guessed_zone(postgresql: str) -> None:
+    """No other row shows that the zone of the servers is the wrong one."""
+    source = create_zoned_database(postgresql, BERLIN, OLD_TABLE)
+    sink = create_zoned_database(postgresql, BERLIN, NEW_TABLE)
+    assert "3 missing" in read_diff(source, sink, code=1)
+    assert "--set data_timezone=" in read_diff(source, sink, "--repair", "--yes", code=1)
+    assert run_psql(sink, "TABLE t") == []
+
+    same = create_zoned_database(postgresql, BERLIN, f"{OLD_TABLE}; UPDATE t SET gains = now()")
+    read_diff(source, same, "--repair", "--yes", code=0)
+
+
 EARLIER_VERSION = """
 import sys
 from node.migrate import planning, session
@@ -192,3 +270,7 @@ def test_django_reads_the_same_times(postgresql: str, zone: str) -> None:
     verdict = run_migration("app.db", sink, "--yes", *state_zone(zone)).split("Safe to switch")[1]
     assert manage_django("dumpdata", "--database", "new") == manage_django("dumpdata")
     assert "auth_user.date_joined" in verdict
+
+    if zone == "UTC":  # the server's zone would shift the times
+        assert "--set data_timezone=" in read_diff("app.db", sink, "-t", "auth_user", "--repair", "--yes", code=3)
+        assert manage_django("dumpdata", "--database", "new") == manage_django("dumpdata")
