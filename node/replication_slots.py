@@ -214,7 +214,7 @@ class SourceReleases:
 
     def _find_node(self, spec: TaskSpec) -> NodeId:
         core = self.host.core
-        objections = core.steward.leasing.explain_node_eligibility(derive_requirements(spec, {}, core.me))
+        objections = core.steward.eligibility.explain_node_eligibility(derive_requirements(spec, {}, core.me))
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
             raise build_refusal(503, "no-node", "no node can connect to the source now")
         return core.me if core.me in eligible else eligible[0]

@@ -132,7 +132,7 @@ class ServiceHost:
     @property
     def node_facts(self) -> Mapping[NodeId, NodeFacts]:
         """What each node last reported about itself: its plugins, secrets and roots."""
-        return self.core.steward.leasing.node_facts
+        return self.core.scheduler.node_facts
 
     async def ask_live_nodes(self, call: Call[T]) -> dict[NodeId, T | None]:
         """Send a call to all live nodes. The answer is None for a node that refuses, or takes more than a second."""

@@ -145,7 +145,7 @@ class Core:
             executor=self.executor,
             slot_leases=self.leases.slot_leases,
         )
-        self.steward.leasing.inspect_plugin = inspect_plugin
+        self.steward.eligibility.inspect_plugin = inspect_plugin
 
         self._facts_recipients = FactsRecipients(me)
         self.name_conflicts = NameConflicts(self.scheduler, self.find_steward)
@@ -330,14 +330,14 @@ class Core:
             case messages.BundleSucceeded():
                 self.steward.handle_bundle_success(sender, message)
             case messages.HeldJobs(keys, failing):
-                self.steward.leasing.avoidance.handle_announcement(sender, failing)
-                self.steward.leasing.handle_held_jobs(sender, keys)
+                self.steward.balancer.avoidance.handle_announcement(sender, failing)
+                self.steward.reclaimer.handle_held_jobs(sender, keys)
             case messages.HeldJobsQuery():
                 self.executor.handle_query(sender)
             case messages.Acknowledged(keys):
                 self.executor.handle_ack(keys)
             case messages.PermitRequest(jobs=jobs):
-                not_leased = self.steward.leasing.find_unleased_jobs(sender, jobs)
+                not_leased = self.steward.reclaimer.find_unleased_jobs(sender, jobs)
                 self.leases.handle_permit_request(sender, message, not_leased, self.now)
             case messages.PermitReply():
                 self.executor.handle_permit_reply(sender, message, self.now)
@@ -407,7 +407,7 @@ class Core:
         self.copies.tick(now)
         self.executor.tick(now)
         self.steward.tick()
-        self.steward.leasing.query_silent_executors()
+        self.steward.reclaimer.query_silent_executors()
         self.name_conflicts.tick()
 
     def write_facts(

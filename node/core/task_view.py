@@ -877,7 +877,7 @@ def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
     if problem := task.explain_blocking_upstream():
         return problem, "waiting"
 
-    reason = core.steward.leasing.explain_no_node(task.needs)
+    reason = core.steward.eligibility.explain_no_node(task.needs)
     if reason and task.run is not None and task.run.fingerprint != task.effective.compute_fingerprint():
         remedy = "to use the current one, run `collect task cancel TASK` and then `collect run TASK`"
         return f"{reason}; the run keeps the definition with which it began; {remedy}", "no-node"

@@ -193,7 +193,7 @@ class SlotRouter:
         first = make_slot(self.core.config.region, 0)
         foreign = ledgers.keys() - range(first, first + self.core.config.slots)
         regions.update(get_region(slot) for slot in foreign if ledgers[slot].heads)
-        for facts in self.core.steward.leasing.node_facts.values():
+        for facts in self.core.scheduler.node_facts.values():
             regions.update(facts.holds)
         return sorted(regions)
 

@@ -379,7 +379,7 @@ class NodeHealth:
     def find_peer_roots(self) -> dict[str, tuple[bool, str]]:
         """Return the roots that this node lacks, if all other nodes that have them see the same folder."""
         views: dict[str, set[tuple[bool, str]]] = {}
-        for facts in self._core.steward.leasing.node_facts.values():
+        for facts in self._core.scheduler.node_facts.values():
             for name in facts.roots.keys() - self.roots.keys():
                 views.setdefault(name, set()).add(facts.roots[name])
         return {name: view for name, (view, *others) in views.items() if view[1] and not others}
@@ -387,7 +387,7 @@ class NodeHealth:
     def build_spec_context(self) -> SpecContext:
         """Return what the validation of a spec needs to know about this node and the mesh."""
         live = self._core.ownership.get_live_nodes()
-        live_facts = [facts for node, facts in self._core.steward.leasing.node_facts.items() if node in live]
+        live_facts = [facts for node, facts in self._core.scheduler.node_facts.items() if node in live]
         members = self._core.ownership.members
         names = [members[node].meta.name for node in live]
 

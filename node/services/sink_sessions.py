@@ -107,7 +107,7 @@ class SessionService(Service):
                 raise build_refusal(503, "no-node", "the node that writes to the sink is lost")
             return await self._call_node(NodeId(call.node), StartSession(call.job, call.owner, core.me))
         needs = derive_sink_requirements(decode_spec(call.job.spec), call.roots, call.origin or core.me)
-        objections = core.steward.leasing.explain_node_eligibility(needs)
+        objections = core.steward.eligibility.explain_node_eligibility(needs)
         if not (eligible := [node for node, reasons in objections.items() if not reasons]):
             members = core.ownership.members
             reasons = "; ".join(f"{members[node].meta.name} {why[0]}" for node, why in list(objections.items())[:3])

@@ -61,7 +61,7 @@ class WarmingService(Service):
         core = self.host.core
         runs = task.facts.runs
         likely = {core.me, *(ended.node for ended in (runs[runs.newest].ended.values() if runs else ()))}
-        eligible = core.steward.leasing.list_eligible_nodes(task.needs)
+        eligible = core.steward.eligibility.list_eligible_nodes(task.needs)
         return [node for node in eligible if node in likely] or eligible[:1]
 
     @handles

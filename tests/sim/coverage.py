@@ -11,8 +11,8 @@ from node.core.protocol import messages
 from node.core.protocol.effects import StopJob
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.executor import FINAL_REPORT_STATES, Executor
-from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
+from node.core.scheduling.reclaiming import LeaseReclaimer
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.steward import Steward
@@ -178,15 +178,15 @@ def _patch_stewardship(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe i
     def release_slot(self: Steward, slot: int) -> None:
         hits["slot released"] += 1
 
-    def release(self: Leasing, work: Any, lost: set[str]) -> None:
+    def release(self: LeaseReclaimer, work: Any, lost: set[str]) -> None:
         hits["lease taken back"] += len(lost)
 
-    def node_lost(self: Leasing, node: Any) -> None:
-        runs = [work.run for work in self.scheduler.tasks.values() if work.run is not None]
+    def node_lost(self: LeaseReclaimer, node: Any) -> None:
+        runs = [work.run for work in self._scheduler.tasks.values() if work.run is not None]
         hits["lease taken back on death"] += sum(s.node == node for run in runs for s in run.list_leased_shards())
 
     def holding(real: Callable[..., Any]) -> Callable[..., Any]:
-        def call(self: Leasing, node: Any, keys: Any) -> None:
+        def call(self: LeaseReclaimer, node: Any, keys: Any) -> None:
             before = hits["lease taken back"]
             real(self, node, keys)
             hits["lease lost on the way"] += hits["lease taken back"] - before
@@ -194,10 +194,10 @@ def _patch_stewardship(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe i
         return call
 
     def reclaim(real: Callable[..., Any]) -> Callable[..., Any]:
-        def call(self: Leasing, node: Any, key: Any, task: Any) -> None:
-            before = len(self.scheduler.effects)
+        def call(self: LeaseReclaimer, node: Any, key: Any, task: Any) -> None:
+            before = len(self._scheduler.effects)
             real(self, node, key, task)
-            for effect in self.scheduler.effects[before:]:
+            for effect in self._scheduler.effects[before:]:
                 stopped = isinstance(effect, Send) and isinstance(effect.message, messages.RevokeJobs)
                 kind = "stopped" if stopped else "leased again"
                 hits[f"job without a lease {kind}"] += 1
@@ -228,10 +228,10 @@ def _patch_stewardship(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe i
         _spy_on(Steward, "accept_handover", handover),
         _spy_on(SchedulerState, "ensure_claim", token),
         _spy_on(Steward, "_release_slot", release_slot),
-        _spy_on(Leasing, "on_node_lost", node_lost),
-        wrap_attribute(Leasing, "reconcile_jobs", holding),
-        wrap_attribute(Leasing, "_reclaim_job", reclaim),
-        _spy_on(Leasing, "_release_shards", release),
+        _spy_on(LeaseReclaimer, "requeue_node_jobs", node_lost),
+        wrap_attribute(LeaseReclaimer, "reconcile_jobs", holding),
+        wrap_attribute(LeaseReclaimer, "_reclaim_job", reclaim),
+        _spy_on(LeaseReclaimer, "_release_shards", release),
         _spy_on(ResultRecorder, "handle_report", report),
         _spy_on(ResultRecorder, "_handle_failure", failed),
         wrap_attribute(Steward, "_drop_if_ended", elsewhere),

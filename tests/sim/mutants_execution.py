@@ -15,8 +15,8 @@ from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.handover import Handovers
-from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
+from node.core.scheduling.reclaiming import LeaseReclaimer
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
@@ -127,13 +127,13 @@ def runs_before_the_task_is_saved() -> list[Patch]:
 @planted
 def leases_outlive_their_node() -> list[Patch]:
     """Shards that were leased to a dead node are not leased again."""
-    return [(Leasing, "on_node_lost", lambda self, node: None)]
+    return [(LeaseReclaimer, "requeue_node_jobs", lambda self, node: None)]
 
 
 @planted
 def lost_leases_stay_lost() -> list[Patch]:
     """A lease that never reached its executor is not granted again."""
-    return [(Leasing, "reconcile_jobs", lambda self, node, keys: None)]
+    return [(LeaseReclaimer, "reconcile_jobs", lambda self, node, keys: None)]
 
 
 @planted
@@ -234,13 +234,13 @@ def cancel_lets_run() -> list[Patch]:
     """A cancel ends the run in the ledger, but does not stop its executors."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def revoke(self: Leasing, work: Any, *, drain: bool, keep_publishing: bool = False) -> None:
+        def revoke(self: LeaseReclaimer, work: Any, *, drain: bool, keep_publishing: bool = False) -> None:
             if drain:
                 real(self, work, drain=drain, keep_publishing=keep_publishing)
 
         return revoke
 
-    return [wrap_attribute(Leasing, "revoke_leases", wrap)]
+    return [wrap_attribute(LeaseReclaimer, "revoke_leases", wrap)]
 
 
 # ---- runs

@@ -19,9 +19,13 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `rate_queues`: small tasks wait for their `rate_key` by priority, and without a place
 - `bulk_commands`: pauses, cancels or reprioritises the tasks of a bulk group together
 - `flows`: a share of jobs for work that would otherwise queue behind an unrelated slow server
-- `eligibility`: which nodes can run a task, and why the others cannot
+- `eligibility`: whether a node can run a task, and why not
 - `sides`: splits the needs of a task into those of its source and of each sink, which may run on different nodes
-- `leasing`: leases waiting work to executors, and takes it back
+- `eligible_nodes`: applies both to the live nodes, and explains why a task has none
+- `readiness`: a run waits until its steward has caught up, or holds the majority lease of the slot
+- `balancing`: the credit of each node, and which of the eligible ones gets the next lease
+- `leasing`: takes the next waiting work, builds its jobs, and leases them to executors
+- `reclaiming`: revokes leases, and finds those that were lost
 - `results`: turns the reports of executors into facts: progress, retries, the end of a run; counts them by tenant
 - `retries`: whether a failed shard gets another attempt, and when
 - `fault_hosts`: on which host an error arose, and whether a job has worked there

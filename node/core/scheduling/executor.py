@@ -13,7 +13,7 @@ node, and a pause or a new priority acts on it at once. A steward exceeds the cr
 else: see `flows`.
 
 Reports. At each `HOLDING_INTERVAL` the node reports to the stewards of its jobs, to the peers whose credit has changed,
-and to a few others in turn. A steward that misses a report asks for it: see `Leasing.query_silent_executors`.
+and to a few others in turn. A steward that misses a report asks for it: see `reclaiming`.
 
 Bundles. The members of a bundle share one lease. A member gets a lease of its own as soon as anything concerns it
 alone, so all rules above hold for it too. In the same way members share their final report, until it must be repeated.

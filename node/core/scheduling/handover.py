@@ -19,8 +19,8 @@ from collections.abc import Mapping
 
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
+from node.core.scheduling.reclaiming import LeaseReclaimer
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.state import SchedulerState
 from state.replication.messages import Send
@@ -34,9 +34,9 @@ MAX_REQUEST_SECONDS = 60.0
 
 
 class Handovers:
-    def __init__(self, scheduler: SchedulerState, leasing: Leasing, results: ResultRecorder) -> None:
+    def __init__(self, scheduler: SchedulerState, reclaimer: LeaseReclaimer, results: ResultRecorder) -> None:
         self._scheduler = scheduler
-        self._leasing = leasing
+        self._reclaimer = reclaimer
         self._results = results
         self._successors: dict[int, NodeId] = {}
         """Closing slot that has not been offered yet -> the node that is to get it."""
@@ -127,7 +127,7 @@ class Handovers:
             if scheduler.tasks[key].run is not None:
                 scheduler.closing_slots.setdefault(slot, scheduler.now + grace)
                 if scheduler.is_slot_closing(slot):
-                    self._leasing.revoke_leases(scheduler.tasks[key], drain=True)
+                    self._reclaimer.revoke_leases(scheduler.tasks[key], drain=True)
 
     def _must_wait(self, slot: int) -> bool:
         """Check whether a job of a closing slot still runs, or its last report is not in the ledger yet."""

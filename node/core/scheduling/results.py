@@ -26,6 +26,7 @@ from node.core.protocol.jobs import (
     hash_position,
     is_plain_success,
 )
+from node.core.scheduling.avoidance import HostAvoidance
 from node.core.scheduling.dead_letters import (
     build_letter_facts,
     chunk_letters,
@@ -34,8 +35,8 @@ from node.core.scheduling.dead_letters import (
     get_stored_letters,
     list_pending_letters,
 )
+from node.core.scheduling.eligible_nodes import EligibleNodes
 from node.core.scheduling.fault_hosts import find_failed_node, get_local_fault, name_hosts
-from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
@@ -131,9 +132,10 @@ class ResultRecorder:
     steward empties both.
     """
 
-    def __init__(self, scheduler: SchedulerState, leasing: Leasing) -> None:
+    def __init__(self, scheduler: SchedulerState, eligibility: EligibleNodes, avoidance: HostAvoidance) -> None:
         self.scheduler = scheduler
-        self._leasing = leasing
+        self._eligibility = eligibility
+        self._avoidance = avoidance
         self.counters = RunCounters()
         self.ended: list[LiveTask] = []
         self.single_reports: list[tuple[int, str, int, JobReport, NodeId]] = []
@@ -172,7 +174,7 @@ class ResultRecorder:
         if report.state in ("failed", "planned"):
             report = name_hosts(report, partial(self._find_host, run, shard, sender))
         if shard.node == sender and (run.host_failures or report.fault or stream_plans):
-            self._leasing.avoidance.record_report(live_task, run, shard, report)
+            self._avoidance.record_report(live_task, run, shard, report)
             if report.state == "planned":
                 report = self._reject_plan_of_bad_host(live_task, shard, report)
         if _shows_speed(report) and (speeds := live_task.get_node_speeds(shard)) is not None:
@@ -197,7 +199,7 @@ class ResultRecorder:
 
     def _assess_failure(self, task: LiveTask, shard: LiveShard, report: FailedReport) -> FailedAttempt:
         fault = get_local_fault(report)
-        alternatives = self._leasing.list_alternative_nodes(task, shard, fault) if fault else []
+        alternatives = self._eligibility.list_alternative_nodes(task, shard, fault) if fault else []
         return FailedAttempt(self.scheduler, task, shard, report, alternatives)
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:

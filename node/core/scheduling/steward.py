@@ -7,14 +7,18 @@ from node.core.protocol import messages
 from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import JobReport
 from node.core.quorum.holder import SlotLeases
+from node.core.scheduling.balancing import LoadBalancer
 from node.core.scheduling.bulk_commands import drop_empty_groups, update_bulk_groups
 from node.core.scheduling.dead_letters import get_stored_letters
 from node.core.scheduling.definitions import EDITED_BEFORE_START, explain_restart, may_have_begun_unrecorded
+from node.core.scheduling.eligible_nodes import EligibleNodes
 from node.core.scheduling.executor import FINAL_REPORT_STATES, Credit, Executor
 from node.core.scheduling.handover import Handovers
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
 from node.core.scheduling.queue import BulkGroup
+from node.core.scheduling.readiness import RunReadiness
+from node.core.scheduling.reclaiming import LeaseReclaimer
 from node.core.scheduling.results import ResultRecorder
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import (
@@ -86,9 +90,18 @@ class Steward:
         slot_leases: SlotLeases,
     ) -> None:
         self.scheduler = scheduler
-        self.leasing = Leasing(scheduler, executor, slot_leases)
-        self.results = ResultRecorder(scheduler, self.leasing)
-        self.handovers = Handovers(scheduler, self.leasing, self.results)
+        self.readiness = RunReadiness(scheduler, slot_leases)
+        self.eligibility = EligibleNodes(scheduler)
+        self.balancer = LoadBalancer(scheduler, executor)
+        self.leasing = Leasing(
+            scheduler, executor, readiness=self.readiness, eligibility=self.eligibility, balancer=self.balancer
+        )
+        self.reclaimer = LeaseReclaimer(
+            scheduler, leasing=self.leasing, readiness=self.readiness, balancer=self.balancer
+        )
+        self.results = ResultRecorder(scheduler, self.eligibility, self.balancer.avoidance)
+        self.handovers = Handovers(scheduler, self.reclaimer, self.results)
+
         self._sharded = sharded
         self._resumes = resumes
         self._slot_leases = slot_leases
@@ -173,7 +186,9 @@ class Steward:
         self._recheck_all = True
         self._recheck_at = self.scheduler.now + self.scheduler.ownership.config.takeover_delay
         for node in lost_nodes:
-            self.leasing.on_node_lost(node)
+            self.balancer.forget_node(node)
+            self._slot_leases.on_executor_lost(node, self.scheduler.now)
+            self.reclaimer.requeue_node_jobs(node)
 
     def set_paused_tenants(self, tenants: Mapping[str, str]) -> None:
         """Hold back all tasks of these tenants, and release those of the others. `tenants`: tenant -> who paused it."""
@@ -217,7 +232,7 @@ class Steward:
             self._expedite_unparking()
 
     def handle_credit(self, sender: NodeId, credit: Credit) -> None:
-        if self.leasing.update_credit(sender, credit):
+        if self.balancer.update_credit(sender, credit):
             self._expedite_unparking()
 
     def _expedite_unparking(self) -> None:
@@ -256,7 +271,7 @@ class Steward:
         scheduler.backlog.release_held_items(scheduler.wall_ms)
         if scheduler.now >= self._next_unpark:
             self._next_unpark = scheduler.now + UNPARK_INTERVAL
-            self.leasing.update_slot_leases()
+            self.readiness.update_slot_leases()
             self.leasing.retry_parked_items()
             self.leasing.serve_starved_tenants()
             self.leasing.flows.update_index()
@@ -422,12 +437,12 @@ class Steward:
         for key in self.scheduler.tasks.list_slot_keys(slot):
             task = self.scheduler.tasks.pop(key)
             self.scheduler.backlog.report_change(task)
-            self.leasing.revoke_leases(task, drain=True)
+            self.reclaimer.revoke_leases(task, drain=True)
             task.run = None
             self.scheduler.backlog.remove(task)
         for submission in self.scheduler.replicator.ensure_ledger(slot).submissions:
             for group in self.scheduler.bulk.pop((slot, submission), ()):
-                self.leasing.revoke_bulk_leases(group, self.scheduler.owned_slots[slot])
+                self.reclaimer.revoke_bulk_leases(group, self.scheduler.owned_slots[slot])
                 self.scheduler.backlog.remove(group)
             self._adopted.pop((slot, submission), None)
         self._unadopted.pop(slot, None)
@@ -439,7 +454,7 @@ class Steward:
         names = set(submissions)
         for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] in names]:
             task = self.scheduler.tasks.pop(key)
-            self.leasing.revoke_leases(task, drain=False)
+            self.reclaimer.revoke_leases(task, drain=False)
             task.run = None
             self.scheduler.backlog.remove(task)
         for name in names:
@@ -578,7 +593,7 @@ class Steward:
             self._restart_run_if_needed(task, run)
         if task.scheduled and not task.desired.paused:
             task.queue_due_runs(self.scheduler.wall_ms, waited_since_ms=waited_since_ms)
-        if (request := self.leasing.find_startable_run(task)) is not None:
+        if (request := self.readiness.find_startable_run(task)) is not None:
             self._start_requested_run(task, request)
         self.results.finish_run_if_complete(task)
         self._renew_upstream(task)
@@ -596,7 +611,7 @@ class Steward:
         """Register the task with the parts that watch its slot's lease, its upstream tasks, a batch or its sites."""
         spec = task.effective.spec
         if task.needs_quorum:
-            self.leasing.quorum_tasks.add(task.id)
+            self.readiness.quorum_tasks.add(task.id)
         if spec.after:
             self.scheduler.dependents.add(task.id)
         if spec.after_batch is not None:
@@ -613,7 +628,7 @@ class Steward:
 
     def _queue_task(self, task: LiveTask) -> None:
         if task.desired.paused:
-            self.leasing.revoke_leases(task, drain=True)
+            self.reclaimer.revoke_leases(task, drain=True)
         elif task.find_leasable_shard(self.scheduler.now) is not None:
             self.scheduler.backlog.push(task)
         if (retry_at := task.next_retry_time(self.scheduler.now)) is not None:
@@ -623,7 +638,7 @@ class Steward:
         """Drop the run if it has ended under another steward. Returns whether it has."""
         if not task.has_run_ended(run.name):
             return False
-        self.leasing.revoke_leases(task, drain=False)
+        self.reclaimer.revoke_leases(task, drain=False)
         task.run = None
         return True
 
@@ -632,7 +647,7 @@ class Steward:
             return False
         can_end = run.can_cancel(self.scheduler.now, is_in_batch=bool(task.submission.batch))
         if run.phase != "publish":
-            self.leasing.revoke_leases(task, drain=False, keep_publishing=True)
+            self.reclaimer.revoke_leases(task, drain=False, keep_publishing=True)
         if not can_end:
             self.scheduler.schedule_wakeup(task, self.scheduler.now + 1.0)  # a message or the executor may be lost
             return False
@@ -651,7 +666,7 @@ class Steward:
             return  # the task has only ever had one definition
         reason = reason or explain_restart(task, run, self._captures_changes)
         if reason and not task.is_cancelled(run.request):
-            self.leasing.revoke_leases(task, drain=False)
+            self.reclaimer.revoke_leases(task, drain=False)
             self._cancel_open_shards(run)
             self.results.finish_run(task, run, "cancelled", error=reason, restart=True)
 

@@ -79,7 +79,7 @@ class HostWatcher:
     def scan_tasks(self) -> Iterator[list[Symptom]]:
         """Yield the symptoms of each watched task, and note the connection tests that could end them."""
         core = self._host.core
-        for recent in core.steward.leasing.avoidance.recent.values():
+        for recent in core.steward.balancer.avoidance.recent.values():
             self.watch_task(recent)
 
         self._due_tests = {}
@@ -96,8 +96,8 @@ class HostWatcher:
 
     def _check_task(self, task: LiveTask, failures: list[HostFailure]) -> list[Symptom]:
         # A host that has left, is drained or is outside the task's placement no longer matters.
-        leasing = self._host.core.steward.leasing
-        usable = set(leasing.list_eligible_nodes(task.needs)).union(*leasing.list_sink_nodes(task.needs))
+        eligibility = self._host.core.steward.eligibility
+        usable = set(eligibility.list_eligible_nodes(task.needs)).union(*eligibility.list_sink_nodes(task.needs))
 
         symptoms = {}
         for failure in failures:

@@ -126,7 +126,7 @@ class StallDetector:
         needs = group.needs or derive_requirements(
             decode_spec(ledger.get_spec(group.submission, first)), entry.roots, entry.origin
         )
-        if reason := self._core.steward.leasing.explain_no_node(needs):
+        if reason := self._core.steward.eligibility.explain_no_node(needs):
             yield _build_blocked_symptom(
                 group.tenant, _build_task_example(group, first, reason), "no-node", len(group.pending)
             )

@@ -109,7 +109,7 @@ class SinkErasures:
         core = self._host.core
         if task.effective.spec.sites is not None:
             return 0, "the task runs at sites: delete the rows in its sink yourself, and also at the sites"
-        candidates = core.steward.leasing.list_sink_nodes(task.needs)
+        candidates = core.steward.eligibility.list_sink_nodes(task.needs)
         # `candidates` has a list of nodes for each sink.
         if not all(candidates):
             return 0, "no node has the roots, secrets and plugins of the task"

@@ -187,7 +187,7 @@ class TaskChanger:
         except Refused:  # the change itself says what is wrong
             return None
         losses = TaskLosses(reader, self._registry)
-        return losses.find_replaced_copies(commands, store.core.steward.leasing, store.core.me)
+        return losses.find_replaced_copies(commands, store.core.steward.eligibility, store.core.me)
 
     async def _fetch_sites(self, reader: TaskReader, action: str) -> list[Site]:
         """Return the sites of a task, if the action can take the task away from them."""

@@ -69,7 +69,7 @@ class PathLocator:
     @property
     def nodes(self) -> Mapping[NodeId, NodeFacts]:
         """The nodes that this one has heard from since it started, including those that have died since."""
-        return self.core.steward.leasing.node_facts
+        return self.core.scheduler.node_facts
 
     def has_separate_hosts(self) -> bool:
         """Check whether a path can mean different files on two nodes of the mesh."""

@@ -35,7 +35,7 @@ from node.calls import Call, handles
 from node.core.change_view import collect_mirror_counts
 from node.core.plan_view import describe_stream_plan
 from node.core.protocol.jobs import JobKey
-from node.core.scheduling.leasing import Leasing
+from node.core.scheduling.eligible_nodes import EligibleNodes
 from node.core.scheduling.run_start import collect_stream_resets
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import derive_requirements
@@ -237,7 +237,9 @@ class TaskLosses:
             return True
         return self._list_write_modes(stream) != {"replace"} and any(run.records.written for run in reader.list_runs())
 
-    def find_replaced_copies(self, commands: Sequence[Command], leasing: Leasing, me: NodeId) -> ReplacedCopies | None:
+    def find_replaced_copies(
+        self, commands: Sequence[Command], eligibility: EligibleNodes, me: NodeId
+    ) -> ReplacedCopies | None:
         """Find the tables that the commands would replace, and about which `list_losses` asks nothing.
 
         The files of a folder that others have added are never deleted, so only sinks with tables count. A mirror is
@@ -263,7 +265,7 @@ class TaskLosses:
         if not plain:
             return None
 
-        node, sink_nodes = self._choose_inspecting_nodes(after, self._find_new_home(commands), leasing, me)
+        node, sink_nodes = self._choose_inspecting_nodes(after, self._find_new_home(commands), eligibility, me)
         return ReplacedCopies(
             name=self._name,
             call=self._build_inspection(plain, after, sink_nodes, counts),
@@ -274,13 +276,13 @@ class TaskLosses:
         )
 
     def _choose_inspecting_nodes(
-        self, spec: TaskSpec, home: Home, leasing: Leasing, me: NodeId
+        self, spec: TaskSpec, home: Home, eligibility: EligibleNodes, me: NodeId
     ) -> tuple[NodeId | None, tuple[str, ...]]:
         """Choose the node that inspects the sinks, and for each sink the node through which it is reached.
 
         The first is None if no node can reach one of the sinks. "" stands for the inspecting node itself.
         """
-        candidates = leasing.list_sink_nodes(derive_requirements(spec, home.roots, home.node))
+        candidates = eligibility.list_sink_nodes(derive_requirements(spec, home.roots, home.node))
         if not all(candidates):
             return None, ()
         node = me if me in candidates[0] else candidates[0][0]

@@ -88,9 +88,9 @@ class DependentTasks:
         if node not in locator.nodes:
             return needs
 
-        sides = core.steward.leasing.split_needs(derive_requirements(spec, home.roots, home.node))
+        sides = core.steward.eligibility.split_needs(derive_requirements(spec, home.roots, home.node))
         if spec.steps:
-            sides += core.steward.leasing.split_needs(derive_step_requirements(spec, home))
+            sides += core.steward.eligibility.split_needs(derive_step_requirements(spec, home))
         candidates = others | {node: replace(locator.nodes[node], paused=False)}
         is_needed = False
         for side in sides:

@@ -184,7 +184,7 @@ class TaskPreviews:
 
         home = (await self._submits.homes.choose_home([first])).home
         node = self._choose_node(first, home)
-        sink_nodes = self._host.core.steward.leasing.choose_sink_nodes(self._derive_needs(first, home), node)
+        sink_nodes = self._host.core.steward.eligibility.choose_sink_nodes(self._derive_needs(first, home), node)
         try:
             call = RunTrial(first.data, stream, sink_nodes, tables)
             sample = await self._host.rpc.call_node(node, call, timeout=2 * KILL_TIMEOUT + 5)
@@ -211,9 +211,9 @@ class TaskPreviews:
         core = self._host.core
         eligible = []
         reasons = []
-        explained = core.steward.leasing.explain_node_eligibility(self._derive_needs(checked, home))
+        explained = core.steward.eligibility.explain_node_eligibility(self._derive_needs(checked, home))
         for node in sorted(core.ownership.get_live_nodes(), key=lambda node: (node != core.me, node)):
-            if (facts := core.steward.leasing.node_facts.get(node)) is not None:
+            if (facts := core.scheduler.node_facts.get(node)) is not None:
                 if objections := explained[node]:
                     reasons.append(f"{facts.name} {objections[0]}")
                 else:

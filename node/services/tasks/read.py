@@ -356,17 +356,17 @@ class TaskReads:
     @handles
     async def _answer_placement(self, call: ReadPlacement) -> TaskPlacement:
         reader = self.store.open_task(call.id)
-        leasing = self.host.core.steward.leasing
+        eligibility = self.host.core.steward.eligibility
         nodes = [
-            NodeEligibility(node, leasing.node_facts[node].name, not reasons, reasons)
-            for node, reasons in leasing.explain_node_eligibility(reader.live_task.needs).items()
+            NodeEligibility(node, self.host.core.scheduler.node_facts[node].name, not reasons, reasons)
+            for node, reasons in eligibility.explain_node_eligibility(reader.live_task.needs).items()
         ]
         running = [
             ActiveShard(shard.id, shard.node, shard.state)
             for shard in reader.list_shards(None, slice(10), by_state=True)
             if shard.state in ("leased", "running")
         ]
-        sink_nodes = leasing.list_sink_nodes(reader.live_task.needs)
+        sink_nodes = eligibility.list_sink_nodes(reader.live_task.needs)
         return TaskPlacement(describe_with_streams(reader), nodes, reader.list_errors(), running, sink_nodes)
 
 

@@ -199,7 +199,7 @@ class TaskTargets:
         if reader.effective.spec.targets is None:
             raise build_refusal(409, "no-targets", "the task has no [targets]")
         core = self.host.core
-        if not (nodes := core.steward.leasing.list_sink_nodes(reader.live_task.needs)[0]):
+        if not (nodes := core.steward.eligibility.list_sink_nodes(reader.live_task.needs)[0]):
             raise build_refusal(409, "no-node", "no node can reach the sink of the task; `collect why TASK` says why")
 
         state, _, reason_code = reader.get_state()

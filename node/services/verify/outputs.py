@@ -228,10 +228,9 @@ class SlotInspector:
         """Return the live nodes that can reach the task's folders, this one first."""
         live = self.core.ownership.get_live_nodes()
         needs = reader.live_task.needs
-        leasing = self.core.steward.leasing
-        sinks = leasing.split_needs(msgspec.structs.replace(needs, steps=None))[1:] or [needs]
+        sinks = self.core.steward.eligibility.split_needs(msgspec.structs.replace(needs, steps=None))[1:] or [needs]
         eligible = []
-        for node, facts in leasing.node_facts.items():
+        for node, facts in self.core.scheduler.node_facts.items():
             if node in live and not any(explain_missing_roots(node, facts, sink) for sink in sinks):
                 eligible.append(node)
         return sorted(eligible, key=lambda node: (node != self.core.me, node))

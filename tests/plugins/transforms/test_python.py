@@ -382,7 +382,7 @@ def test_edited_code_does_not_add_to_the_rows_of_the_old_code(route: Route, node
     assert stored is not None
     with pytest.raises(ClientError, match="the code of edited"):
         route.client.try_task(spec | {"transform": stored["transform"]})
-    facts = node.app.core.steward.leasing.node_facts
+    facts = node.app.core.scheduler.node_facts
     asyncio.run(wait_until(lambda: stored["transform"][0]["digest"] not in repr(facts)))
     route.client.start_run(route.name)
     asyncio.run(wait_until(lambda: "has other code" in str(route.client.get_task(route.name).reason)))

@@ -178,7 +178,7 @@ def test_the_next_steward_avoids_the_host_too(mesh: Mesh) -> None:
     mesh.work()
     mesh.work(after=DAY)
     assert [node.name for node in mesh.nodes if any(job.key.task in moved for job in node.started)] == ["a"]
-    watched = {str(task.id) for node in mesh.nodes for task in node.core.steward.leasing.avoidance.recent.values()}
+    watched = {str(task.id) for node in mesh.nodes for task in node.core.steward.balancer.avoidance.recent.values()}
     assert watched.issuperset(moved)
 
 
@@ -196,7 +196,7 @@ def test_an_outage_of_the_server_leaves_no_host_avoided(mesh: Mesh) -> None:
     mesh.break_hosts("")
     mesh.work()
     assert not mesh.collect_avoided(tasks)
-    assert not any(node.core.steward.leasing.avoidance.has_failing_endpoints for node in mesh.nodes)
+    assert not any(node.core.steward.balancer.avoidance.has_failing_endpoints for node in mesh.nodes)
 
 
 def test_a_follower_moves(mesh: Mesh) -> None:

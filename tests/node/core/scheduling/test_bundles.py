@@ -196,7 +196,7 @@ def make_remote_bundle(count: int = 4, **facts: Any) -> tuple[CoreHarness, CoreH
         harness.set_members(*members)
     advance_all([*harnesses], 3.0)
     steward.core.steward.accept_handover(range(8))
-    steward.core.steward.leasing.node_facts[steward.name] = replace(
+    steward.core.scheduler.node_facts[steward.name] = replace(
         make_node_facts(steward.name), **facts or {"collects": False}
     )
     return steward, other, steward.submit(*[make_spec()] * count)

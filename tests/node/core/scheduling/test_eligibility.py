@@ -24,4 +24,4 @@ def test_a_drained_node_has_another_reason_than_a_paused_node(weight: float, pau
     seen = msgspec.structs.replace(seen, meta=msgspec.structs.replace(seen.meta, weight=weight))
     harness.set_members(make_member("a"), seen)
     harness.core.handle_message(B, make_node_facts("b", paused=paused), harness.now, harness.wall)
-    assert harness.core.steward.leasing.explain_node_eligibility(TaskRequirements())[B] == expected
+    assert harness.core.steward.eligibility.explain_node_eligibility(TaskRequirements())[B] == expected

@@ -44,9 +44,9 @@ def test_a_lost_lease_is_granted_again() -> None:
 
 def test_a_steward_asks_for_the_credit_that_it_has_never_got() -> None:
     steward, _ = pair = start_pair(lose=messages.Reports)
-    assert "b" not in steward.core.steward.leasing.credit
+    assert "b" not in steward.core.steward.balancer.credit
     advance_all(pair, 7.0, pace=0.5)
-    assert steward.core.steward.leasing.credit[NodeId("b")] == Credit(1, 1)
+    assert steward.core.steward.balancer.credit[NodeId("b")] == Credit(1, 1)
 
 
 def test_work_does_not_wait_long_for_a_node_whose_new_credit_was_lost() -> None:
@@ -55,7 +55,7 @@ def test_work_does_not_wait_long_for_a_node_whose_new_credit_was_lost() -> None:
     advance_all(pair, 3.0, pace=0.5)
     executor.core.executor.set_paused(paused=False)
     advance_all(pair, 3.0, pace=0.5, lose=messages.Reports)
-    assert steward.core.steward.leasing.credit[NodeId("b")] == Credit(0, 0)
+    assert steward.core.steward.balancer.credit[NodeId("b")] == Credit(0, 0)
     steward.submit(make_spec())
     advance_all(pair, 7.0, pace=0.5)
     assert executor.jobs

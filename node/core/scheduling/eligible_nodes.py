@@ -1,0 +1,152 @@
+"""Lists the nodes that can run a task or its sinks, and explains why the others cannot.
+
+The rules for one node are in `eligibility`. Load plays no part here; see `balancing`.
+"""
+
+from collections.abc import Callable
+
+import msgspec
+
+from collect_node.plugin.faults import Fault
+from collect_node.schema.tasks import NO_NODE
+from gossip.identity import NodeId
+from node.core.protocol.jobs import NO_SINK_NODE
+from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
+from node.core.scheduling.fault_hosts import find_remote_sink
+from node.core.scheduling.shards import LiveShard
+from node.core.scheduling.sides import InspectPlugin, PluginUse, derive_sides, remove_placement
+from node.core.scheduling.state import SchedulerState
+from node.core.scheduling.task import LiveTask
+from sharding.placement import choose_node
+
+SelectNodes = Callable[[list[NodeId]], list[NodeId]]
+"""Returns the most promising of some eligible nodes."""
+
+
+class EligibleNodes:
+    """Matches the needs of tasks against what the live nodes offer."""
+
+    def __init__(self, scheduler: SchedulerState) -> None:
+        self._scheduler = scheduler
+        self._node_facts = scheduler.node_facts
+        self.inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse()
+
+    def list_eligible_nodes(self, needs: TaskRequirements) -> list[NodeId]:
+        """List the nodes that can run a whole job. If there are none, list those that can run it with remote sinks."""
+        if not needs.has_placed_sides:
+            nodes = self.list_matching_nodes(needs)
+            if nodes:
+                return nodes
+
+        readers, *writers = map(self.list_matching_nodes, self.split_needs(needs))
+        whole = [node for node in readers if all(node in nodes for nodes in writers)]
+        if whole:
+            return whole
+        return readers if all(writers) else []
+
+    def list_matching_nodes(self, needs: TaskRequirements) -> list[NodeId]:
+        """List the live nodes that meet all these needs by themselves."""
+        live = self._scheduler.ownership.get_live_nodes()
+        return [
+            node
+            for node in sorted(self._node_facts)
+            if node in live and not explain_ineligible_node(node, self._node_facts[node], needs, self._scheduler.region)
+        ]
+
+    def split_needs(self, needs: TaskRequirements) -> list[TaskRequirements]:
+        """See `derive_sides`."""
+        return derive_sides(needs, self._node_facts, self.inspect_plugin)
+
+    def list_sink_nodes(self, needs: TaskRequirements) -> list[list[NodeId]]:
+        """List the nodes that can run each sink of a task by itself, for work that needs no source."""
+        whole = [] if needs.has_placed_sides or needs.steps else self.list_matching_nodes(needs)
+        sinks = [] if whole else self.split_needs(msgspec.structs.replace(needs, steps=None))[1:]
+        count = len(needs.spec.sink) if needs.spec else 1
+        return list(map(self.list_matching_nodes, sinks)) or [whole or self.list_matching_nodes(needs)] * count
+
+    def choose_sink_nodes(
+        self, needs: TaskRequirements, node: NodeId, seed: str = "", select: SelectNodes = list
+    ) -> tuple[str, ...]:
+        """Return `Job.sink_nodes` for a job on this node. Jobs with different seeds are spread over the candidates."""
+
+        def is_local(side: TaskRequirements) -> bool:
+            if (facts := self._node_facts.get(node)) is None:
+                return not needs.has_placed_sides
+            if facts.paused:  # it finishes its jobs
+                facts = msgspec.structs.replace(facts, paused=False)
+            return not explain_ineligible_node(node, facts, side, self._scheduler.region)
+
+        def choose_remote(side: TaskRequirements) -> str:
+            nodes = select(self.list_matching_nodes(side))
+            return (choose_node(seed, dict.fromkeys(nodes, 0)) if nodes else None) or NO_SINK_NODE
+
+        if not needs.has_placed_sides and is_local(needs):
+            return ()
+        chosen = tuple("" if is_local(side) else choose_remote(side) for side in self.split_needs(needs)[1:])
+        return chosen if any(chosen) else ()
+
+    def list_alternative_nodes(self, task: LiveTask, shard: LiveShard, fault: Fault) -> list[NodeId]:
+        """List the nodes that can do what has failed: the job, or its remote sink. The failed node is among them."""
+        assert task.run is not None
+        sink = find_remote_sink(fault, task.run.effective.spec, shard.sink_nodes)
+        return self.list_eligible_nodes(task.needs) if sink is None else self.list_sink_nodes(task.needs)[sink]
+
+    # ---- explanations
+
+    def explain_node_eligibility(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
+        """Return every known node, with the reasons why it gets no job of the task; no reasons if it can get one."""
+        eligible = self.list_eligible_nodes(needs)
+        sides = self.split_needs(needs) if needs.has_placed_sides else [needs]
+        objections = [self._explain_nodes(side) for side in sides]
+        explained: dict[NodeId, list[str]] = {node: [] for node in objections[0]}
+        for node in explained.keys() - eligible:
+            explained[node] = list(dict.fromkeys(reason for side in objections for reason in side[node]))
+        return explained
+
+    def _explain_nodes(self, needs: TaskRequirements) -> dict[NodeId, list[str]]:
+        live = self._scheduler.ownership.get_live_nodes()
+        members = self._scheduler.ownership.members
+        drained = {node for node, member in members.items() if not member.meta.weight}
+        return {
+            node: ([] if node in live else ["is not alive"])
+            + explain_ineligible_node(node, facts, needs, self._scheduler.region, drained=node in drained)
+            for node, facts in sorted(self._node_facts.items())
+        }
+
+    def explain_no_node(self, needs: TaskRequirements) -> str | None:
+        """Say why no node can run a task with these needs. Returns None if a node can."""
+        if not self._node_facts or self.list_eligible_nodes(needs):
+            return None
+
+        sides = self.split_needs(needs)
+        blocked = [index for index, side in enumerate(sides) if not self.list_matching_nodes(side)]
+        has_open_side = len(blocked) < len(sides)
+        reason = self._summarize_objections(needs)
+        parts = [self._summarize_objections(sides[index]) for index in blocked]
+        if needs.has_placed_sides or (has_open_side and parts != [reason]):
+            labels = _label_sides(len(sides))
+            reason = "; ".join(labels[index] + part for index, part in zip(blocked, parts, strict=True))
+
+        # If only the task's placement blocks these sides, a placement for each side would help.
+        unplaced = (remove_placement(sides[index], needs, self._node_facts) for index in blocked)
+        if not needs.has_placed_sides and has_open_side and all(map(self.list_matching_nodes, unplaced)):
+            reason += "; to read and write on different nodes, set placement in [source] or [sink]"
+        return f"{NO_NODE}: {reason}"
+
+    def _summarize_objections(self, needs: TaskRequirements) -> str:
+        names: dict[str, list[str]] = {}
+        for node, reasons in self._explain_nodes(needs).items():
+            names.setdefault(" and ".join(reasons), []).append(self._node_facts[node].name)
+        return ", and ".join(
+            f"node {min(nodes)}{f' (and {len(nodes) - 1} more)' if len(nodes) > 1 else ''} {reasons}"
+            for reasons, nodes in sorted(names.items())
+        )
+
+
+def _label_sides(count: int) -> list[str]:
+    """Return the words that introduce the objections for each side of a task: its source, then its sinks."""
+    if count == 1:
+        return [""]
+    if count == 2:
+        return ["for its source, ", "for its sink, "]
+    return ["for its source, ", *(f"for its sink {number}, " for number in range(1, count))]
