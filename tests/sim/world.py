@@ -45,6 +45,12 @@ BUNDLE_SEED_DIGIT = 9
 """Worlds whose seed ends with this digit have many bundles."""
 BULK_COMMAND_SEEDS = (19, 49, 59, 69, 79, 99)
 """Those whose seed ends with these digits have bulk commands too. No documented seed of a mutant does."""
+LARGE_NODE_SEEDS = (38, 48, 58, 68, 78, 88, 98)
+"""Worlds whose seed ends with these digits have many bundles too, on nodes with `LARGE_CONCURRENCY`."""
+SMALL_CONCURRENCY = 4
+"""So few places that work often waits. A steward gets one place of each other node: too little for a bundle."""
+LARGE_CONCURRENCY = 24
+"""Each of seven stewards gets enough places of another node for a bundle, as with the default settings."""
 OWNERSHIP = structs.replace(OwnershipConfig.local(), region_takeover=10.0)
 MAX_MESSAGE_RATE = 500
 """Mean messages per second and node. About 60 are usual; many more mean a feedback loop between nodes."""
@@ -82,7 +88,7 @@ class World:
         self.network.limit = int(MAX_MESSAGE_RATE * count * (self.seconds + 300))
         config = CoreConfig(
             slots=self.slots,
-            concurrency=4,
+            concurrency=LARGE_CONCURRENCY if self._has_large_nodes else SMALL_CONCURRENCY,
             far_interval=1.0,
             routine_digests=1,
             ownership=OWNERSHIP,
@@ -102,6 +108,10 @@ class World:
         self.batches = Batches(self)
         self.commons = SimSharedRecords(self)
         self.injector = faults.Faults(self, self.faults)
+
+    @property
+    def _has_large_nodes(self) -> bool:
+        return self.seed % 100 in LARGE_NODE_SEEDS
 
     @property
     def enabled(self) -> list[str]:
@@ -156,7 +166,8 @@ class World:
         for _ in range(self.rng.randint(0, 2)):
             self.workload.submit_tasks()
         self.workload.maybe_burst(0.005)
-        if self.seed % 10 == BUNDLE_SEED_DIGIT and self.rng.random() < 0.15:
+        has_many_bundles = self.seed % 10 == BUNDLE_SEED_DIGIT or self._has_large_nodes
+        if has_many_bundles and self.rng.random() < 0.15:
             self._disturb_bundles()
         if self.rng.random() < 0.1:
             self.workload.submit_again()
