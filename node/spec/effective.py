@@ -27,30 +27,8 @@ from plugins.traits import get_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
 
-
-class _SourceNeeds(msgspec.Struct, omit_defaults=True):
-    """The keys of a source that decide which nodes can run it. All others are its plain options."""
-
-    plugin: str = ""
-    connection: Any = None
-    placement: Any = None
-    program: Any = None
-    function: Any = None
-    digest: Any = None
-    code: Any = None
-
-
-_TemplateSpec = msgspec.defstruct(
-    "_TemplateSpec",
-    [(name, _SourceNeeds | None if name == "source" else msgspec.Raw, None) for name in TaskSpec.__struct_fields__],
-    omit_defaults=True,
-)
-"""A spec without the plain options of its source. The other sections stay text, which is cheap to decode."""
-
-_decode_template = msgspec.json.Decoder(_TemplateSpec).decode
 _decode = msgspec.json.Decoder(TaskSpec).decode
 
-_SECRET_REFERENCE = re.compile(rb'\{"secret":"[^"]*"\}')
 _RECURRING_KEY = re.compile(rb'"(?:schedule|after|sites)":')
 _ANYWHERE = PlacementSpec()
 _DATABASE_URL = re.compile(r"([\w+]+://)([^/?]*@)?([^?]*)(?:\?(.*))?")
@@ -86,19 +64,6 @@ def _cache_spec(raw: bytes, spec: TaskSpec) -> TaskSpec:
         _recent.popitem(last=False)
     _recent[raw] = spec
     return spec
-
-
-def derive_templates(specs: list[bytes]) -> list[bytes]:
-    """Return a text for each canonical spec. Tasks with equal texts have the same template and priority.
-
-    They differ only in the plain options of their source, so they need the same of a node and have the same limits.
-    """
-    templates = list(map(msgspec.json.encode, map(_decode_template, specs)))
-    if b'"secret"' not in b"".join(specs):
-        return templates
-    # An option that names a secret is not plain: a node may lack that secret.
-    references = (b"".join(_SECRET_REFERENCE.findall(spec)) for spec in specs)
-    return [template + names for template, names in zip(templates, references, strict=True)]
 
 
 def is_recurring_spec(raw: bytes) -> bool:

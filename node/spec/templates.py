@@ -1,7 +1,7 @@
 """Checks once what many tasks have in common.
 
-A *template* is all of a task except its priority and the plain options of its source. The first task of a template gets
-the full check. For a later one, the first rule that applies decides:
+`template_keys` defines a template. Its first task gets the full check. For a later one, the first rule that applies
+decides:
 
 1. It sends the same request to an API as an earlier task, except for plain values in the path, the query and the body.
    No check depends on those.
@@ -34,6 +34,7 @@ from node.spec.effective import has_placed_sides
 from node.spec.model import SpecContext
 from node.spec.placeholders import CHECKED_OPTIONS
 from node.spec.streams import knows_keys
+from node.spec.template_keys import CROSS_CHECKED_OPTIONS, TEMPLATE_OPTIONS
 from plugins.shared.options.decoding import OptionErrors, build_converter
 from plugins.traits import get_traits
 
@@ -47,12 +48,8 @@ A template and a task of this size together stay below the limit on the size of 
 MAX_SOURCE_BYTES = 2048
 """Longest source that is checked by itself. That check has no limit on its time."""
 
-_FULL_CHECK_OPTIONS = frozenset({
-    "placement", "path", "program", "connection_url", "idle_timeout", "temporary_slot", "allow_hidden_rows",
-})  # fmt: skip
-"""The options of a source that are not plain, because the checks of other sections or of the services read them."""
-_TEMPLATE_OPTIONS = ("plugin", "connection", "function", "digest", "code")
-"""The options of a source that belong to the template."""
+_FULL_CHECK_OPTIONS = frozenset({*CROSS_CHECKED_OPTIONS, "path"})
+"""A task with one of these options of its source gets the full check. A `path` decides which roots the task needs."""
 _PLAIN_URL = re.compile(r"(https?://[\w.:\[\]-]+/|/?)([\w~-][\w~./,@-]*(?:\?[\w~./,@:=&+-]*)?)", re.ASCII)
 """The start of a URL, and a path and query without placeholders and escapes."""
 _PRIORITY = next(field for field in msgspec.structs.fields(TaskSpec) if field.name == "priority")
@@ -189,7 +186,7 @@ class TemplateChecker:
         if type(source) is not dict or not _FULL_CHECK_OPTIONS.isdisjoint(source):
             return None
         # The key is text, because Python treats 1, 1.0 and true as equal.
-        common = {name: source[name] for name in _TEMPLATE_OPTIONS if name in source}
+        common = {name: source[name] for name in TEMPLATE_OPTIONS if name in source}
         return _encode((self._checker.token_tenant, common, task)), source, priority
 
     def _find_template(self, key: bytes) -> Template | None:

@@ -33,8 +33,9 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import MISSED_AFTER_MS, LiveTask, TaskKey
 from node.spec.companions import is_companion
 from node.spec.edits import apply_spec_changes
-from node.spec.effective import EffectiveSpec, can_queue_in_bulk, decode_spec, derive_templates
+from node.spec.effective import EffectiveSpec, can_queue_in_bulk, decode_spec
 from node.spec.stream_sources import has_endpoints
+from node.spec.template_keys import derive_templates
 from sharding.ids import TaskId, is_single_submission
 from state import facts as model
 from state import merge

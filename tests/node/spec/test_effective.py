@@ -1,4 +1,4 @@
-"""The fields of a spec that decide how its task is queued, and the specs that stay decoded."""
+"""The specs that stay decoded."""
 
 from typing import Any
 
@@ -7,36 +7,9 @@ import pytest
 
 from collect_node.schema.spec import TaskSpec
 from node.spec.check import SpecChecker
-from node.spec.effective import MAX_CACHED_SPECS, cache_checked_spec, decode_spec, derive_templates
+from node.spec.effective import MAX_CACHED_SPECS, cache_checked_spec, decode_spec
 from plugins.registry import Registry
 from tests.node.spec.test_templates import CONTEXT
-
-
-def derive_template(source: dict[str, Any], **more: Any) -> bytes:
-    task = {"source": {"plugin": "http", "url": "https://example.org/1", **source}, "sink": [{"plugin": "discard"}]}
-    return derive_templates([msgspec.json.encode(task | more)])[0]
-
-
-def test_plain_options_of_the_source_are_not_part_of_a_template() -> None:
-    assert derive_template({}) == derive_template({"url": "https://example.com/2", "params": {"page": 3}})
-
-
-def test_everything_else_is_part_of_a_template() -> None:
-    templates = [
-        derive_template({}),
-        derive_template({"plugin": "web"}),
-        derive_template({"connection": "a"}),
-        derive_template({"connection": "b"}),
-        derive_template({"placement": {"region": "eu"}}),
-        derive_template({"headers": {"X-Key": {"secret": "A"}}}),
-        derive_template({"headers": {"X-Key": {"secret": "B"}}}),
-        derive_template({}, priority=1),
-        derive_template({}, placement={"region": "eu", "nodes": ["a"]}),
-        derive_template({}, limits={"rate_key": "a"}),
-        derive_template({}, sink=[{"plugin": "discard", "key": ["id"]}]),
-        derive_template({}, transform=[{"plugin": "fields", "drop": ["a"]}]),
-    ]
-    assert len(set(templates)) == len(templates)
 
 
 @pytest.mark.parametrize(

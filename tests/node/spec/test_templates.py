@@ -15,9 +15,9 @@ from collect_node.plugin.nesting import MAX_DOCUMENT_DEPTH, MAX_TASK_DEPTH
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from node.spec.check import CheckedSpec, SpecChecker
-from node.spec.effective import derive_templates
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
+from node.spec.template_keys import derive_templates
 from node.spec.templates import MAX_TEMPLATES, TemplateCache, TemplateChecker, pick_samples
 from plugins.registry import Registry
 

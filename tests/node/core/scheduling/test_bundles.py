@@ -1,10 +1,15 @@
 """Small tasks that a steward leases together. Each can still be controlled by itself."""
 
+import itertools
 from typing import Any
 
 import pytest
+from msgspec import convert
 from msgspec.structs import asdict, replace
+from pyroaring import BitMap
 
+from collect_node.schema.spec import TaskSpec
+from gossip.identity import Boot, NodeId
 from gossip.member import MemberState
 from node.core.protocol import messages
 from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey
@@ -12,8 +17,11 @@ from node.core.protocol.wire import pack_bundle
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.executor import SMALL_LEASE
 from node.core.task_view import TaskReader
+from node.core.user_facts import SubmitOrigin, build_bulk_command_fact, build_submit_facts, split_submit
 from node.spec.effective import decode_spec
 from sharding.ids import parse_task_id
+from state.commands import COMMAND_TYPES
+from state.envelope import make_writer
 from state.facts import BoundNames
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
 
@@ -118,6 +126,72 @@ def test_mixed_priorities_stay_in_bundles_and_go_in_order(harness: CoreHarness) 
     harness.submit(*[make_spec(priority=number % 3) for number in range(9)])
     priorities = [[decode_spec(job.spec).priority for job in bundle] for bundle in harness.bundles]
     assert (priorities, len(harness.core.scheduler.tasks)) == ([[2] * 3, [1] * 3, [0] * 3], 0)
+
+
+def list_common_parts(bundle: JobBundle) -> list[TaskSpec]:
+    """Return the specs of the members without the one plain option that these tests use."""
+    specs = [decode_spec(job.spec) for job in bundle]
+    return [replace(spec, source=spec.source | {"url": ""}) for spec in specs]
+
+
+def test_members_differ_only_in_their_key_and_plain_options() -> None:
+    harness = CoreHarness(concurrency=64)
+    harness.set_members()
+    sections: list[dict[str, Any]] = [
+        {}, {"priority": 1}, {"limits": {"timeout": 5}}, {"errors": {"max": 1}}, {"retry": {"attempts": 2}},
+        {"sink": [{"plugin": "s"}]}, {"transform": [{"plugin": "t"}]},
+    ]  # fmt: skip
+    sources = [{"plugin": "solo"}, {"plugin": "solo", "idle_timeout": "1s"}]
+    variants = list(itertools.product(range(3), sources, sections))
+    harness.submit(*[make_spec(source=source | {"url": number}, **more) for number, source, more in variants])
+
+    assert len(harness.bundles) == len(sources) * len(sections)
+    for bundle in harness.bundles:
+        first, *others = list_common_parts(bundle)
+        assert others == [first, first]
+
+
+def test_members_with_a_new_priority_form_a_bundle_of_their_own() -> None:
+    harness = CoreHarness(concurrency=64)
+    harness.set_members()
+    harness.core.executor.paused = True
+    tasks = harness.submit(*[make_spec(limits={"rate_key": "shop"})] * 6)
+    task_id = parse_task_id(tasks[0]) or pytest.fail("no id")
+    fact = build_bulk_command_fact(
+        harness.core.replicator.ledgers[task_id.slot], task_id.submission, BitMap([1, 3, 5]),
+        convert({"priority": 9}, COMMAND_TYPES["priority"]), writer=harness.core.writer, key="k", now_ms=harness.wall,
+    )  # fmt: skip
+    harness.core.write_facts(task_id.slot, [fact], harness.now, harness.wall)
+    harness.flush()
+
+    harness.core.executor.paused = False
+    harness.advance(1.0)
+    priorities = [[spec.priority for spec in list_common_parts(bundle)] for bundle in harness.bundles]
+    assert priorities == [[9] * 3, [decode_spec(make_spec()).priority] * 3]
+
+
+def test_tasks_whose_specs_an_earlier_submit_replaces_share_no_bundle(harness: CoreHarness) -> None:
+    harness.core.executor.paused = True
+    harness.submit(*[make_spec()] * 4, key="same")
+    specs = [make_spec(errors={"max": number}) for number in range(4)]
+    (earlier,) = split_submit(specs, tenant="t", key="same", region="local", slots=8)
+    origin = SubmitOrigin(node="b", writer=make_writer(NodeId("b"), Boot(1)))
+    facts = build_submit_facts(earlier, origin, tenant="t", key="same", now_ms=harness.wall - 1)
+    harness.core.write_facts(earlier.slot, facts, harness.now, harness.wall)
+    harness.flush()
+
+    harness.core.executor.paused = False
+    harness.advance(1.0)
+    assert (harness.bundles, [job.spec for job in harness.started]) == ([], specs)
+
+
+def test_named_tasks_share_no_bundle(harness: CoreHarness) -> None:
+    harness.core.executor.paused = True
+    for name in "abcd":
+        harness.submit(make_spec(name=name), name=name)
+    harness.core.executor.paused = False
+    harness.advance(1.0)
+    assert (harness.bundles, len(harness.started)) == ([], 4)
 
 
 @pytest.mark.parametrize(
