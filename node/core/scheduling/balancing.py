@@ -131,7 +131,16 @@ class LoadBalancer:
 
     def count_bulk_room(self, group: BulkGroup, node: NodeId) -> int:
         """Count the tasks of the group that the node can take in one lease."""
-        return min(self._get_credit(node).short, SMALL_LEASE) * self._count_jobs_per_place(group)
+        max_places = SMALL_LEASE
+        # Small leases let nodes and tenants take turns. Those that this node would get in a row are cheaper as one.
+        if node == self._scheduler.me and not self._scheduler.backlog.contended:
+            max_places = max(SMALL_LEASE, self._count_surplus_places())
+        return min(self._get_credit(node).short, max_places) * self._count_jobs_per_place(group)
+
+    def _count_surplus_places(self) -> int:
+        """Count how many more free places this node has than any other. Each steward is told only its share."""
+        stewards = len(self._scheduler.ownership.get_live_nodes())
+        return self._own_credit.short - max(self._announced.values(), default=0) * stewards
 
     def spend_bulk_credit(self, group: BulkGroup, node: NodeId, jobs: int) -> None:
         self.spend_credit(node, short=math.ceil(jobs / self._count_jobs_per_place(group)))

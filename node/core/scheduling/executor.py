@@ -39,7 +39,7 @@ from node.core.scheduling.places import Places
 from state.replication.messages import Send
 
 SMALL_LEASE = 16
-"""The most places that one lease takes. A worker opens as many connections to one host."""
+"""The most places that one lease takes while other nodes have room. A worker opens as many connections to one host."""
 MIN_REFILL = 2 * SMALL_LEASE
 """Free places at which a node that a backlog keeps full takes more jobs at once."""
 REFILL_INTERVAL = 0.04

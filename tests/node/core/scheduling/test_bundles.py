@@ -15,7 +15,7 @@ from node.core.protocol import messages
 from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.wire import pack_bundle
 from node.core.scheduling.bound_names import collect_bound_names
-from node.core.scheduling.executor import SMALL_LEASE
+from node.core.scheduling.executor import MIN_REFILL, SMALL_LEASE, Credit
 from node.core.task_view import TaskReader
 from node.core.user_facts import SubmitOrigin, build_bulk_command_fact, build_submit_facts, split_submit
 from node.spec.effective import decode_spec
@@ -103,10 +103,23 @@ def test_few_free_places_start_no_small_bundle() -> None:
     harness = CoreHarness(concurrency=64)
     harness.set_members()
     harness.submit(*[make_spec()] * 300)
-    first, second, *_ = harness.bundles
-    for bundle, count in ((first, 4), (second, 6)):
-        report_success(harness, bundle, list(bundle.specs))
-        assert [len(each.specs) for each in harness.bundles] == [SMALL_LEASE] * count
+    (bundle,) = harness.bundles
+    keys = list(bundle.specs)
+    for ended, sizes in ((keys[:SMALL_LEASE], [64]), (keys[SMALL_LEASE:MIN_REFILL], [64, MIN_REFILL])):
+        report_success(harness, bundle, ended)
+        assert [len(each.specs) for each in harness.bundles] == sizes
+
+
+@pytest.mark.parametrize(("share", "size"), [(32, SMALL_LEASE), (10, 44), (0, 64)])
+def test_a_steward_takes_at_once_only_the_places_that_no_other_node_has(share: int, size: int) -> None:
+    steward, other = CoreHarness("a", concurrency=64), CoreHarness("b")
+    for harness in (steward, other):
+        harness.set_members(make_member("a"), make_member("b"))
+    advance_all([steward, other], 3.0)
+    steward.core.steward.accept_handover(range(8))
+    steward.core.steward.handle_credit(other.name, Credit(share, 0))
+    steward.submit(*[make_spec()] * 300)
+    assert len(steward.bundles[0].specs) == size
 
 
 def test_a_drain_stops_all_members(harness: CoreHarness) -> None:
