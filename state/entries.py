@@ -241,6 +241,11 @@ class BulkOutcome(NamedTuple):
         """When the tasks were leased, which is their `PluginContext.load_time`. 0 if that is unknown."""
         return 0 if self.group.elapsed_ms is None else max(0, self.at_ms - self.group.elapsed_ms)
 
+    def get_bytes(self, index: int) -> int:
+        """Return what one of the tasks has read from its source."""
+        sizes = self.group.sizes
+        return sizes[self.bits.rank(index) - 1] if len(sizes) == len(self.bits) else self.group.bytes
+
 
 class BulkCommand(NamedTuple):
     """A command for many tasks. `bits`: their indices, decoded."""

@@ -203,6 +203,7 @@ class OutcomeGroup(Fact, frozen=True, array_like=True):
     """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap. node: it ran them.
 
     elapsed_ms: from their lease until `Outcomes.at_ms`. None if version 3.2.0 has run them.
+    sizes: the `bytes` of each task, in the order of their indices. Empty if all have read the same number.
     """
 
     state: str
@@ -213,6 +214,7 @@ class OutcomeGroup(Fact, frozen=True, array_like=True):
     bytes: BoundedInt = 0
     node: str = ""
     elapsed_ms: Annotated[int, msgspec.Meta(ge=-(1 << 40), le=1 << 40)] | None = None
+    sizes: tuple[BoundedInt, ...] = ()
 
 
 class FindingGroup(Fact, frozen=True, array_like=True):

@@ -396,7 +396,7 @@ class TaskReader:
             finished_at=format_timestamp(outcome.at_ms),
             shards={group.state: 1},
             records=RecordCounts(group.read, group.written, group.skipped),
-            bytes=group.bytes,
+            bytes=outcome.get_bytes(self.id.task_index),
             progress=1.0,
             hosts=self._name_nodes([group.node]),
             new_fields=select_source_fields(fields),

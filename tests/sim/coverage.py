@@ -262,7 +262,7 @@ def _patch_bulk(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe is a nes
     def remove(self: BulkGroup, index: int) -> None:
         hits["task left its bulk"] += index in self.leased or index in self.pending
 
-    def take_outcomes(self: BulkGroup, at_ms: int) -> None:
+    def take_outcomes(self: BulkGroup, at_ms: int, **_: bool) -> None:
         hits["outcomes of a submission"] += bool(self.outcomes)
 
     def succeeded(self: ResultRecorder, sender: Any, success: Any) -> None:

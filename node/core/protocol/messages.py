@@ -10,7 +10,7 @@ from typing import Annotated, Any, get_args
 import msgspec
 
 from collect_node.plugin.nesting import NestedTooDeeply, check_packed_depth
-from node.core.protocol.jobs import JobCounts, JobKey
+from node.core.protocol.jobs import DoneReport, JobCounts, JobKey
 from node.core.protocol.leases import ElectorateList, Promise, VoteReply, VoteRequest, VoterStatuses
 from node.core.protocol.wire import WireBundle, WireJob, WireReport
 from sharding.slots import REGION_PATTERN
@@ -101,12 +101,23 @@ class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeed
     Without an answer the executor repeats it as Reports.
 
     `has_waited`: only version 3.3.0 reads it. After a False, it would lease 500 tasks at once.
+    `sizes`: the `bytes` of each member, in place of those in `counts`. Only sent for a lease with `is_mesh_upgraded`.
     """
 
     keys: list[JobKey]
     counts: JobCounts
     token: tuple[int, str, int]
     has_waited: bool = True
+    sizes: list[int] = []
+
+    def list_sizes(self) -> list[int]:
+        """Return the bytes that each member has read, in the order of `keys`."""
+        return self.sizes if len(self.sizes) == len(self.keys) else [self.counts.bytes] * len(self.keys)
+
+    def build_report(self, key: JobKey) -> DoneReport:
+        """Return the report that this member would have sent by itself."""
+        counts = msgspec.structs.replace(self.counts, bytes=self.list_sizes()[self.keys.index(key)])
+        return DoneReport(key=key, token=self.token, counts=counts)
 
 
 class RevokeJobs(ReplicaMessage, frozen=True, array_like=True, tag="Revoke"):

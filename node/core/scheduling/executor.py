@@ -277,8 +277,7 @@ class Executor:
     def _split_report(self, key: JobKey) -> None:
         """Give a member that has succeeded a final report of its own."""
         success, owner, due = self._unacked_successes.pop(key)
-        report = DoneReport(key=key, token=success.token, counts=success.counts)
-        self._unacked_reports[key] = (report, owner, due)
+        self._unacked_reports[key] = (success.build_report(key), owner, due)
 
     def update_rates(self, rates: list[tuple[JobKey, float]], token: tuple[int, str, int]) -> None:
         """Apply the new rates that the steward has set. Has no effect on a job that began without a rate, or has
@@ -384,11 +383,15 @@ class Executor:
                 self.handle_report(DoneReport(key=key, token=bundle.first.token, counts=counts), now)
             if bundled_keys := [key for key in keys if key in members]:
                 members.difference_update(bundled_keys)
-                self.places.add_jobs(bundle.first, -len(bundled_keys))
-                self.places.record_size(bundle.first, counts.bytes, len(bundled_keys))
-                self.written += counts.written * len(bundled_keys)
                 successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token))
 
+        if bundle.first.is_mesh_upgraded:
+            successes = _merge_successes(successes)
+        for success in successes:
+            count = len(success.keys)
+            self.places.add_jobs(bundle.first, -count)
+            self.places.record_size(bundle.first, max(success.list_sizes()), count)
+            self.written += success.counts.written * count
         if not members:
             self._bundles.pop(bundle, None)
 
@@ -523,3 +526,16 @@ class Executor:
         effects = self._effects
         self._effects = []
         return effects, local
+
+
+def _merge_successes(successes: list[messages.BundleSucceeded]) -> list[messages.BundleSucceeded]:
+    """Merge the successes of one bundle that differ only in the bytes read. Few answers of a server are of one size."""
+    merged: dict[bytes, messages.BundleSucceeded] = {}
+    for success in successes:
+        counts = msgspec.structs.replace(success.counts, bytes=0)
+        encoded = msgspec.msgpack.encode(counts)
+        if encoded not in merged:
+            merged[encoded] = messages.BundleSucceeded([], counts, success.token)
+        merged[encoded].keys.extend(success.keys)
+        merged[encoded].sizes.extend(success.list_sizes())
+    return list(merged.values())

@@ -318,7 +318,6 @@ class OutcomeKey(NamedTuple):
     read: int
     written: int
     skipped: int
-    bytes: int
     node: NodeId
     load_ms: int
 
@@ -352,7 +351,8 @@ class BulkGroup:
         self.leased: dict[int, BulkLease] = {}
         self.needs: TaskRequirements | None = None
         """Known after the first attempt to lease."""
-        self.outcomes: dict[OutcomeKey, BitMap] = {}
+        self.outcomes: dict[OutcomeKey, dict[int, int]] = {}
+        """The successes that are not written yet: the index of each task, and the bytes that it has read."""
         self._findings: dict[bytes, tuple[BitMap, Fields, BoundNames | None]] = {}
         """What the tasks in `outcomes` have found, by its encoding."""
         self.queued = False
@@ -389,16 +389,16 @@ class BulkGroup:
             self.pending.remove(index)
         return lease
 
-    def mark_tasks_succeeded(self, indices: list[int], counts: JobCounts) -> None:
-        """Record that the runs of these tasks have succeeded, each with these counts."""
-        for lease, of_lease in itertools.groupby(indices, self.leased.pop):
-            key = OutcomeKey(counts.read, counts.written, counts.skipped, counts.bytes, lease.node, lease.load_ms)
-            self.outcomes.setdefault(key, BitMap()).update(of_lease)
+    def mark_tasks_succeeded(self, sizes: dict[int, int], counts: JobCounts) -> None:
+        """Record that tasks have succeeded, each with these counts. `sizes`: the index and the `bytes` of each."""
+        for lease, indices in itertools.groupby(sizes, self.leased.pop):
+            key = OutcomeKey(counts.read, counts.written, counts.skipped, lease.node, lease.load_ms)
+            self.outcomes.setdefault(key, {}).update({index: sizes[index] for index in indices})
 
         if counts.fields or counts.names:
             findings = counts.fields, counts.names
             bits, _, _ = self._findings.setdefault(msgspec.msgpack.encode(findings), (BitMap(), *findings))
-            bits.update(indices)
+            bits.update(sizes)
 
     def requeue_node_tasks(self, node: NodeId) -> int:
         """Queue the tasks of a lost node again. Returns their number."""
@@ -428,16 +428,41 @@ class BulkGroup:
 
     def collect_unrecorded_indices(self) -> BitMap:
         """Return the indices whose outcome has not been written yet."""
-        return BitMap.union(BitMap(), *self.outcomes.values())
+        return BitMap(itertools.chain.from_iterable(self.outcomes.values()))
 
-    def take_outcomes(self, at_ms: int) -> Outcomes | None:
+    def take_outcomes(self, at_ms: int, *, is_mesh_upgraded: bool) -> Outcomes | None:
+        """Return the fact for the successes since the last call, if there are any."""
         if not self.outcomes:
             return None
-        groups = [
-            OutcomeGroup("succeeded", bits.serialize(), read, written, skipped, size, node, at_ms - load_ms)
-            for (read, written, skipped, size, node, load_ms), bits in self.outcomes.items()
-        ]
+        groups = []
+        for key, sizes in self.outcomes.items():
+            parts = [sizes] if is_mesh_upgraded else _split_by_size(sizes)
+            groups += [_build_outcome_group(key, part, at_ms) for part in parts]
         findings = [FindingGroup(bits.serialize(), fields, names) for bits, fields, names in self._findings.values()]
         self.outcomes = {}
         self._findings = {}
         return Outcomes(at_ms, groups, findings)
+
+
+def _split_by_size(sizes: dict[int, int]) -> list[dict[int, int]]:
+    """Separate the tasks by the bytes that they have read, for nodes that do not know `OutcomeGroup.sizes`."""
+    parts: dict[int, dict[int, int]] = {}
+    for index, size in sizes.items():
+        parts.setdefault(size, {})[index] = size
+    return list(parts.values())
+
+
+def _build_outcome_group(key: OutcomeKey, sizes: dict[int, int], at_ms: int) -> OutcomeGroup:
+    bits = BitMap(sizes)
+    ordered = tuple(sizes[index] for index in bits)
+    return OutcomeGroup(
+        state="succeeded",
+        bits=bits.serialize(),
+        read=key.read,
+        written=key.written,
+        skipped=key.skipped,
+        bytes=ordered[0],
+        node=key.node,
+        elapsed_ms=at_ms - key.load_ms,
+        sizes=ordered if len(set(ordered)) > 1 else (),
+    )

@@ -108,10 +108,10 @@ class RunCounters:
 
     def add_bulk(self, group: BulkGroup) -> None:
         """Count the outcomes of a bulk group before they are written."""
-        for each, bits in group.outcomes.items():
-            runs = len(bits)
+        for each, sizes in group.outcomes.items():
+            runs = len(sizes)
             self.runs[group.tenant, "succeeded"] += runs
-            moved = Totals(each.read * runs, each.written * runs, each.skipped * runs, bytes=each.bytes * runs)
+            moved = Totals(each.read * runs, each.written * runs, each.skipped * runs, bytes=sum(sizes.values()))
             self.add_progress(group.tenant, Totals(), moved)
 
 
@@ -206,19 +206,20 @@ class ResultRecorder:
         """Record a success as if each member of the bundle had sent its own report."""
         keys = success.keys
         counts = success.counts
-        token = success.token
         task_id = parse_task_id(keys[0].task)
         indices = parse_task_indices([key.task for key in keys])
         assert task_id is not None
         groups = self.scheduler.bulk.get((task_id.slot, task_id.submission), ())
-        others = dict(zip(indices, keys, strict=True))
+        others = dict(zip(indices, success.list_sizes(), strict=True))
         for group in groups:
-            leased = [index for index in others if index in group.leased]
+            leased = {index: size for index, size in others.items() if index in group.leased}
             if leased and self._can_record_in_bulk(group, counts):
-                others = {index: key for index, key in others.items() if index not in group.leased}
+                others = {index: size for index, size in others.items() if index not in leased}
                 self._record_bulk_success(group, leased, counts)
-        for key in others.values():
-            self.handle_report(sender, DoneReport(key=key, token=token, counts=counts))
+
+        for index, key in zip(indices, keys, strict=True):
+            if index in others:
+                self.handle_report(sender, success.build_report(key))
 
     def _can_record_in_bulk(self, group: BulkGroup, counts: JobCounts) -> bool:
         """Check whether a bulk outcome is enough for a plain success with these counts."""
@@ -227,8 +228,8 @@ class ResultRecorder:
         # A named task is likely to run again, and its forecasts need a full record of the first run.
         return not group.spec.name
 
-    def _record_bulk_success(self, group: BulkGroup, indices: list[int], counts: JobCounts) -> None:
-        group.mark_tasks_succeeded(indices, counts)
+    def _record_bulk_success(self, group: BulkGroup, sizes: dict[int, int], counts: JobCounts) -> None:
+        group.mark_tasks_succeeded(sizes, counts)
         self._bulk_dirty.setdefault((group.slot, group.submission), self.scheduler.now)
 
     def _handle_bulk_report(self, group: BulkGroup, index: int, report: JobReport, sender: NodeId) -> None:
@@ -239,7 +240,7 @@ class ResultRecorder:
         """
         counts = report.counts
         if is_plain_success(report) and self._can_record_in_bulk(group, counts):
-            self._record_bulk_success(group, [index], counts)
+            self._record_bulk_success(group, {index: counts.bytes}, counts)
         else:
             self.single_reports.append((group.slot, group.submission, index, report, sender))
 
@@ -739,7 +740,8 @@ class ResultRecorder:
             for group in groups:
                 self.scheduler.emit_bulk_notice(slot, submission, group.collect_unrecorded_indices(), "succeeded")
                 self.counters.add_bulk(group)
-                if (outcomes := group.take_outcomes(self.scheduler.wall_ms)) is not None:
+                outcomes = group.take_outcomes(self.scheduler.wall_ms, is_mesh_upgraded=self.scheduler.is_mesh_upgraded)
+                if outcomes is not None:
                     key = model.make_fact_key("o", submission, self.scheduler.writer, self.scheduler.next_serial())
                     self.scheduler.queue_fact(slot, submission, key, outcomes)
             if remaining := [group for group in groups if len(group)]:
