@@ -396,7 +396,7 @@ class TaskReader:
             finished_at=format_timestamp(outcome.at_ms),
             shards={group.state: 1},
             records=RecordCounts(group.read, group.written, group.skipped),
-            bytes=group.bytes,
+            bytes=outcome.get_bytes(self.id.task_index),
             progress=1.0,
             hosts=self._name_nodes([group.node]),
             new_fields=select_source_fields(fields),
@@ -877,7 +877,7 @@ def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
     if problem := task.explain_blocking_upstream():
         return problem, "waiting"
 
-    reason = core.steward.leasing.explain_no_node(task.needs)
+    reason = core.steward.eligibility.explain_no_node(task.needs)
     if reason and task.run is not None and task.run.fingerprint != task.effective.compute_fingerprint():
         remedy = "to use the current one, run `collect task cancel TASK` and then `collect run TASK`"
         return f"{reason}; the run keeps the definition with which it began; {remedy}", "no-node"

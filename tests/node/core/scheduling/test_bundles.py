@@ -1,19 +1,27 @@
 """Small tasks that a steward leases together. Each can still be controlled by itself."""
 
+import itertools
 from typing import Any
 
 import pytest
+from msgspec import convert
 from msgspec.structs import asdict, replace
+from pyroaring import BitMap
 
+from collect_node.schema.spec import TaskSpec
+from gossip.identity import Boot, NodeId
 from gossip.member import MemberState
 from node.core.protocol import messages
 from node.core.protocol.jobs import BundleReport, Job, JobBundle, JobCounts, JobKey
 from node.core.protocol.wire import pack_bundle
 from node.core.scheduling.bound_names import collect_bound_names
-from node.core.scheduling.executor import SMALL_LEASE
+from node.core.scheduling.executor import MIN_REFILL, SMALL_LEASE, Credit
 from node.core.task_view import TaskReader
+from node.core.user_facts import SubmitOrigin, build_bulk_command_fact, build_submit_facts, split_submit
 from node.spec.effective import decode_spec
 from sharding.ids import parse_task_id
+from state.commands import COMMAND_TYPES
+from state.envelope import make_writer
 from state.facts import BoundNames
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
 
@@ -95,10 +103,23 @@ def test_few_free_places_start_no_small_bundle() -> None:
     harness = CoreHarness(concurrency=64)
     harness.set_members()
     harness.submit(*[make_spec()] * 300)
-    first, second, *_ = harness.bundles
-    for bundle, count in ((first, 4), (second, 6)):
-        report_success(harness, bundle, list(bundle.specs))
-        assert [len(each.specs) for each in harness.bundles] == [SMALL_LEASE] * count
+    (bundle,) = harness.bundles
+    keys = list(bundle.specs)
+    for ended, sizes in ((keys[:SMALL_LEASE], [64]), (keys[SMALL_LEASE:MIN_REFILL], [64, MIN_REFILL])):
+        report_success(harness, bundle, ended)
+        assert [len(each.specs) for each in harness.bundles] == sizes
+
+
+@pytest.mark.parametrize(("share", "size"), [(32, SMALL_LEASE), (10, 44), (0, 64)])
+def test_a_steward_takes_at_once_only_the_places_that_no_other_node_has(share: int, size: int) -> None:
+    steward, other = CoreHarness("a", concurrency=64), CoreHarness("b")
+    for harness in (steward, other):
+        harness.set_members(make_member("a"), make_member("b"))
+    advance_all([steward, other], 3.0)
+    steward.core.steward.accept_handover(range(8))
+    steward.core.steward.handle_credit(other.name, Credit(share, 0))
+    steward.submit(*[make_spec()] * 300)
+    assert len(steward.bundles[0].specs) == size
 
 
 def test_a_drain_stops_all_members(harness: CoreHarness) -> None:
@@ -118,6 +139,72 @@ def test_mixed_priorities_stay_in_bundles_and_go_in_order(harness: CoreHarness) 
     harness.submit(*[make_spec(priority=number % 3) for number in range(9)])
     priorities = [[decode_spec(job.spec).priority for job in bundle] for bundle in harness.bundles]
     assert (priorities, len(harness.core.scheduler.tasks)) == ([[2] * 3, [1] * 3, [0] * 3], 0)
+
+
+def list_common_parts(bundle: JobBundle) -> list[TaskSpec]:
+    """Return the specs of the members without the one plain option that these tests use."""
+    specs = [decode_spec(job.spec) for job in bundle]
+    return [replace(spec, source=spec.source | {"url": ""}) for spec in specs]
+
+
+def test_members_differ_only_in_their_key_and_plain_options() -> None:
+    harness = CoreHarness(concurrency=64)
+    harness.set_members()
+    sections: list[dict[str, Any]] = [
+        {}, {"priority": 1}, {"limits": {"timeout": 5}}, {"errors": {"max": 1}}, {"retry": {"attempts": 2}},
+        {"sink": [{"plugin": "s"}]}, {"transform": [{"plugin": "t"}]},
+    ]  # fmt: skip
+    sources = [{"plugin": "solo"}, {"plugin": "solo", "idle_timeout": "1s"}]
+    variants = list(itertools.product(range(3), sources, sections))
+    harness.submit(*[make_spec(source=source | {"url": number}, **more) for number, source, more in variants])
+
+    assert len(harness.bundles) == len(sources) * len(sections)
+    for bundle in harness.bundles:
+        first, *others = list_common_parts(bundle)
+        assert others == [first, first]
+
+
+def test_members_with_a_new_priority_form_a_bundle_of_their_own() -> None:
+    harness = CoreHarness(concurrency=64)
+    harness.set_members()
+    harness.core.executor.paused = True
+    tasks = harness.submit(*[make_spec(limits={"rate_key": "shop"})] * 6)
+    task_id = parse_task_id(tasks[0]) or pytest.fail("no id")
+    fact = build_bulk_command_fact(
+        harness.core.replicator.ledgers[task_id.slot], task_id.submission, BitMap([1, 3, 5]),
+        convert({"priority": 9}, COMMAND_TYPES["priority"]), writer=harness.core.writer, key="k", now_ms=harness.wall,
+    )  # fmt: skip
+    harness.core.write_facts(task_id.slot, [fact], harness.now, harness.wall)
+    harness.flush()
+
+    harness.core.executor.paused = False
+    harness.advance(1.0)
+    priorities = [[spec.priority for spec in list_common_parts(bundle)] for bundle in harness.bundles]
+    assert priorities == [[9] * 3, [decode_spec(make_spec()).priority] * 3]
+
+
+def test_tasks_whose_specs_an_earlier_submit_replaces_share_no_bundle(harness: CoreHarness) -> None:
+    harness.core.executor.paused = True
+    harness.submit(*[make_spec()] * 4, key="same")
+    specs = [make_spec(errors={"max": number}) for number in range(4)]
+    (earlier,) = split_submit(specs, tenant="t", key="same", region="local", slots=8)
+    origin = SubmitOrigin(node="b", writer=make_writer(NodeId("b"), Boot(1)))
+    facts = build_submit_facts(earlier, origin, tenant="t", key="same", now_ms=harness.wall - 1)
+    harness.core.write_facts(earlier.slot, facts, harness.now, harness.wall)
+    harness.flush()
+
+    harness.core.executor.paused = False
+    harness.advance(1.0)
+    assert (harness.bundles, [job.spec for job in harness.started]) == ([], specs)
+
+
+def test_named_tasks_share_no_bundle(harness: CoreHarness) -> None:
+    harness.core.executor.paused = True
+    for name in "abcd":
+        harness.submit(make_spec(name=name), name=name)
+    harness.core.executor.paused = False
+    harness.advance(1.0)
+    assert (harness.bundles, len(harness.started)) == ([], 4)
 
 
 @pytest.mark.parametrize(
@@ -188,15 +275,18 @@ def test_expected_records_and_allowed_errors_stay_in_a_bundle(harness: CoreHarne
     assert [(job.min_records, job.dead_budget) for job in bundle] == [(2, 7)] * 3
 
 
-def make_remote_bundle(count: int = 4, **facts: Any) -> tuple[CoreHarness, CoreHarness, list[str]]:
+def make_remote_bundle(
+    count: int = 4, *, is_mesh_upgraded: bool = False, **facts: Any
+) -> tuple[CoreHarness, CoreHarness, list[str]]:
     """Return a steward that cannot run its tasks, the node to which it has leased them, and the tasks."""
     harnesses = steward, other = CoreHarness("a"), CoreHarness("b", concurrency=16)
     members = make_member("a"), make_member("b")
     for harness in harnesses:
         harness.set_members(*members)
     advance_all([*harnesses], 3.0)
+    steward.core.scheduler.is_mesh_upgraded = is_mesh_upgraded
     steward.core.steward.accept_handover(range(8))
-    steward.core.steward.leasing.node_facts[steward.name] = replace(
+    steward.core.scheduler.node_facts[steward.name] = replace(
         make_node_facts(steward.name), **facts or {"collects": False}
     )
     return steward, other, steward.submit(*[make_spec()] * count)
@@ -212,6 +302,30 @@ def test_a_bundle_on_another_node_runs_once(lose: type[messages.ReplicaMessage] 
     advance_all([steward, other], 2.0 if lose else 0.0)
     assert set(map(steward.run_state, tasks)) == {"succeeded"}
     assert (len(other.started), other.core.executor.active_count) == (4, 0)
+
+
+@pytest.mark.parametrize("lose", [None, messages.BundleSucceeded])
+@pytest.mark.parametrize(("is_mesh_upgraded", "parts"), [(True, 2), (False, 4)])
+def test_members_that_differ_only_in_size_share_a_message_and_an_outcome(
+    lose: type[messages.ReplicaMessage] | None, *, is_mesh_upgraded: bool, parts: int
+) -> None:
+    steward, other, tasks = make_remote_bundle(is_mesh_upgraded=is_mesh_upgraded)
+    deliver_messages(steward, other)
+    counts = [JobCounts(rows, rows, bytes=size) for rows, size in ((1, 30), (2, 40), (1, 10), (1, 20))]
+    done = [(each, [key]) for each, key in zip(counts, other.jobs, strict=True)]
+    other.core.handle_runner_reports([BundleReport(other.bundles[0], done[::-1])], other.now, other.wall)
+    other.flush()
+    sent = [message for _, message in other.outbox if isinstance(message, messages.BundleSucceeded)]
+    assert (len(sent), any(message.sizes for message in sent)) == (parts, is_mesh_upgraded)
+
+    deliver_messages(steward, other, lose=lose)
+    advance_all([steward, other], 2.0)
+    readers = [steward.get_reader(task) for task in tasks]
+    runs = [reader.list_runs()[0] for reader in readers]
+    assert [(run.records.written, run.bytes) for run in runs] == [(each.written, each.bytes) for each in counts]
+    assert steward.core.steward.results.counters.read_bytes["t"] == 100
+    groups = [outcome.group for outcome in readers[0].submission.outcomes]
+    assert (len(groups), any(group.sizes for group in groups)) == (parts, is_mesh_upgraded)
 
 
 def test_many_unconfirmed_successes_are_repeated_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:
