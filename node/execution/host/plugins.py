@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 import msgspec
 
@@ -114,6 +114,13 @@ class _SinkFacts:
     is_other_place: bool | None = None
 
 
+class PluginAccess(NamedTuple):
+    """What a plugin may reach, whatever its plain options are. `context` has no options, and belongs to no job yet."""
+
+    context: PluginContext
+    connection: connections.Connection | None
+
+
 class JobPlugins:
     """The factory for the plugins of one job, which it makes from the job's `facts`, `credentials` and `notices`.
 
@@ -135,6 +142,7 @@ class JobPlugins:
         self._time_zones: dict[int, JobTimeZones] = {}
         self._sink_facts = _SinkFacts()
         self._binder: NameBinder | None = None
+        self._names: tuple[TaskSpec, TaskNames] | None = None
 
     new_fields: Fields = {}
     """The `JobCounts.fields` of the job's shard so far."""
@@ -145,6 +153,8 @@ class JobPlugins:
     """Both are set only for a job that another job runs, in the place of a steward."""
     disposable_state: DisposableState | None = None
     """Set for a shard whose results may be discarded although nothing has failed."""
+    source_access: PluginAccess | None = None
+    """Set for a member, whose lease has worked it out; see `build_source_access`."""
 
     def derive_plugins(self, job: Job) -> "JobPlugins":
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
@@ -164,6 +174,17 @@ class JobPlugins:
                 plugins.buffer_facts = self.buffer_facts
                 plugins.source_findings = self.source_findings
         return plugins
+
+    def join_lease(self, lease: "JobPlugins", source_access: PluginAccess) -> None:
+        """Take over what the plugins of the job's lease have read and worked out, because the job is a member."""
+        self.source_access = source_access
+        self._names = self.facts.task_spec, lease._get_names(lease.facts.task_spec)  # noqa: SLF001 -- its own class
+
+        # Not `first_secrets`: a pipeline that takes over must bind the mask key that it reads itself.
+        used = self.credentials.used
+        used.secret_values.update(lease.credentials.secret_values)
+        used.first_connections.update(lease.credentials.used.first_connections)
+        used.command_passwords.update(lease.credentials.used.command_passwords)
 
     def get_time_zones(self, index: int = 0) -> JobTimeZones:
         """Return the zones of the table in a sink. Those of the first one also apply to the source."""
@@ -194,7 +215,9 @@ class JobPlugins:
         return self._binder
 
     def _get_names(self, spec: TaskSpec) -> TaskNames:
-        return self._host.templates.ensure_names(self.facts.job.tenant, spec, self.facts.registry)
+        if self._names is None or self._names[0] is not spec:
+            self._names = spec, self._host.templates.ensure_names(self.facts.job.tenant, spec, self.facts.registry)
+        return self._names[1]
 
     async def raise_held_alerts(self) -> None:
         """Alert about the tables and columns that were held back since the last call."""
@@ -241,10 +264,16 @@ class JobPlugins:
         plugins.budget = self.budget
         return await plugins.create_source()
 
+    async def build_source_access(self) -> PluginAccess:
+        """Read the connection of the source, for all members of a lease. Each still checks its own options."""
+        await self.credentials.prefetch_password(self.facts.spec.source)
+        return self._build_access(self.facts.spec.source)
+
     def prepare_source(self) -> tuple[type[Source], PluginContext]:
         """Return the class of the source, and the context to initialize it with."""
         plugin_class = self.facts.source_class
-        context = self._build_context(plugin_class, self.facts.spec.source, _RESERVED_KEYS, self.budget)
+        table = self.facts.spec.source
+        context = self._build_context(plugin_class, table, _RESERVED_KEYS, self.budget, self.source_access)
         if "function" in self.facts.spec.source:
             context = msgspec.structs.replace(context, hides_values=hides_values(self.facts.task_spec))
         if TRAITS[self.facts.source].is_api or is_download(self.facts.spec.source):
@@ -540,8 +569,25 @@ class JobPlugins:
         return host, not (connection.info.plugin == table["plugin"] and get_traits(table).has_foreign_driver)
 
     def _build_context(
-        self, plugin_class: type[Plugin], table: Mapping[str, Any], reserved_keys: frozenset[str], budget: Budget
+        self,
+        plugin_class: type[Plugin],
+        table: Mapping[str, Any],
+        reserved_keys: frozenset[str],
+        budget: Budget,
+        access: PluginAccess | None = None,
     ) -> PluginContext:
+        context, connection = access or self._build_access(table)
+        options, secrets = self.credentials.resolve_options(plugin_class, table, reserved_keys, connection)
+        return msgspec.structs.replace(
+            self.adopt_context(context, table["plugin"]),
+            options=options,
+            secrets=secrets,
+            budget=budget,
+            replace_secret=functools.partial(self.credentials.replace_secret, table, task=self.notices.key.task),
+            open_rotation=functools.partial(self._open_rotation, secrets),
+        )
+
+    def _build_access(self, table: Mapping[str, Any]) -> PluginAccess:
         host = self._host
         plugin = str(table["plugin"])
         network = host.network
@@ -555,7 +601,6 @@ class JobPlugins:
             host, isolated = self._apply_site_grants(host, table, connection)
         if connection is not None and grant.password is not None:
             connection = self.credentials.fill_password(connection, grant.password)
-        options, secrets = self.credentials.resolve_options(plugin_class, table, reserved_keys, connection)
 
         job = self.facts.job
         max_download: int = getattr(network, "max_download", MAX_DOWNLOAD)
@@ -574,9 +619,9 @@ class JobPlugins:
             is_run_reading = self.is_run_reading or functools.partial(_check_run_reading, ask, self.notices.key)
 
         context = PluginContext(
-            options=options,
+            options=None,
             roots=host.roots,
-            budget=budget,
+            budget=_UNLIMITED,
             metrics=host.metrics(plugin),
             clock=host.clock,
             log=host.log,
@@ -590,7 +635,6 @@ class JobPlugins:
             read_only=self.facts.job.tenant == UPSTREAM,
             has_sibling_streams=bool(self.facts.stream_name) or self.facts.captures_changes,
             named_streams=self.facts.spec.streams,
-            secrets=secrets,
             max_download=max_download,
             settings=settings,
             resources=resources,
@@ -605,14 +649,10 @@ class JobPlugins:
             site=self.facts.job.site,
             task_batch=job.batch.name if job.batch and job.is_mesh_upgraded else "",
             infers_times=TRAITS[self.facts.source].is_api,
-            replace_secret=lambda path, value: self.credentials.replace_secret(
-                table, path, value, self.notices.key.task
-            ),
-            open_rotation=functools.partial(self._open_rotation, secrets),
             is_run_reading=is_run_reading,
             time_zones=self.get_time_zones(),
         )
-        return self.adopt_context(context, plugin)
+        return PluginAccess(context, connection)
 
     def adopt_context(self, context: PluginContext, plugin: str) -> PluginContext:
         """Return a context in which all that the plugin logs, reports or locks belongs to this job."""

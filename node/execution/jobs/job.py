@@ -396,8 +396,8 @@ class JobRun:
         if self.job.key.kind != "solo" or self.job.batch is None:
             return None
         lease = self._lease or LeaseContext(self.job, self._host)
-        writer = await lease.find_writer(self.plugins)
-        return None if writer is None else Member(self.plugins, writer, self.control, self._emit)
+        setup = await lease.admit_member(self.plugins)
+        return None if setup is None else Member(self.plugins, setup, self.control, self._emit)
 
     async def _run_member(self, member: Member) -> JobReport:
         with BodyRoom():

@@ -26,14 +26,16 @@ Invariant: a member that is not published has written nothing.
 import asyncio
 from collections.abc import Callable
 
-from collect_node.plugin import Batch, Checkpoint, CollectError, SinkHistory
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, Checkpoint, CollectContext, CollectError, Sink, SinkHistory
 from node.core.protocol.jobs import Job, JobCounts, JobReport
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.fallbacks import suppress_shortcut_error
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
-from node.execution.host.plugins import JobPlugins
+from node.execution.host.plugins import JobPlugins, PluginAccess
 from node.execution.jobs.commit_queue import GroupSink
 from node.execution.jobs.small_runs import HistoryCheck, build_run_commit, is_small_run, may_read_before_sink
 from node.execution.pipeline.progress import ShardProgress
@@ -44,7 +46,7 @@ from node.execution.stages.assembly import has_only_member_stages
 from node.execution.stages.choices import report_choices
 from node.execution.stages.error_documents import may_replace_by_document, reject_error_document
 from node.spec.streams import needs_source_key
-from plugins.capabilities import RunCommit
+from plugins.capabilities import HasTimeZone, RunCommit
 
 
 def _may_be_member(plugins: JobPlugins) -> bool:
@@ -52,7 +54,10 @@ def _may_be_member(plugins: JobPlugins) -> bool:
     facts = plugins.facts
     job = facts.job
     compares_with_sink = job.run_policy.keeps_state_in_sink or facts.source_class.compares_runs
-    if job.mode != "full" or job.target or compares_with_sink or needs_source_key(facts.spec, facts.registry):
+    if job.mode != "full" or job.target or compares_with_sink:
+        return False
+    # The key and the time zone of the table would then depend on the source, which differs among the members.
+    if needs_source_key(facts.spec, facts.registry) or issubclass(facts.source_class, HasTimeZone):
         return False
     return may_read_before_sink(facts) and has_only_member_stages(plugins)
 
@@ -78,23 +83,31 @@ class _SharedHistoryCheck(HistoryCheck):
         return self._identity
 
 
-class LeaseWriter:
-    """The transforms and the sink that the members of one lease share.
+class LeaseSetup:
+    """What the members of one lease share. `sink`: one that was initialized with the options of all.
 
     Attributes:
-        plugins: Those of the first job of the lease. They have read the secrets that all members use.
+        plugins: Those of the first job of the lease. They have read the connections and secrets that all members use.
         transforms: None if the members need no transforms and bind no names.
-        is_shared: False if each member needs transforms of its own.
+        can_write_together: False if each member needs transforms of its own.
 
     """
 
-    def __init__(self, plugins: JobPlugins) -> None:
+    def __init__(self, plugins: JobPlugins, source_access: PluginAccess, sink: Sink) -> None:
+        facts = plugins.facts
         self.plugins = plugins
-        self.sink = GroupSink(*plugins.prepare_sink(0))
+        self.source_access = source_access
+        self._collect_context = plugins.build_collect_context(facts.source_class, None)
+        self.rejects_error_documents = may_replace_by_document(facts)
+
+        self.can_write_together = can_share_transforms(facts)
+        self.transforms = SharedTransforms(plugins) if needs_transforms(plugins) and self.can_write_together else None
+        self.sink = GroupSink(type(sink), sink.context)
         self.history_check = _SharedHistoryCheck(plugins)
-        self.is_shared = can_share_transforms(plugins.facts)
-        self.transforms = SharedTransforms(plugins) if needs_transforms(plugins) and self.is_shared else None
-        self.rejects_error_documents = may_replace_by_document(plugins.facts)
+
+    def build_collect_context(self, task: str) -> CollectContext:
+        context = self._collect_context
+        return replace(context, request=replace(context.request, task=task))
 
 
 class LeaseContext:
@@ -103,31 +116,32 @@ class LeaseContext:
     def __init__(self, first: Job, host: PluginHost) -> None:
         self._first = first
         self._host = host
-        self._opening: asyncio.Task[LeaseWriter | None] | None = None
+        self._opening: asyncio.Task[LeaseSetup | None] | None = None
 
-    async def find_writer(self, member: JobPlugins) -> LeaseWriter | None:
-        """Return the writer of the lease. None: the job needs a pipeline, which also reports any error of its sink."""
+    async def admit_member(self, member: JobPlugins) -> LeaseSetup | None:
+        """Let a job join. None: it needs a pipeline from the start, which also reports any error of the setup."""
         if self._opening is None:
-            self._opening = asyncio.create_task(self._open_writer())
-        writer = await asyncio.shield(self._opening)  # the other members wait for the same task
+            self._opening = asyncio.create_task(self._open_setup())
+        setup = await asyncio.shield(self._opening)  # the other members wait for the same task
 
         # This is the one option of a source that the identity in a sink depends on.
-        if writer is None or member.facts.spec.source.get("filter") != writer.plugins.facts.spec.source.get("filter"):
+        if setup is None or member.facts.spec.source.get("filter") != setup.plugins.facts.spec.source.get("filter"):
             return None
-        member.credentials.secret_values.update(writer.plugins.credentials.secret_values)
-        return writer
+        member.join_lease(setup.plugins, setup.source_access)
+        return setup
 
-    async def _open_writer(self) -> LeaseWriter | None:
+    async def _open_setup(self) -> LeaseSetup | None:
         with suppress_shortcut_error(self._host.log):
             plugins = JobPlugins(self._first, self._host)
             if not _may_be_member(plugins):
                 return None
 
-            async with plugins.open_sink(0):  # invalid options must show before a source sends its request
-                writer = LeaseWriter(plugins)
-            if writer.transforms is not None:
-                await writer.transforms.open()
-            return writer
+            source_access = await plugins.build_source_access()
+            async with plugins.open_sink(0) as sink:  # invalid options must show before a source sends its request
+                setup = LeaseSetup(plugins, source_access, sink)
+            if setup.transforms is not None:
+                await setup.transforms.open()
+            return setup
         return None
 
 
@@ -135,10 +149,10 @@ class Member:
     """One small task. If `run` does not publish it, a pipeline goes on with its `source`."""
 
     def __init__(
-        self, plugins: JobPlugins, writer: LeaseWriter, control: JobControl, emit: Callable[[JobReport], None]
+        self, plugins: JobPlugins, setup: LeaseSetup, control: JobControl, emit: Callable[[JobReport], None]
     ) -> None:
         self._plugins = plugins
-        self._writer = writer
+        self._setup = setup
         self._control = control
         self.source = ReadAheadSource(plugins)
         self.progress = ShardProgress(plugins, plugins.process_host.cadence, emit)
@@ -147,12 +161,13 @@ class Member:
     async def run(self) -> bool:
         """Read, transform and commit. Returns whether the run is published. Raises only the errors of its source."""
         self.progress.on_sinks_opened(Checkpoint(committed_records=0))
-        with self._writer.sink.announce_commit():
+        with self._setup.sink.announce_commit():
+            context = self._setup.build_collect_context(self._plugins.facts.job.key.task)
             try:
-                await self.source.read_ahead(self._control, is_small_run)
+                await self.source.read_ahead(context, self._control, is_small_run)
             finally:
                 self.progress.record_stage_time("source")
-            commit = await self._prepare_commit() if self.source.has_ended and self._writer.is_shared else None
+            commit = await self._prepare_commit() if self.source.has_ended and self._setup.can_write_together else None
 
         if commit is None or self._control.stop_reason is StopReason.STOP or not await self._store_run(commit):
             return False
@@ -176,9 +191,9 @@ class Member:
         except CollectError:
             return None
 
-        sink = plugins.adopt_context(self._writer.sink.context, plugins.facts.spec.sink[0]["plugin"])
+        sink = plugins.adopt_context(self._setup.sink.context, plugins.facts.spec.sink[0]["plugin"])
         end = Checkpoint(self.source.position, records)
-        return build_run_commit(plugins, batches, end, sink=sink, check=self._writer.history_check)
+        return build_run_commit(plugins, batches, end, sink=sink, check=self._setup.history_check)
 
     async def _transform_batch(self, batch: Batch) -> Batch | None:
         """Count and transform a batch. Returns None if any of its records is rejected."""
@@ -187,7 +202,7 @@ class Member:
             return None
         progress.count_read_records(batch, self.source.step)
 
-        transforms = self._writer.transforms
+        transforms = self._setup.transforms
         result = batch if transforms is None else await transforms.transform_batch(self._plugins, batch)
         if result is None:
             return None
@@ -197,7 +212,7 @@ class Member:
         return result
 
     def _is_error_document(self, batch: Batch) -> bool:
-        if not (self._writer.rejects_error_documents and batch.records):
+        if not (self._setup.rejects_error_documents and batch.records):
             return False
         is_first = not self.progress.has_read_records
         return reject_error_document(self._plugins.facts, batch, is_first=is_first) is not batch
@@ -206,7 +221,7 @@ class Member:
         notices = self._plugins.notices.pending
         changed = notices.changed
         self._control.shielded = True  # it stays set if the run is published, which must then be reported as done
-        if await self._writer.sink.store_run(commit):
+        if await self._setup.sink.store_run(commit):
             return True
 
         self._control.shielded = False
@@ -216,7 +231,7 @@ class Member:
 
     async def _finish_run(self) -> None:
         plugins = self._plugins
-        lease = self._writer.plugins
+        lease = self._setup.plugins
         source = self.source.plugin
         assert source is not None
         await source.acknowledge(self.source.position)

@@ -115,14 +115,16 @@ class ReadAheadSource(ShardSource):
         self._error: CollectError | None = None
         self._context: CollectContext | None = None
 
-    async def read_ahead(self, control: JobControl, may_go_on: Callable[[Sequence[Batch]], bool]) -> None:
+    async def read_ahead(
+        self, context: CollectContext, control: JobControl, may_go_on: Callable[[Sequence[Batch]], bool]
+    ) -> None:
         """Read to the end, unless the job must stop, a commit is due, or `may_go_on` refuses the batches so far.
 
         Raises the error of the source. After the first batch it is kept instead, so that a pipeline commits them first.
         """
         self.plugin = plugin = await self._create()
-        self._context = self._plugins.build_collect_context(type(plugin), None)
-        super().start_reading(self._context)
+        self._context = context
+        super().start_reading(context)
 
         try:
             while (batch := await control.wait_interruptibly(super().read_batch)) is not None:

@@ -23,6 +23,7 @@ MySQL cannot create tables in a transaction. There, the claims are stored first,
 import contextlib
 import dataclasses
 import enum
+import functools
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
 
@@ -421,15 +422,23 @@ class _Load:
         """Raise _TableUnfit if the error of `prepare_writes` concerns members. A single run has none."""
 
 
+def _report_columns(members: Sequence[TableMember], missing: Sequence[str], present: Sequence[str]) -> None:
+    """As a method, it would make a reference cycle, which keeps all rows in memory until a garbage collection."""
+    for member in members:
+        if member.batches:
+            member.commit.plugin.report_columns([name for name in missing if name in member.fields], present)
+
+
 class _SharedLoad(_Load):
     """The rows of the runs that join a table and have the same `TableMember.shape`."""
 
     def __init__(self, group: "GroupCommit", first: TableMember, state: StoredState) -> None:
         # Only `change_columns` chooses types, and it tells the member concerned.
-        context = replace(first.commit.plugin, report_columns=self._report_columns, report_times=lambda _: None)
+        self.members = [first]
+        report_columns = functools.partial(_report_columns, self.members)
+        context = replace(first.commit.plugin, report_columns=report_columns, report_times=lambda _: None)
         super().__init__(group, dataclasses.replace(first.commit, plugin=context), state, WriteKind.JOIN)
         self.commits = [first.commit]
-        self.members = [first]
         if first.schema is not None:
             self.writer.members = self.members
 
@@ -439,11 +448,6 @@ class _SharedLoad(_Load):
 
     def _list_batches(self) -> Sequence[Batch]:
         return merge_batches(self.members)
-
-    def _report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
-        for member in self.members:
-            if member.batches:
-                member.commit.plugin.report_columns([name for name in missing if name in member.fields], present)
 
     def list_written_columns(self, member: TableMember) -> list[str]:
         written = self.claims.get((self.name, TableClaim.WROTE), set())
