@@ -10,6 +10,7 @@ The rows of a body take more memory than the body. So a small task keeps its roo
 import asyncio
 import contextlib
 import functools
+from collections.abc import Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -28,14 +29,16 @@ PLACES_PER_SERVER = 4
 
 
 class BodyRoom:
-    """A block in which a large body keeps its room after it has arrived, until the next body or the end of the block.
+    """A block in which a large body keeps its room after it has arrived, until the next request or the block's end.
 
-    A job that may wait without end must not use it, because it would keep a place from all others.
+    Room is never kept during another request of the block. That request might wait for a connection or a permit whose
+    holder waits for this room. A job that may wait without end must not use the block at all.
     """
 
     def __init__(self) -> None:
         self._kept: contextlib.ExitStack | None = None
         self._is_open = True
+        self._requests = 0
 
     def __enter__(self) -> None:
         self._token = _body_room.set(self)
@@ -43,14 +46,23 @@ class BodyRoom:
     def __exit__(self, *_: object) -> None:
         _body_room.reset(self._token)
         self._is_open = False  # a task that the block has started may still see it
-        self.release_room()
+        self._release_room()
+
+    @contextlib.contextmanager
+    def count_request(self) -> Iterator[None]:
+        self._release_room()
+        self._requests += 1
+        try:
+            yield
+        finally:
+            self._requests -= 1
 
     def keep_room(self, held: contextlib.ExitStack) -> None:
-        self.release_room()
-        if self._is_open:
+        if self._is_open and self._requests == 1:
+            self._release_room()
             self._kept = held.pop_all()
 
-    def release_room(self) -> None:
+    def _release_room(self) -> None:
         if self._kept is not None:
             self._kept.close()
 
@@ -58,12 +70,14 @@ class BodyRoom:
 _body_room = ContextVar[BodyRoom | None]("body_room", default=None)
 
 
+def count_request() -> contextlib.AbstractContextManager[None]:
+    """Mark a request, with all its waits, for the `BodyRoom` of the caller."""
+    room = _body_room.get()
+    return contextlib.nullcontext() if room is None else room.count_request()
+
+
 async def receive_body(response: "aiohttp.ClientResponse", max_bytes: int) -> bytes:
     """Read the whole body, within `open_response`. Raises OverflowError above `max_bytes`."""
-    room = _body_room.get()
-    if room is not None:
-        room.release_room()  # otherwise it might wait for its own place
-
     body = bytearray()
     is_large = (response.content_length or 0) > SMALL_BODY_BYTES
     while not is_large:
@@ -73,7 +87,7 @@ async def receive_body(response: "aiohttp.ClientResponse", max_bytes: int) -> by
 
     with contextlib.ExitStack() as held:
         await _get_large_bodies(asyncio.get_running_loop()).read_rest(response, body, max_bytes, held)
-        if room is not None:
+        if (room := _body_room.get()) is not None:
             room.keep_room(held)
     return bytes(body)
 

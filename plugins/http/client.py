@@ -12,6 +12,7 @@ from yarl import URL
 from collect_node.plugin import CollectError, PluginContext
 from plugins.http import cached
 from plugins.http.answer import classify_response, is_success
+from plugins.http.buffering import count_request
 from plugins.http.echo import EchoFilter
 from plugins.http.fetch import HttpResponse, ReadBody, fetch_response, limit_response_size, read_body
 from plugins.http.request import HttpRequest
@@ -128,11 +129,12 @@ class HttpClient:
         request = limit_response_size(request, self.context)
         response = None
         try:
-            async with throttle_request(self.context) as report_status:
-                response = await fetch_response(session, request, self.context.secrets, read=read)
-                report_status(response.status)
-                if self.context.permit is not None:
-                    self._raise_rate_limit(response, check)
+            with count_request():
+                async with throttle_request(self.context) as report_status:
+                    response = await fetch_response(session, request, self.context.secrets, read=read)
+                    report_status(response.status)
+                    if self.context.permit is not None:
+                        self._raise_rate_limit(response, check)
         except RateLimited:
             if response is None:  # otherwise the caller raises it again, from the masked response
                 raise

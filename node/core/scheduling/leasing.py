@@ -16,9 +16,7 @@ from node.core.protocol.wire import pack_bundle, pack_job
 from node.core.scheduling.balancing import MIN_BUNDLE_SIZE, LoadBalancer
 from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.eligible_nodes import EligibleNodes, SelectNodes
-from node.core.scheduling.executor import (
-    Executor,
-)
+from node.core.scheduling.executor import Executor
 from node.core.scheduling.flows import Flows
 from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup, BulkLease

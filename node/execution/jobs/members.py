@@ -47,14 +47,16 @@ from node.execution.stages.choices import report_choices
 from node.execution.stages.error_documents import may_replace_by_document, reject_error_document
 from node.spec.streams import needs_source_key
 from plugins.capabilities import HasTimeZone, RunCommit
+from state.facts import FIRST_RUN
 
 
 def _may_be_member(plugins: JobPlugins) -> bool:
-    """Check that a job has a single shard, reads it in full, and needs to know nothing of its sink before."""
+    """Check that a job is the only run of its task, and needs to know nothing of its sink before it reads."""
     facts = plugins.facts
     job = facts.job
+    is_only_run = job.mode == "full" and job.sink_run == FIRST_RUN and not (job.target or facts.spec.is_recurring)
     compares_with_sink = job.run_policy.keeps_state_in_sink or facts.source_class.compares_runs
-    if job.mode != "full" or job.target or compares_with_sink:
+    if compares_with_sink or not is_only_run:
         return False
     # The key and the time zone of the table would then depend on the source, which differs among the members.
     if needs_source_key(facts.spec, facts.registry) or issubclass(facts.source_class, HasTimeZone):

@@ -18,7 +18,7 @@ from collect_node.grouping import chunk_by_size
 from collect_node.plugin import Batch, CollectError, Transform
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.facts import JobFacts
-from node.execution.host.fallbacks import report_unexpected_error
+from node.execution.host.fallbacks import suppress_shortcut_error
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import bind_mask_keys, bind_solo_keys
 from node.execution.pipeline.transform_thread import TransformThread
@@ -62,8 +62,10 @@ class SharedTransforms:
 
     async def transform_batch(self, member: JobPlugins, batch: Batch) -> Batch | None:
         """Return what `ShardTransforms.apply` would for this member. None: it needs its own transforms."""
+        results = None
         if self._queue_key is None:
-            [results] = self.apply_steps([batch])
+            with suppress_shortcut_error(member.notices.log_event):
+                [results] = self.apply_steps([batch])
         else:
             if self._queue_key not in self._shared:
                 self._shared[self._queue_key] = _TransformQueue(self, self._shared, self._queue_key)
@@ -77,15 +79,11 @@ class SharedTransforms:
             return None
 
     def apply_steps(self, batches: Sequence[Batch]) -> Sequence[StepResults | None]:
-        """Send the batches through all transforms. If one of them fails, none has a result."""
+        """Send the batches through all transforms. If one batch has a notice, none has a result. Raises any error."""
         steps: list[StepResults] = [[] for _ in batches]
         for transform in self._transforms:
             given = [msgspec.structs.replace(batch, rejected=(), dropped=()) for batch in batches]
-            try:
-                results = require_capability(transform, TransformsManyRuns).apply_to_many(given)
-            except Exception as error:  # noqa: BLE001 -- the member concerned meets it again, and reports it
-                report_unexpected_error(error, self._plugins.notices.log_event)
-                results = None
+            results = require_capability(transform, TransformsManyRuns).apply_to_many(given)
             if results is None:
                 return [None] * len(batches)
 
@@ -93,6 +91,12 @@ class SharedTransforms:
                 own.append(result)
             batches = results
         return steps
+
+    async def apply_in_thread(self, batches: Sequence[Batch]) -> Sequence[StepResults | None]:
+        """Do what `apply_steps` does. After an error no batch has a result, and the member concerned meets it again."""
+        with suppress_shortcut_error(self._plugins.notices.log_event):
+            return await TransformThread(self._shared).run(lambda: self.apply_steps(batches))
+        return [None] * len(batches)
 
 
 def _describe_transform(transform: Transform, reads_clock: bool) -> Hashable:  # noqa: FBT001 -- a fact, not a mode
@@ -149,7 +153,7 @@ class _TransformQueue:
     async def _answer_first_requests(self) -> None:
         batches = (request.batch for request in self._waiting)
         first = next(chunk_by_size(batches, lambda batch: len(batch.records), MAX_CALL_RECORDS))
-        self._answer_requests(await TransformThread(self._shared).run(lambda: self._transforms.apply_steps(first)))
+        self._answer_requests(await self._transforms.apply_in_thread(first))
 
     def _answer_requests(self, answers: Sequence[StepResults | None]) -> None:
         """Answer the oldest requests, one for each answer."""

@@ -28,13 +28,14 @@ from node.execution.jobs.job import JobRun
 from node.execution.jobs.members import LeaseContext
 from node.execution.pipeline.pipeline import Pipeline
 from plugins.http import buffering
+from plugins.http.session import CONNECTIONS_PER_HOST
 from plugins.registry import Registry
 from plugins.transforms.fields import FieldsTransform
 from state.facts import FIRST_RUN
 from tests.node.execution.pipeline.real_jobs import FUNCTIONS, OpaqueTransform, query_sqlite, use_fields, use_function
 from tests.plugins.databases import shared
 from tests.plugins.http_server import FakeApi, serve_api
-from tests.support.waiting import NEVER, wait_until
+from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 __all__ = ["shared"]
 
@@ -281,3 +282,17 @@ async def test_large_answers_are_parsed_only_as_fast_as_they_are_stored(
     await worker.run_bundle([worker.build_job([{"id": n, "text": "x" * 200}]) for n in range(16)])
     assert len(worker.select()) == 16
     assert max(in_memory) <= buffering.PLACES_PER_SERVER
+
+
+async def test_large_pages_wait_for_no_connection_while_they_keep_their_room(
+    worker: Worker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All connections are taken by members that wait for room."""
+    monkeypatch.setattr(buffering, "SHARED_BYTES", 0)
+    monkeypatch.setattr(buffering, "SMALL_BODY_BYTES", 100)
+    text = "x" * (4 * buffering.CHUNK_BYTES)  # aiohttp frees a connection once it has buffered the whole body
+    tasks = 2 * CONNECTIONS_PER_HOST
+    jobs = [worker.build_job([{"id": n, "text": text}], [{"id": tasks + n, "text": text}]) for n in range(tasks)]
+    async with asyncio.timeout(HANG_TIMEOUT):
+        await worker.run_bundle(jobs)
+    assert worker.select() == [(n,) for n in range(2 * tasks)]
