@@ -13,6 +13,8 @@ from collect_node.schema.spec import is_instant
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
 TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
+UNFINISHED_RUN = "unfinished-run"
+"""The code with which a replay is refused, because the run that rejected its rows must be retried first."""
 ONLY_REJECTED_ROWS = "only-rejected-rows"
 """The code with which a retry is refused if the task has dead letters, but no failed run."""
 NO_NODE = "no node can run it"

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from collect_node import AsyncClient
+from collect_node import AsyncClient, ClientError
 from collect_node.plugin import Retryable
 from node.execution.host.plugin_host import Cadence
 from node.execution.pipeline.progress import ShardProgress
@@ -125,6 +125,18 @@ async def test_a_run_fails_at_its_commit_and_is_retried(client: AsyncClient, sto
     assert (await wait_for_task(client, task)).state == "failed"
     await client.control_task(task, "retry")
     await assert_each_letter_once(client, task, store)
+
+
+async def test_a_replay_does_not_take_the_place_of_a_failed_run(client: AsyncClient, store: MemoryStore) -> None:
+    fail_once(store, "commit")
+    task = await submit_task(client, "steady", attempts=1)
+    assert (await wait_for_task(client, task)).state == "failed"
+    with pytest.raises(ClientError, match=f"finish it with `collect task retry {task}`"):
+        await client.control_task(task, "retry", {"dead_letters": True})
+
+    await client.control_task(task, "retry")
+    await assert_each_letter_once(client, task, store)
+    await client.control_task(task, "retry", {"dead_letters": True})
 
 
 async def test_letters_are_listed_once_if_progress_reports_are_lost(

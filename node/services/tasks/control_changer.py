@@ -32,7 +32,12 @@ from node.services.tasks.control_edits import (
     replace_spec,
     require_comparable_rules,
 )
-from node.services.tasks.control_letters import check_replay, choose_discarded_letters, choose_letters
+from node.services.tasks.control_letters import (
+    check_replay,
+    choose_discarded_letters,
+    choose_letters,
+    require_finished_run,
+)
 from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.control_runs import (
     mark_run_verdict,
@@ -280,7 +285,9 @@ class TaskChanger:
             case "run":
                 return start_run(reader, options, run_key, self._registry, self._list_connections())
             case "retry" if options.letters or options.codes or options.ids or options.dead_letters:
-                return [ReplayLetters(name_run("letters", reader, run_key), choose_letters(reader, options))]
+                letters = choose_letters(reader, options)
+                require_finished_run(reader, letters, self._registry)
+                return [ReplayLetters(name_run("letters", reader, run_key), letters)]
             case "retry":
                 return retry_run(reader, options, run_key)
             case "restart":  # only for the tasks of a site

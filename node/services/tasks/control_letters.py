@@ -1,11 +1,13 @@
 """Chooses the dead letters that a user replays or discards, and applies the user's corrections."""
 
+import itertools
 from decimal import Decimal
 from typing import Any
 
 import msgspec
 
-from collect_node.schema.tasks import explain_reload
+from collect_node.plugin import Source
+from collect_node.schema.tasks import UNFINISHED_RUN, explain_reload
 from node.core.letter_causes import explain_letters
 from node.core.scheduling.dead_letters import hide_record, restore_hidden_values
 from node.core.scheduling.past import is_starting_over
@@ -14,7 +16,9 @@ from node.core.task_view import TaskReader
 from node.execution.host.change_rules import can_replay_letters
 from node.problems import build_refusal
 from node.services.tasks.control_options import ControlOptions
-from node.services.tasks.control_runs import captures_changes
+from node.services.tasks.control_runs import captures_changes, is_unpublished
+from node.services.tasks.read import format_task_ref
+from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import Registry
 from state import merge
 
@@ -30,6 +34,31 @@ def check_replay(reader: TaskReader, registry: Registry) -> None:
     can_replace = not all(registry.get_sink_traits(table).is_append_only for table in reader.effective.spec.sink)
     if can_replace and is_starting_over(reader.live_task, reader.effective.generation):
         raise build_refusal(409, "starts-over", OUTDATED_REPLAY)
+
+
+def require_finished_run(reader: TaskReader, letters: list[dict[str, Any]], registry: Registry) -> None:
+    """Raise Refused if one of these dead letters is from a run that must be retried first.
+
+    The replay would be published in the place of that run, whose other rows would then be missing. And a later run
+    would store the replayed rows a second time.
+    """
+    spec = reader.effective.spec
+    source = registry.find_source(spec.source["plugin"]) or Source
+    # Queues and logs give no row again. Each target, and each commit of a site, is published by itself.
+    if not source.replayable or source.captures_changes or spec.targets or spec.tenant == UPSTREAM:
+        return
+
+    runs = [run for run in reader.list_runs() if run.id not in reader.live_task.replay_runs]
+    unfinished = {run.id for run in itertools.takewhile(lambda run: is_unpublished(reader, run), reversed(runs))}
+    chosen = {letter["id"] for letter in letters}
+    if any(run in unfinished and letter.id in chosen for run, letter in merge.list_dead_letters(reader.facts)):
+        ref = format_task_ref(reader.describe_task())
+        raise build_refusal(
+            409,
+            UNFINISHED_RUN,
+            f"the run that rejected these rows has not stored its other rows; remove the cause of its failure, "
+            f"finish it with `collect task retry {ref}`, and then replay the dead letters that are left",
+        )
 
 
 def choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[str, Any]]:

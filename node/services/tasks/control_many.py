@@ -1,6 +1,7 @@
 """Applies an action to all tasks that match a filter, or to all tasks of a tenant."""
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Annotated
 
@@ -11,6 +12,7 @@ from collect_node.schema.cluster import MatchCount
 from collect_node.schema.losses import Loss
 from collect_node.schema.tasks import (
     ONLY_REJECTED_ROWS,
+    UNFINISHED_RUN,
     Task,
     TaskPage,
     choose_states,
@@ -168,22 +170,18 @@ class BulkControls:
             pages = self._list_tasks(selection)
 
         ended_schedules = 0
-        skipped_retries = 0
+        refused = Counter[str]()
         async for page in pages:
             if page.partial and page.explain_missing() not in result.warnings:
                 result.warnings.append(page.explain_missing())
             tasks = [task for task in page.items if is_selected(task, action, selection.state)]
             changed, refusals = await self._change_each_task(tasks, action, options, key, result.warnings)
             result.told += len(changed)
-            skipped_retries += refusals.count(ONLY_REJECTED_ROWS)
+            refused.update(refusals)
             if action == "cancel":
                 ended_schedules += sum(bool(explain_ended_schedule(task)) for task in changed)
 
-        if skipped_retries:
-            result.warnings.append(
-                f"skipped {format_count(skipped_retries, 'task')} with rejected rows but no failed run; "
-                "`collect task retry --dead-letters` with the same filter replays these rows"
-            )
+        result.warnings += _explain_skipped_retries(refused)
         if ended_schedules:
             count = format_count(ended_schedules, "task")
             result.warnings.append(f"the cancel has ended the schedule of {count}; `collect run` starts it again")
@@ -285,3 +283,13 @@ def _build_bulk_call(
 def _may_hold_undelivered_rows(task: Task) -> bool:
     """Check whether deleting a task can lose rows: its dead letters, or rows that wait in the buffer of a site."""
     return bool(task.dead_letters) or "sites" in task.spec or task.tenant == UPSTREAM
+
+
+def _explain_skipped_retries(refused: Counter[str]) -> list[str]:
+    """Return a warning for the tasks that need the other kind of retry. `refused`: their number, by refusal."""
+    reasons = {
+        ONLY_REJECTED_ROWS: "with rejected rows but no failed run; "
+        "`collect task retry --dead-letters` with the same filter replays these rows",
+        UNFINISHED_RUN: "whose run has not stored its other rows; retry without --dead-letters first",
+    }
+    return [f"skipped {format_count(refused[code], 'task')} {text}" for code, text in reasons.items() if refused[code]]

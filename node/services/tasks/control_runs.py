@@ -8,7 +8,7 @@ import msgspec
 from collect_node.plugin import Source
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
-from collect_node.schema.tasks import ONLY_REJECTED_ROWS, TERMINAL
+from collect_node.schema.tasks import ONLY_REJECTED_ROWS, TERMINAL, Run
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
@@ -204,6 +204,11 @@ def _build_retry_refusal(reader: TaskReader, *, is_idle: bool) -> Refused:
     remedy = f"; `collect run {ref}` starts a new run" if is_idle else ""
     detail = f"the task is {task.state}; only failed or cancelled runs are retried{remedy}"
     return build_refusal(409, "not-failed", detail)
+
+
+def is_unpublished(reader: TaskReader, run: Run) -> bool:
+    """Check whether a run has failed or was cancelled before it had published its rows."""
+    return run.state in ("failed", "cancelled") and not _has_loaded(reader, run.id)
 
 
 def _has_loaded(reader: TaskReader, run: str) -> bool:
