@@ -58,7 +58,8 @@ class BodyRoom:
             self._requests -= 1
 
     def keep_room(self, held: contextlib.ExitStack) -> None:
-        if self._is_open and self._requests == 1:
+        is_only_request = self._requests == 1
+        if self._is_open and is_only_request:
             self._release_room()
             self._kept = held.pop_all()
 

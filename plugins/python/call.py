@@ -19,7 +19,7 @@ CLOSE_SECONDS = 2.0
 MAX_HUNG_THREADS = 100
 """Nothing can stop a thread. With more, the node replaces the worker, which interrupts its other jobs."""
 MAX_IDLE_THREADS = 64
-"""That a process keeps, because starting a thread costs a small task more than its call does."""
+"""The idle threads that a process keeps. Starting one can cost a small task more than its function does."""
 _hung_threads: set[Future[int]] = set()
 _idle_threads: list[tuple[Any, ThreadPoolExecutor]] = []
 """Each with the function that it has run. It serves no other, which would see what this one has left in the thread."""

@@ -11,11 +11,7 @@ from contextlib import contextmanager
 
 from gossip.identity import NodeId
 from node.core.scheduling.avoidance import HostAvoidance
-from node.core.scheduling.executor import (
-    SMALL_LEASE,
-    Credit,
-    Executor,
-)
+from node.core.scheduling.executor import SMALL_LEASE, Credit, Executor
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.state import SchedulerState

@@ -60,10 +60,9 @@ class RunReadiness:
         tasks = self._scheduler.tasks
         self.quorum_tasks = {key for key in self.quorum_tasks if key in tasks and tasks[key].needs_quorum}
         for task in (tasks[key] for key in self.quorum_tasks):
+            # The home region of such a task may have lost its last voter.
             if task.id.region != self._scheduler.region and self._scheduler.find_next_run(task) is not None:
-                self._scheduler.schedule_wakeup(
-                    task, self._scheduler.now
-                )  # its home region may have lost its last voter
+                self._scheduler.schedule_wakeup(task, self._scheduler.now)
 
         self._awaiting_catch_up &= tasks.keys()
         for task in (tasks[key] for key in sorted(self._awaiting_catch_up)):

@@ -8,10 +8,7 @@ from gossip.member import PeerRotation
 from node.core.protocol import messages
 from node.core.protocol.jobs import JobKey
 from node.core.scheduling.balancing import LoadBalancer
-from node.core.scheduling.executor import (
-    HOLDING_INTERVAL,
-    REPORTS_PER_TURN,
-)
+from node.core.scheduling.executor import HOLDING_INTERVAL, REPORTS_PER_TURN
 from node.core.scheduling.leasing import Leasing
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.readiness import RunReadiness

@@ -34,7 +34,7 @@ class JobNotices:
         self._host = host
         self._secret_values = secret_values
         self.key = job.key
-        """Named in logs and locks. The members of a bundle share this object, so the key changes with each."""
+        """Named in logs and locks. Derived plugins, such as those of a target, get the key of their job."""
         self.pending = JobCounts()
         """The `changed` values, `schema_changes`, `warnings` and `fields` that were reported since `take_notices`."""
         self.has_duplicate_keys = False

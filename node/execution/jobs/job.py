@@ -449,6 +449,7 @@ class JobRun:
         return pipeline
 
     def _defer_sinks(self) -> DeferredSinks | None:
+        """Return sinks that offer the run as a shared commit, unless it cannot be one or was declined already."""
         was_declined = self._member is not None and self._member.was_declined
         if was_declined or not may_read_before_sink(self.plugins.facts):
             return None

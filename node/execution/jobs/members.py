@@ -86,12 +86,13 @@ class _SharedHistoryCheck(HistoryCheck):
 
 
 class LeaseSetup:
-    """What the members of one lease share. `sink`: one that was initialized with the options of all.
+    """The source connection, the transforms and the sink that the members of one lease share.
 
     Attributes:
         plugins: Those of the first job of the lease. They have read the connections and secrets that all members use.
         transforms: None if the members need no transforms and bind no names.
         can_write_together: False if each member needs transforms of its own.
+        sink: Takes the commits of the members.
 
     """
 
@@ -208,7 +209,7 @@ class Member:
         result = batch if transforms is None else await transforms.transform_batch(self._plugins, batch)
         if result is None:
             return None
-        if transforms is not None:
+        if transforms is not None:  # otherwise these are the source's, which are counted already
             progress.count_dropped_records(result.dropped)
         progress.count_written_records(written=len(result.records), skipped=len(batch.records) - len(result.records))
         return result

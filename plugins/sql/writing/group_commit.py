@@ -423,7 +423,10 @@ class _Load:
 
 
 def _report_columns(members: Sequence[TableMember], missing: Sequence[str], present: Sequence[str]) -> None:
-    """As a method, it would make a reference cycle, which keeps all rows in memory until a garbage collection."""
+    """Tell each member which of its own fields still lack a column.
+
+    As a method of the load, it would make a reference cycle, which keeps all rows in memory until a garbage collection.
+    """
     for member in members:
         if member.batches:
             member.commit.plugin.report_columns([name for name in missing if name in member.fields], present)
