@@ -45,6 +45,8 @@ from node.core.protocol.run_notes import list_notes, select_source_fields
 from node.core.scheduling.bound_names import describe_held_names
 from node.core.scheduling.dead_letters import hide_position, hide_record
 from node.core.scheduling.dependencies import list_awaited_tasks
+from node.core.scheduling.queue import BacklogItem
+from node.core.scheduling.rate_queues import RateQueue
 from node.core.scheduling.restarts import collect_fingerprints, find_successor
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor, list_covered_range_parts
@@ -177,23 +179,25 @@ class TaskReader:
         return *self._get_final_state(), ""
 
     def _explain_key_wait(self) -> str | None:
-        """Say for which `rate_key` the task waits in the backlog; None if it does not. Only its steward knows."""
+        """Say for which `rate_key` or server the task waits in the backlog; None if it does not."""
+        queue = self._find_key_queue()
+        return queue.reason if queue else None
+
+    def _find_key_queue(self) -> RateQueue[BacklogItem] | None:
+        """Return the queue that holds the task back. Only its steward knows."""
         scheduler = self.core.scheduler
         rate_queues = scheduler.backlog.rate_queues
-        if not rate_queues.queues:
+        if not rate_queues.has_items:
             return None
         if self.live_run is not None:
-            queue = rate_queues.find_queue(self.live_task) if self.live_task.pending_count else None
-            return queue.explain_wait() if queue else None
+            return None if self.live_task.leased_count else rate_queues.find_queue(self.live_task)
 
-        if self.id in scheduler.tasks or scheduler.find_bulk_group(self.id) is not None:
+        if self.id in scheduler.tasks:
             return None
-        # Searching the pending indices of each group would make a list of tasks take quadratic time.
-        wanted = self.effective.priority, self.effective.spec.limits.rate_key
         for group in scheduler.bulk.get((self.id.slot, self.id.submission), ()):
-            queue = rate_queues.find_queue(group)
-            if queue is not None and (group.priority, queue.key.name) == wanted:
-                return queue.explain_wait()
+            # A bulk submit puts at most 500 tasks into a submission, so this search is short.
+            if group.priority == self.effective.priority and self.id.task_index in group.pending:
+                return rate_queues.find_queue(group)
         return None
 
     def _explain_deferral(self, request: RunRequest) -> str | None:

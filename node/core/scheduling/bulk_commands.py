@@ -57,6 +57,7 @@ def _split_group(scheduler: SchedulerState, group: BulkGroup, desired: BulkState
     for treatment, indices in parts.items():
         other = BulkGroup(group.slot, group.submission, group.tenant, group.spec, indices)
         other.is_paused, other.priority = treatment
+        other.servers = group.servers
         others.append(other)
     return others
 

@@ -100,17 +100,12 @@ class Flows:
         return total
 
     def _count_item_jobs(self, item: BacklogItem) -> int:
-        return item.leased_count if item.is_short and self._is_stewarded(item) else 0
-
-    def _is_stewarded(self, item: BacklogItem) -> bool:
-        if isinstance(item, BulkGroup):
-            return item in self._scheduler.bulk.get((item.slot, item.submission), ())
-        return isinstance(item, LiveTask) and self._scheduler.tasks.get(item.id) is item
+        return item.leased_count if item.is_short and self._scheduler.is_stewarded(item) else 0
 
     def _derive_flow(self, item: BacklogItem) -> Hashable:
         """Return what identifies the flow of an item. None for an item that has ended."""
         assert isinstance(item, BulkGroup | LiveTask)
-        if not self._is_stewarded(item):
+        if not self._scheduler.is_stewarded(item):
             return None
 
         if isinstance(item, BulkGroup) and item.needs is None:  # they are derived on first use

@@ -18,6 +18,7 @@ from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.eligible_nodes import EligibleNodes, SelectNodes
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.flows import Flows
+from node.core.scheduling.outages import Outages
 from node.core.scheduling.past import build_initial_past
 from node.core.scheduling.queue import UNLIMITED, BacklogItem, BulkGroup, BulkLease
 from node.core.scheduling.readiness import RunReadiness
@@ -61,12 +62,14 @@ class Leasing:
         readiness: RunReadiness,
         eligibility: EligibleNodes,
         balancer: LoadBalancer,
+        outages: Outages,
     ) -> None:
         self._scheduler = scheduler
         self._executor = executor
         self._readiness = readiness
         self._eligibility = eligibility
         self._balancer = balancer
+        self._outages = outages
         self.flows = Flows(scheduler, executor)
 
         self._still_parking = False
@@ -143,6 +146,9 @@ class Leasing:
 
     def _assign_backlog_item(self, item: BacklogItem) -> int:
         """Lease jobs of the item, and return how many. Remove an item without more work; park one that got no node."""
+        if self._outages.closed and self._outages.hold_item(item):
+            return 0
+
         if isinstance(item, BulkGroup):
             assigned = self._assign_bulk_group(item)
             empty = item.is_paused or not item.pending

@@ -24,11 +24,13 @@ from typing import NamedTuple, Protocol
 import msgspec
 from pyroaring import BitMap
 
+from collect_node.grouping import group_pairs
 from collect_node.schema.spec import Limits, TaskSpec
 from gossip.identity import NodeId
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.eligibility import TaskRequirements
-from node.core.scheduling.rate_queues import KeyedItem, RateQueues
+from node.core.scheduling.rate_queues import KeyedItem, RateQueue, RateQueues
+from node.core.scheduling.server_keys import ServerKey, derive_server_keys
 from node.spec.schedule import find_start_ms
 from state.facts import BoundNames, Fields, FindingGroup, OutcomeGroup, Outcomes
 
@@ -220,6 +222,12 @@ class Backlog:
         else:
             self._add_to_lane(item)
 
+    def move_to_queue(self, item: BacklogItem, queue: RateQueue[BacklogItem]) -> None:
+        """Hold the item back in the queue of an outage, wherever it waits now."""
+        self.remove(item)
+        self.rate_queues.add_to_queue(item, queue)
+        self.report_change(item)
+
     def report_change(self, item: BacklogItem) -> None:
         """Tell the listeners that the item's tasks may be in another state now, although no fact says so."""
         for listener in self.listeners:
@@ -332,11 +340,12 @@ class BulkGroup:
     is_short = True
     is_urgent = False
     recurring = False
+    is_yielding = False
     start_by = math.inf
 
     __slots__ = (
-        "_findings", "is_paused", "is_unplaceable", "leased", "needs", "outcomes", "pending", "priority", "queued",
-        "slot", "spec", "submission", "tenant",
+        "_findings", "_keys", "is_paused", "is_unplaceable", "leased", "needs", "outcomes", "pending", "priority",
+        "queued", "servers", "slot", "spec", "submission", "tenant",
     )  # fmt: skip
 
     def __init__(self, slot: int, submission: str, tenant: str, spec: TaskSpec, indices: Iterable[int]) -> None:
@@ -355,6 +364,9 @@ class BulkGroup:
         """The successes that are not written yet: the index of each task, and the bytes that it has read."""
         self._findings: dict[bytes, tuple[BitMap, Fields, BoundNames | None]] = {}
         """What the tasks in `outcomes` have found, by its encoding."""
+        self.servers: array[int] | None = None
+        """Set if the tasks read from different hosts; see `map_source_servers`."""
+        self._keys: list[ServerKey] = []
         self.queued = False
 
     @property
@@ -375,6 +387,26 @@ class BulkGroup:
 
     def __len__(self) -> int:
         return len(self.pending) + len(self.leased)
+
+    def list_server_keys(self, indices: Iterable[int]) -> list[ServerKey]:
+        """Return the keys that any of these tasks has."""
+        self._keys = self._keys or derive_server_keys(self.tenant, self.spec)
+        if self.servers is None:
+            return self._keys
+
+        servers = dict.fromkeys(map(self.servers.__getitem__, indices))
+        logins = [key.login for key in self._keys if key.side == "source"]
+        sources = [ServerKey("source", server, login) for server in servers for login in logins]
+        return sources + [key for key in self._keys if key.side == "sink"]
+
+    def take_server_tasks(self, servers: set[int]) -> list[list[int]]:
+        """Remove the pending tasks that read from these of the group's `servers`. Returns the indices for each."""
+        server_of = self.servers
+        if not servers or server_of is None:
+            return []
+        taken = group_pairs((server_of[index], index) for index in self.pending if server_of[index] in servers)
+        self.pending = array("I", [index for index in self.pending if server_of[index] not in servers])
+        return list(taken.values())
 
     def lease_tasks(self, count: int, lease: BulkLease) -> list[int]:
         taken = self.pending[: max(0, count)].tolist()

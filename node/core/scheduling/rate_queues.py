@@ -3,6 +3,8 @@
 A held item is in no lane of the backlog, and costs nothing while it waits. The steward learns of admissions from
 `node.services.resources.admissions`. One admission lets one job be leased. It is no right to send a request: the job
 still asks for a token, so a wrong admission only costs a place.
+
+The tasks of a server that is down wait in such a queue too. It has no `RateKey`, and `outages` admits its probes.
 """
 
 import itertools
@@ -14,6 +16,8 @@ from collect_node.schema.spec import Limits
 
 MAX_DEMAND = 500
 """The most admissions that a steward asks for at once."""
+YIELDING_PRIORITY = -1
+"""Below the priority of any task; see `KeyedItem.is_yielding`."""
 
 
 class RateKey(NamedTuple):
@@ -36,6 +40,7 @@ class KeyedItem(Protocol):
         admission_limits: Its limits if its next job needs an admission of their `rate_key`, and otherwise None.
         pending_count: How many of its jobs wait to be leased.
         recurring: Whether a schedule or another task starts its runs.
+        is_yielding: Whether it goes after all others, because its requests keep closing the key.
 
     """
 
@@ -49,6 +54,8 @@ class KeyedItem(Protocol):
     def pending_count(self) -> int: ...
     @property
     def recurring(self) -> bool: ...
+    @property
+    def is_yielding(self) -> bool: ...
 
 
 Item = TypeVar("Item", bound=KeyedItem)
@@ -61,21 +68,27 @@ class _Line(NamedTuple):
     recurring: bool
 
 
+def _choose_line(item: KeyedItem) -> _Line:
+    return _Line(YIELDING_PRIORITY if item.is_yielding else item.priority, item.recurring)
+
+
 class RateQueue(Generic[Item]):
     """The items of one key.
 
     Attributes:
         admitted: Item -> its unspent admissions. These items are in the lanes of the backlog.
         spare: Admissions that no item has needed yet.
-        obstacle: Why the key admits nothing, as the end of a sentence. Empty if it is only busy.
+        reason: What its tasks wait for, for users.
+        probed_at: Batch -> when one of its tasks has last probed the closed key.
 
     """
 
-    def __init__(self, key: RateKey) -> None:
+    def __init__(self, key: RateKey | None = None) -> None:
         self.key = key
         self.admitted: dict[Item, int] = {}
         self.spare = 0
-        self.obstacle = ""
+        self.reason = _explain_wait(key) if key else ""
+        self.probed_at: dict[str, float] = {}
         self._lines: dict[_Line, OrderedDict[Item, None]] = {}
         self._line_of: dict[Item, _Line] = {}
 
@@ -92,8 +105,11 @@ class RateQueue(Generic[Item]):
         item = next(itertools.chain(self.admitted, held), None)
         return item.admission_limits.rate if item is not None and item.admission_limits else None
 
-    def explain_wait(self) -> str:
-        return f"waiting for the rate_key {self.key.name}{self.obstacle}"
+    def list_held_items(self) -> list[Item]:
+        return list(itertools.chain.from_iterable(self._lines.values()))
+
+    def is_in_wrong_line(self, item: Item) -> bool:
+        return item in self._line_of and self._line_of[item] != _choose_line(item)
 
     def find_demand(self) -> Demand | None:
         """Return what to ask the coordinator for. None while admitted jobs that go first still wait for a place."""
@@ -112,7 +128,7 @@ class RateQueue(Generic[Item]):
         return Demand(line.priority, min(jobs, MAX_DEMAND), limits.rate if limits else None)
 
     def hold_item(self, item: Item, *, first: bool = False) -> None:
-        line = self._line_of[item] = _Line(item.priority, item.recurring)
+        line = self._line_of[item] = _choose_line(item)
         items = self._lines.setdefault(line, OrderedDict())
         items[item] = None
         items.move_to_end(item, last=not first)
@@ -146,6 +162,10 @@ class RateQueue(Generic[Item]):
         return max(self._lines, key=lambda line: line.priority)
 
 
+def _explain_wait(key: RateKey) -> str:
+    return f"waiting for the rate_key {key.name}"
+
+
 class RateQueues(Generic[Item]):
     """The queues of all keys. `enqueue`: puts an admitted item into its lane.
 
@@ -167,24 +187,51 @@ class RateQueues(Generic[Item]):
         queue = self._queue_of.get(item)
         return None if queue is None or item in queue.admitted else queue
 
+    @property
+    def has_items(self) -> bool:
+        return bool(self._queue_of)
+
+    def is_in_outage(self, item: Item) -> bool:
+        """Check whether the item waits for a server that is down, or was admitted to probe it."""
+        return item in self._queue_of and self._queue_of[item].key is None
+
     def hold_item(self, item: Item) -> bool:
         """Take an item that is in no lane, if it needs an admission. Returns whether it does."""
         limits = item.admission_limits if self.on_demand else None
         key = RateKey(item.tenant, limits.rate_key) if limits and limits.rate_key else None
         held_by = self._queue_of.get(item)
         if held_by is not None:
-            if held_by.key == key:
+            if self.is_in_outage(item) or (held_by.key == key and not held_by.is_in_wrong_line(item)):
                 return True
-            self.remove_item(item)  # a user has changed its key
+            self.remove_item(item)  # a user has changed its key, or it has yielded for long enough
         if key is None:
             return False
 
         if key not in self.queues:
             self.queues[key] = RateQueue(key)
-        queue = self._queue_of[item] = self.queues[key]
+        self.add_to_queue(item, self.queues[key])
+        return True
+
+    def add_to_queue(self, item: Item, queue: RateQueue[Item]) -> None:
+        """Hold back an item that is in no lane and in no other queue."""
+        self._queue_of[item] = queue
         queue.hold_item(item)
         self._advance_queue(queue)
-        return True
+
+    def admit_one_job(self, item: Item) -> None:
+        """Give a held item one admission, out of its turn."""
+        queue = self._queue_of[item]
+        queue.remove_item(item)
+        queue.admitted[item] = 1
+        self._enqueue(item)
+
+    def empty_queue(self, queue: RateQueue[Item]) -> list[Item]:
+        """Forget the items of a queue, and return them in their order."""
+        items = [*queue.admitted, *queue.list_held_items()]
+        for item in items:
+            queue.remove_item(item)
+            del self._queue_of[item]
+        return items
 
     def remove_item(self, item: Item) -> None:
         """Forget the item, if it is here. The next items get its admissions."""
@@ -194,11 +241,11 @@ class RateQueues(Generic[Item]):
             self._advance_queue(queue)
 
     def add_admissions(self, key: RateKey, count: int, obstacle: str = "") -> None:
-        """Apply an answer of the key's coordinator."""
+        """Apply an answer of the key's coordinator. `obstacle`: why it admits nothing, as the end of a sentence."""
         queue = self.queues.get(key)
         if queue is not None:
             queue.spare += count
-            queue.obstacle = obstacle
+            queue.reason = _explain_wait(key) + obstacle
             self._advance_queue(queue)
 
     def limit_jobs(self, item: Item, count: int) -> int:
@@ -216,7 +263,7 @@ class RateQueues(Generic[Item]):
             return False
 
         del queue.admitted[item]
-        if item.pending_count:
+        if item.pending_count or self.is_in_outage(item):  # the other shards of a probe are not counted
             queue.hold_item(item, first=True)
         else:
             del self._queue_of[item]
@@ -233,5 +280,5 @@ class RateQueues(Generic[Item]):
         self._report_demand(queue)
 
     def _report_demand(self, queue: RateQueue[Item]) -> None:
-        if self.on_demand is not None:
+        if self.on_demand is not None and queue.key is not None:
             self.on_demand(queue.key)

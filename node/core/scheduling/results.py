@@ -37,11 +37,12 @@ from node.core.scheduling.dead_letters import (
 )
 from node.core.scheduling.eligible_nodes import EligibleNodes
 from node.core.scheduling.fault_hosts import find_failed_node, get_local_fault, name_hosts
+from node.core.scheduling.outages import Outages
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.restarts import should_restart_run
-from node.core.scheduling.retries import FailedAttempt
+from node.core.scheduling.retries import FailedAttempt, count_rate_limit
 from node.core.scheduling.run import LiveRun
 from node.core.scheduling.run_start import find_cursor
 from node.core.scheduling.shards import OPEN_STATES, LiveShard
@@ -132,10 +133,13 @@ class ResultRecorder:
     steward empties both.
     """
 
-    def __init__(self, scheduler: SchedulerState, eligibility: EligibleNodes, avoidance: HostAvoidance) -> None:
+    def __init__(
+        self, scheduler: SchedulerState, eligibility: EligibleNodes, avoidance: HostAvoidance, outages: Outages
+    ) -> None:
         self.scheduler = scheduler
         self._eligibility = eligibility
         self._avoidance = avoidance
+        self._outages = outages
         self.counters = RunCounters()
         self.ended: list[LiveTask] = []
         self.single_reports: list[tuple[int, str, int, JobReport, NodeId]] = []
@@ -179,6 +183,7 @@ class ResultRecorder:
                 report = self._reject_plan_of_bad_host(live_task, shard, report)
         if _shows_speed(report) and (speeds := live_task.get_node_speeds(shard)) is not None:
             speeds.record_shard(sender, report.seconds, report.counts.read if report.state == "done" else None)
+        self._outages.record_progress(live_task, shard, report)
         self._apply_report(live_task, run, shard, report)
 
     def _find_host(self, run: LiveRun, shard: LiveShard, sender: NodeId, fault: Fault) -> str:
@@ -229,6 +234,8 @@ class ResultRecorder:
         return not group.spec.name
 
     def _record_bulk_success(self, group: BulkGroup, sizes: dict[int, int], counts: JobCounts) -> None:
+        leased_at = group.leased[next(iter(sizes))].at  # they are of one bundle
+        self._outages.record_success(group.list_server_keys(sizes), leased_at)
         group.mark_tasks_succeeded(sizes, counts)
         self._bulk_dirty.setdefault((group.slot, group.submission), self.scheduler.now)
 
@@ -498,8 +505,9 @@ class ResultRecorder:
         shard.code = report.code
         shard.fault = report.fault
 
-        failure = self._assess_failure(task, shard, report)
+        failure = self._assess_failure(task, shard, self._outages.record_failure(task, report, shard.leased_at))
         failure.count()
+        count_rate_limit(task, shard, report, self.scheduler.now)
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
         if quarantined or failure.should_retry():
             delay = failure.compute_delay()
@@ -518,7 +526,23 @@ class ResultRecorder:
         if run.stream_runs and run.is_stream_publish(shard) and run.stream_runs.defer_publish(shard):
             self._advance_run(task, run)
             return
+        self._fail_shard(task, run, shard, report)
 
+    def fail_waiting_task(self, task: LiveTask, report: FailedReport) -> None:
+        """Fail the jobs of a task that wait for a lease, with the error of another task at the same server."""
+        run = task.run
+        if run is None:
+            return
+        self.scheduler.unrecorded[task.id] = task
+        waiting = run.shards.list_shards_in_states("pending") if run.phase == "shards" else [run.step]
+        for shard in waiting:
+            if shard.state == "pending" and task.run is run:
+                shard.error = report.error
+                shard.code = report.code
+                shard.fault = report.fault
+                self._fail_shard(task, run, shard, report)
+
+    def _fail_shard(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: FailedReport) -> None:
         shard.state = "failed"
         run.error = report.error
         run.sink_generation = report.sink_generation

@@ -37,11 +37,34 @@ _OUTAGE_CODES = (
 )  # fmt: skip
 MAX_OUTAGE_BACKOFF = 6
 """During an outage, the delay stops growing after this attempt: by default at 32 seconds."""
+MIN_YIELD_SECONDS = 60.0
+YIELD_FACTOR = 10
+"""A task whose requests keep closing its `rate_key` yields for so many times its `Retry-After`."""
 
 
 def is_outage(code: str) -> bool:
     """Check whether a retryable error with this code means that the source or a sink is unavailable."""
     return code.startswith(_OUTAGE_CODES)
+
+
+def get_retry_policy(scheduler: SchedulerState, task: LiveTask) -> tuple[Retry, int]:
+    """Return the policy that applies to the task, and its number of attempts."""
+    retry = scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
+    return retry, retry.attempts or scheduler.default_attempts
+
+
+def count_rate_limit(task: LiveTask, shard: LiveShard, report: FailedReport, now: float) -> None:
+    """Let the others of its `rate_key` go first, if the task is limited again. Call it after `FailedAttempt.count`.
+
+    Its own account may be over its quota. It would then close the key whenever that has just opened.
+    """
+    has_advanced = shard.stuck_since == now
+    if has_advanced:
+        task.limited_attempts = 0
+    if report.code in ("http-429", "http-403") and report.give_up_after is not None:
+        task.limited_attempts += 1
+        if task.limited_attempts > 1:
+            task.yields_until = now + max(MIN_YIELD_SECONDS, YIELD_FACTOR * (report.after or 0))
 
 
 def _has_checkpoint(task: LiveTask) -> bool:
@@ -67,11 +90,10 @@ class FailedAttempt:
         self._scheduler = scheduler
         self._shard = shard
         self._report = report
-        self._retry = scheduler.default_retry if task.effective.retry == Retry() else task.effective.retry
+        self._retry, self._attempts = get_retry_policy(scheduler, task)
         is_down = report.retryable and is_outage(report.code)
         outlasts_outages = is_down and self._retry.attempts is None and task.effective.is_continuous
         self._is_endless = outlasts_outages and (shard.position is not None or _has_checkpoint(task))
-        self._attempts = self._retry.attempts or scheduler.default_attempts
 
         failed = shard.failed_nodes or {}
         self._has_untried_node = any(node not in failed for node in alternatives)

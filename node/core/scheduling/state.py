@@ -128,6 +128,12 @@ class SchedulerState:
         """Iterate over all live tasks and bulk groups."""
         return chain(self.tasks.values(), *self.bulk.values())
 
+    def is_stewarded(self, item: BacklogItem) -> bool:
+        """Check that the item has neither ended nor moved to another steward."""
+        if isinstance(item, BulkGroup):
+            return item in self.bulk.get((item.slot, item.submission), ())
+        return isinstance(item, LiveTask) and self.tasks.get(item.id) is item
+
     def compute_desired_state(self, tenant: str, commands: Iterable[CommandFact]) -> DesiredState:
         """Merge the commands of a task with the pause of its tenant."""
         return merge_commands(commands).apply_tenant_pause(is_tenant_paused=tenant in self.paused_tenants)

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Mapping
 from gossip.identity import NodeId
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect
-from node.core.protocol.jobs import JobReport
+from node.core.protocol.jobs import FailedReport, JobReport
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.balancing import LoadBalancer
 from node.core.scheduling.bulk_commands import drop_empty_groups, update_bulk_groups
@@ -15,6 +15,7 @@ from node.core.scheduling.eligible_nodes import EligibleNodes
 from node.core.scheduling.executor import FINAL_REPORT_STATES, Credit, Executor
 from node.core.scheduling.handover import Handovers
 from node.core.scheduling.leasing import Leasing
+from node.core.scheduling.outages import Outages
 from node.core.scheduling.pruning import build_summary_facts, find_surplus_runs
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.readiness import RunReadiness
@@ -28,6 +29,7 @@ from node.core.scheduling.run_start import (
     is_replay_outdated,
     set_starting_point,
 )
+from node.core.scheduling.server_keys import map_source_servers
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import MISSED_AFTER_MS, LiveTask, TaskKey
@@ -69,6 +71,8 @@ MAX_WOKEN_PER_TICK = 25
 """Woken tasks that are advanced in one tick: about 10 ms if each starts a run. Thousands may share one schedule."""
 RUNS_PER_WOKEN_TASK = 10
 """Reading so many kept runs for the first time costs about as much as one woken task."""
+MAX_ABANDONED_PER_TICK = 25
+"""Items that fail in one tick because an outage has lasted too long: about 10 ms."""
 TENANT_WAKEUP_STEP = 0.0002
 """Seconds between the live tasks that learn of their tenant's pause or resume. All at once could block the node."""
 
@@ -94,13 +98,19 @@ class Steward:
         self.readiness = RunReadiness(scheduler, slot_leases)
         self.eligibility = EligibleNodes(scheduler)
         self.balancer = LoadBalancer(scheduler, executor)
+        self.outages = Outages(scheduler)
         self.leasing = Leasing(
-            scheduler, executor, readiness=self.readiness, eligibility=self.eligibility, balancer=self.balancer
+            scheduler,
+            executor,
+            readiness=self.readiness,
+            eligibility=self.eligibility,
+            balancer=self.balancer,
+            outages=self.outages,
         )
         self.reclaimer = LeaseReclaimer(
             scheduler, leasing=self.leasing, readiness=self.readiness, balancer=self.balancer
         )
-        self.results = ResultRecorder(scheduler, self.eligibility, self.balancer.avoidance)
+        self.results = ResultRecorder(scheduler, self.eligibility, self.balancer.avoidance, self.outages)
         self.handovers = Handovers(scheduler, self.reclaimer, self.results)
 
         self._sharded = sharded
@@ -270,6 +280,9 @@ class Steward:
         scheduler = self.scheduler
         self._adopt_budget = MAX_ADOPTED_PER_TICK
         scheduler.backlog.release_held_items(scheduler.wall_ms)
+        self.outages.tick()
+        if self.outages.closed:
+            self._fail_abandoned_tasks()
         if scheduler.now >= self._next_unpark:
             self._next_unpark = scheduler.now + UNPARK_INTERVAL
             self.readiness.update_slot_leases()
@@ -297,6 +310,35 @@ class Steward:
             self.handovers.offer_to_preferred()
         if scheduler.closing_slots:
             self.handovers.offer_closed_slots()
+
+    def _fail_abandoned_tasks(self) -> None:
+        """Fail the next tasks that have waited too long for their server."""
+        budget = MAX_ABANDONED_PER_TICK
+        for item, report in self.outages.iter_abandoned_items():
+            if isinstance(item, BulkGroup):
+                budget -= self._fail_bulk_tasks(item, report, budget)
+            else:
+                assert isinstance(item, LiveTask)
+                self._fail_live_task(item, report)
+                budget -= 1
+            if budget <= 0:
+                return
+
+    def _fail_bulk_tasks(self, group: BulkGroup, report: FailedReport, budget: int) -> int:
+        """Fail waiting tasks of the group. Returns how much of the budget that has used."""
+        keys = [(group.slot, group.submission, index) for index in group.pending[:budget]]
+        for key in keys:
+            self._refresh_task(key)
+            if key in self.scheduler.tasks:
+                self._fail_live_task(self.scheduler.tasks[key], report)
+        if not group.pending:
+            self.scheduler.backlog.remove(group)
+        return len(keys)
+
+    def _fail_live_task(self, task: LiveTask, report: FailedReport) -> None:
+        self.scheduler.backlog.remove(task)
+        if not task.desired.paused:
+            self.results.fail_waiting_task(task, report)
 
     def _find_resume_time(self) -> int:
         """Return when the last long gap between two ticks ended. A suspend or a jump of the clock does miss runs."""
@@ -525,6 +567,8 @@ class Steward:
             return
 
         group = BulkGroup(slot, name, ledger.submissions[name].tenant, spec, indices)
+        if len(indices) > 1 and "connection" not in spec.source:
+            group.servers = map_source_servers(group.tenant, indices, ledger.get_specs(name, indices))
         self.scheduler.bulk.setdefault((slot, name), []).append(group)
         self.scheduler.backlog.push(group)
 
@@ -549,7 +593,8 @@ class Steward:
             task.effective = apply_spec_changes(
                 self.scheduler.replicator.ensure_ledger(slot).get_spec(name, index), desired
             )
-            if task.priority != before:
+            # After an edit, it may need another server than the one that it waits for.
+            if task.priority != before or self.scheduler.backlog.rate_queues.is_in_outage(task):
                 self.scheduler.backlog.remove(task)
 
         if task.run is not None:
@@ -628,8 +673,16 @@ class Steward:
             self.scheduler.request_upstream(task.id)
 
     def _queue_task(self, task: LiveTask) -> None:
+        if task.yields_until > self.scheduler.now:
+            self.scheduler.schedule_wakeup(task, task.yields_until)
+        else:
+            task.yields_until = 0.0
+
         if task.desired.paused:
             self.reclaimer.revoke_leases(task, drain=True)
+            task.failed_keys = frozenset()  # the key may open meanwhile, and must then be able to close again
+            if self.scheduler.backlog.rate_queues.is_in_outage(task):
+                self.scheduler.backlog.remove(task)
         elif task.find_leasable_shard(self.scheduler.now) is not None:
             self.scheduler.backlog.push(task)
         if (retry_at := task.next_retry_time(self.scheduler.now)) is not None:

@@ -25,6 +25,7 @@ from node.core.scheduling.dependencies import (
 from node.core.scheduling.eligibility import PROGRAM_PREFIX, TaskRequirements, find_secret_names
 from node.core.scheduling.restarts import list_restart_requests
 from node.core.scheduling.run import LiveRun
+from node.core.scheduling.server_keys import ServerKey
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.timing import NodeSpeeds, compute_concurrency, compute_rate_share
 from node.spec.connections import list_connection_keys
@@ -112,6 +113,12 @@ class LiveTask:
     upstream: UpstreamState | None = None
     """What the steward has last read about the tasks in `after`; None during a run or a pause."""
     batch_wait: BatchWait | None = None
+    failed_keys: frozenset[ServerKey] = frozenset()
+    """The servers and logins at which it has failed; see `outages`."""
+    limited_attempts: int = 0
+    """Attempts since its last progress whose own request has met a rate limit."""
+    yields_until: float = 0.0
+    """Until when it lets the other tasks of its `rate_key` go first, or 0; see `count_rate_limit`."""
     _needs: tuple[EffectiveSpec, EffectiveSpec, TaskRequirements, Home | None] | None = None
     _past_runs: PastRuns | None = None
     _speeds: NodeSpeeds | None = None
@@ -142,6 +149,10 @@ class LiveTask:
     def pending_count(self) -> int:
         """1 if a solo job waits to be leased. The shards of other runs are not counted."""
         return int(self.run is not None and self.run.solo and not (self.leased_count or self.desired.paused))
+
+    @property
+    def is_yielding(self) -> bool:
+        return bool(self.yields_until)
 
     @property
     def admission_limits(self) -> Limits | None:
@@ -351,6 +362,8 @@ class LiveTask:
 
     def mark_run_ended(self, run: str) -> None:
         """Note that the run has ended here. Only runs whose end is not in the ledger yet are remembered."""
+        self.limited_attempts = 0
+        self.yields_until = 0.0
         self.ended_runs = {run, *(name for name in self.ended_runs if not self._is_end_recorded(name))}
 
     def list_run_requests(self) -> list[RunRequest]:

@@ -62,14 +62,24 @@ def compute_retry_delay(
     """
     if exact and after is not None:
         return after
+    jitter = rng.uniform(0.5, 1.0) if retry.strategy == "exponential" else 1.0
+    return max(_compute_backoff(retry, attempt, jitter), after or 0.0)
+
+
+def sum_retry_delays(retry: Retry, attempts: int) -> float:
+    """Return the seconds that a task waits on average, if all its attempts fail."""
+    return sum(_compute_backoff(retry, attempt, jitter=0.75) for attempt in range(1, attempts))
+
+
+def _compute_backoff(retry: Retry, attempt: int, jitter: float) -> float:
     match retry.strategy:
         case "fixed":
             delay = retry.delay
         case "linear":
             delay = retry.delay * attempt
         case "exponential":
-            delay = retry.delay * float(2 ** min(attempt - 1, 30)) * rng.uniform(0.5, 1.0)
-    return max(min(delay, retry.max_delay), after or 0.0)
+            delay = retry.delay * float(2 ** min(attempt - 1, 30)) * jitter
+    return min(delay, retry.max_delay)
 
 
 @dataclass(slots=True, eq=False)

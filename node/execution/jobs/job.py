@@ -557,7 +557,8 @@ class JobRun:
         message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
         # This limit may be shorter than the timeout of a connection whose packets are dropped.
         has_read = self._pipeline is not None and self._pipeline.progress.has_read_records
-        fault = Fault(code="timeout", may_be_local=not has_read)
+        side, plugin = _split_step(self._step or (self._pipeline.step if self._pipeline is not None else ""))
+        fault = Fault(code="timeout", side=side, plugin=plugin, may_be_local=not has_read)
         return FailedReport(**self.job.report_header, code="timeout", error=message, fault=fault)
 
     def _describe_error(self, error: BaseException) -> FailedReport:

@@ -178,7 +178,7 @@ class StallDetector:
         if min(waited, read_boottime() - self._mesh_busy_at) <= self._limit:
             return None
         if queue := self._core.scheduler.backlog.rate_queues.find_queue(item):
-            return queue.explain_wait()
+            return queue.reason
         return next(iter(self._host.quotas.explain_delays(item.tenant)), QUEUE_STUCK)
 
     def _track_progress(self, key: TaskKey | BulkGroup, step: tuple[object, ...], read: int) -> float:

@@ -17,6 +17,7 @@ import msgspec
 from gossip.identity import NodeId
 from node.calls import Call, handles
 from node.clock import read_boottime
+from node.core.scheduling.closed_keys import admit_probe, list_probe_candidates
 from node.core.scheduling.rate_queues import Demand, RateKey
 from node.execution.host.shared_rate import CLOSED_KEY, qualify_rate_key
 from node.problems import Refused
@@ -260,12 +261,25 @@ class AdmissionRequests:
     async def _request_admissions(self, key: RateKey, demand: Demand) -> None:
         jobs, obstacle = await self._ask_coordinator(qualify_rate_key(*key), demand)
         self._open_calls.remove((key, demand.priority))
-        self._queues.add_admissions(key, jobs, obstacle)
+        is_probe = jobs > 0 and obstacle == CLOSED_KEY
+        unspent = jobs - 1 if is_probe and self._admit_untried_task(key) else jobs
+        self._queues.add_admissions(key, unspent, obstacle)
         if jobs:
             self._host.driver.flush_soon()
 
+    def _admit_untried_task(self, key: RateKey) -> bool:
+        """Probe with a task that has not been limited yet. Returns whether there is one."""
+        scheduler = self._host.core.scheduler
+        queue = self._queues.queues.get(key)
+        if queue is None:
+            return False
+        untried, _ = list_probe_candidates(queue, scheduler.now)
+        if untried:
+            admit_probe(scheduler, queue, untried)
+        return bool(untried)
+
     async def _ask_coordinator(self, key: str, demand: Demand) -> tuple[int, str]:
-        """Return the number of admissions, and `RateQueue.obstacle`."""
+        """Return the number of admissions, and the obstacle for `RateQueues.add_admissions`."""
         call = AdmitJobs(key, self._host.core.me, demand.priority, demand.jobs, demand.rate)
         try:
             answer = await self._rates.call_coordinator(key, call, timeout=3 * POLL_TIMEOUT)

@@ -24,6 +24,7 @@ from gossip.identity import NodeId
 from node.calls import Call, R, handles
 from node.clock import read_boottime
 from node.config.setting import Setting, drop_qualified_value
+from node.core.scheduling.closed_keys import PROBE_POLL_INTERVAL, KeyClosure
 from node.execution.host.plugin_calls import ReportResponse, RequestTurns, Turns
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
@@ -48,15 +49,6 @@ USABLE_SHARE = 0.975
 """The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench ONLY=rate-limits`."""
 LOCK_TENANT = "_rates"
 """The tenant of the locks. No real tenant has such a name."""
-MAX_CLOSED_TIME = 900.0
-"""The most seconds for which one response closes a key."""
-MIN_BACKOFF = 1.0
-MAX_BACKOFF = 60.0
-"""A response that names no time closes a key for `MIN_BACKOFF` seconds. Each limited probe doubles that, up to this."""
-PROBE_TIMEOUT = 30.0
-"""Seconds after which a probe that was not reported counts as lost."""
-PROBE_POLL_INTERVAL = 0.25
-"""Seconds after which other requests ask again while a probe is under way."""
 
 
 class GiveTurns(RequestTurns, name="rate.give-many"):
@@ -65,55 +57,6 @@ class GiveTurns(RequestTurns, name="rate.give-many"):
 
 class RecordResponse(ReportResponse, name="rate.record"):
     """The node of a shard -> the coordinator of the key."""
-
-
-class KeyClosure:
-    """Tracks whether a rate limit has closed one key.
-
-    A closed key allows no request until its period ends. Then it allows one, the probe. The key opens unless the probe
-    is limited too. It also opens if the probe is lost.
-    """
-
-    def __init__(self) -> None:
-        self._period_end = -math.inf
-        self._opens_at = -math.inf
-        """Infinite until a probe starts. Then it is the time at which the probe counts as lost."""
-        self._probe: str | None = None
-        self._backoff = MIN_BACKOFF
-
-    def is_closed(self, now: float) -> bool:
-        return now < self._opens_at
-
-    def compute_wait(self, now: float) -> float:
-        """Return the seconds after which a request should ask again. 0 if the key is open, or ready for a probe."""
-        if not self.is_closed(now):
-            return 0.0
-        if now < self._period_end:
-            return self._period_end - now
-        return 0.0 if self._probe is None else PROBE_POLL_INTERVAL
-
-    def start_probe(self, now: float) -> str:
-        """Return the id of a new probe."""
-        self._probe = uuid.uuid4().hex
-        self._opens_at = now + PROBE_TIMEOUT
-        return self._probe
-
-    def close(self, probe: str, retry_after: float | None, now: float) -> None:
-        """Close the key after a limited request. A period that is already running is never shortened."""
-        if not self.is_closed(now):
-            self._backoff = MIN_BACKOFF
-        elif probe == self._probe:
-            self._backoff = min(2 * self._backoff, MAX_BACKOFF)
-
-        period = self._backoff if retry_after is None else min(retry_after, MAX_CLOSED_TIME)
-        self._period_end = max(self._period_end, now + period)
-        self._opens_at = math.inf
-        self._probe = None
-
-    def end_probe(self, probe: str, now: float) -> None:
-        """Open the key, unless another response has closed it again since this probe started."""
-        if probe == self._probe:
-            self._opens_at = now
 
 
 class PriorityTally:

@@ -11,6 +11,7 @@ from node.service import Metric, Service, ServiceHost
 from node.services.resources.admissions import AdmissionControl, AdmissionRequests
 from node.services.resources.allocations import Allocations
 from node.services.resources.limits import LIMITS, apply_resource_limits
+from node.services.resources.outages import MAX_OUTAGE, OutageWatch
 from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
@@ -19,7 +20,7 @@ from plugins.traits import takes_turns_with_key
 
 
 class ResourceService(Service):
-    settings = (*LIMITS, RATES, KEY_CONCURRENCY)
+    settings = (*LIMITS, RATES, KEY_CONCURRENCY, MAX_OUTAGE)
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
@@ -30,8 +31,9 @@ class ResourceService(Service):
         self._allocations = Allocations(host, self._permits)
         self._admissions = AdmissionControl(host, self._rates, self._permits)
         self._requests = AdmissionRequests(host, self._rates)
+        self._outages = OutageWatch(host)
         status = ResourceStatus(host, self._rates, self._permits)
-        self.parts = (self._rates, self._permits, self._allocations, self._admissions, status)
+        self.parts = (self._rates, self._permits, self._allocations, self._admissions, self._outages, status)
         self.checks = (self._check_rate_keys,)
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
@@ -65,6 +67,7 @@ class ResourceService(Service):
     async def run(self) -> None:
         async with asyncio.TaskGroup() as parts:
             parts.create_task(self._requests.run())
+            parts.create_task(self._outages.run())
             parts.create_task(self._maintain_keys())
 
     async def _maintain_keys(self) -> None:

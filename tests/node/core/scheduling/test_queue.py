@@ -17,6 +17,7 @@ class FakeWorkItem:
     admission_limits = None
     pending_count = 1
     recurring = False
+    is_yielding = False
 
     def __init__(self, tenant: str, priority: int = 5, units: int = 1, *, short: bool = False) -> None:
         self.tenant, self.priority, self.units, self.is_short = tenant, priority, units, short

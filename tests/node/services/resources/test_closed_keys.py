@@ -11,8 +11,8 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
+from node.core.scheduling.closed_keys import PROBE_TIMEOUT, KeyClosure
 from node.execution.host.plugin_calls import ReportResponse, RequestTurns
-from node.services.resources.rates import PROBE_TIMEOUT, KeyClosure
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios import mesh
 from tests.support.waiting import NEVER, wait_until
@@ -53,7 +53,7 @@ def test_a_probe_does_not_undo_a_later_limit() -> None:
 
 def test_a_limit_without_a_time_doubles_the_pause_until_a_probe_succeeds() -> None:
     closure, now, probe = KeyClosure(), 0, ""
-    for pause in (1, 2, 4, 8, 16, 32, 60, 60):
+    for pause in (1, 2, 4, 8, 16, 30, 30):
         closure.close(probe, None, now)
         closure.close("", None, now)
         assert closure.compute_wait(now) == pause

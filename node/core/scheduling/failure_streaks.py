@@ -1,0 +1,123 @@
+"""Decides when a server fails for all tasks, and not only for some bad ones; and remembers which servers have worked.
+
+A *streak* is the tasks that have failed at one key since its last success. Reports do not arrive in the order of their
+requests: an error may come at once, a success waits for its commit, and a timeout comes last. Most rules here keep that
+from looking like an outage.
+"""
+
+import math
+from collections import OrderedDict
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from node.core.scheduling.server_keys import ServerKey
+from node.core.scheduling.state import SchedulerState
+from node.core.scheduling.task import LiveTask, TaskKey
+
+MIN_STREAK = 5
+"""Different tasks that must fail in a row."""
+SUCCESS_DELAY = 1.0
+"""Seconds for which a streak waits for the successes that are being committed."""
+CERTAIN_STREAK = 32
+"""So many failures do not wait for them."""
+STREAK_TIMEOUT = 600.0
+"""Seconds without a failure after which a streak is forgotten."""
+FALSE_ALARM_FACTOR = 4
+FALSE_ALARM_SECONDS = 60.0
+"""After a false alarm, the next streak must be this many times as long, for this time. So a stretch of bad tasks costs
+the good ones behind it only a few pauses.
+"""
+MAX_WORKED_KEYS = 20_000
+WORKED_EXPIRY_MS = 8 * 86_400_000
+"""For how long a server counts as having worked. This is long enough for a weekly batch."""
+
+
+class _Success(NamedTuple):
+    """The last success at a key. `leased_at`: the latest lease that has led to one."""
+
+    at_ms: int
+    leased_at: float = -math.inf
+
+
+@dataclass(slots=True, eq=False)
+class Streak:
+    """`tasks`: those that have failed, and whether each is in a batch. `answers`: see `Outages.record_failure`."""
+
+    since: float
+    last_at: float
+    tasks: dict[TaskKey, bool] = field(default_factory=dict)
+    answers: int = 0
+
+
+class FailureStreaks:
+    """The streaks of one steward. `worked`: the last success at each key, oldest first."""
+
+    def __init__(self, scheduler: SchedulerState) -> None:
+        self._scheduler = scheduler
+        self.streaks: dict[ServerKey, Streak] = {}
+        self.worked: OrderedDict[ServerKey, _Success] = OrderedDict()
+        self._raised_thresholds: dict[ServerKey, tuple[int, float]] = {}
+        """Key -> the length that a streak needs, and until when."""
+
+    def record_success(self, key: ServerKey, leased_at: float) -> bool:
+        """Record the success of a job. Returns whether it has ended a streak."""
+        earlier = self.worked.pop(key, _Success(0))
+        self.worked[key] = _Success(self._scheduler.wall_ms, max(leased_at, earlier.leased_at))
+        if len(self.worked) > MAX_WORKED_KEYS:
+            self.worked.popitem(last=False)
+
+        streak = self.streaks.get(key)
+        # A job that has logged in before the token expired says nothing about the token.
+        if streak is None or (key.login and leased_at <= streak.since):
+            return False
+        del self.streaks[key]
+        return True
+
+    def record_failure(self, key: ServerKey, task: LiveTask, leased_at: float) -> bool:
+        """Record the failure of a job, before `task.failed_keys` has it. Returns whether the key must close."""
+        now = self._scheduler.now
+        is_repeated = key in task.failed_keys
+        is_overtaken = not key.login and leased_at <= self.worked.get(key, _Success(0)).leased_at
+        # Otherwise the bad tasks of a batch would look like an outage, as soon as only they are left.
+        if not (is_repeated or is_overtaken):
+            self.streaks.setdefault(key, Streak(now, now)).tasks[task.id] = bool(task.submission.batch)
+
+        streak = self.streaks.get(key)
+        if streak is None or task.id not in streak.tasks:
+            return False
+        streak.last_at = now
+        streak.answers = 0
+        is_certain = key.login or is_repeated or len(streak.tasks) >= CERTAIN_STREAK
+        return bool(is_certain or now >= streak.since + SUCCESS_DELAY) and self._is_long_enough(key, streak)
+
+    def _is_long_enough(self, key: ServerKey, streak: Streak) -> bool:
+        threshold = self._get_threshold(key)
+        if len(streak.tasks) < threshold:
+            return False
+        # Lone tasks that have failed one after the other are no backlog.
+        live = self._scheduler.tasks
+        streak.tasks = {task: in_batch for task, in_batch in streak.tasks.items() if in_batch or task in live}
+        return len(streak.tasks) >= threshold
+
+    def _get_threshold(self, key: ServerKey) -> int:
+        threshold, until = self._raised_thresholds.get(key, (MIN_STREAK, 0.0))
+        return threshold if self._scheduler.now < until else MIN_STREAK
+
+    def record_false_alarm(self, key: ServerKey, tasks: int) -> None:
+        """Note that the server has worked right after a streak of so many tasks."""
+        self._raised_thresholds[key] = FALSE_ALARM_FACTOR * tasks, self._scheduler.now + FALSE_ALARM_SECONDS
+
+    def get_worked_ms(self, key: ServerKey) -> int:
+        """Return when a job has last succeeded at the key; 0 if that is unknown or long ago."""
+        at_ms = self.worked.get(key, _Success(0)).at_ms
+        return at_ms if self._scheduler.wall_ms - at_ms < WORKED_EXPIRY_MS else 0
+
+    def learn_success(self, key: ServerKey, at_ms: int) -> None:
+        """Add a success that another node has seen, or this one before its restart."""
+        if at_ms and not self.get_worked_ms(key):
+            self.worked[key] = _Success(at_ms)
+
+    def drop_old_streaks(self) -> None:
+        now = self._scheduler.now
+        self.streaks = {key: streak for key, streak in self.streaks.items() if now < streak.last_at + STREAK_TIMEOUT}
+        self._raised_thresholds = {key: raised for key, raised in self._raised_thresholds.items() if now < raised[1]}

@@ -1,0 +1,419 @@
+"""Holds a backlog back while one of its servers fails for all tasks.
+
+Each task has the keys of `server_keys`. When `failure_streaks` finds an outage, the key closes as a `rate_key` does
+after a 429: its tasks wait in a `RateQueue`, and one at a time probes; see `closed_keys`. A success opens the key.
+
+Each steward decides for itself, also for tasks with a `rate_key`. That key may cover several servers and logins, and
+its coordinator knows nothing of sinks. So an outage needs no message and no majority, and a dead server gets one probe
+from each steward. Nothing is stored: a new steward finds the outage again, and its time limit starts again.
+
+Only a backlog waits: the one-off tasks that are small or in a batch. While the key is closed, their failures use up no
+attempt. But if only tasks that have failed remain, they may be the fault. They then probe with their own attempts.
+
+Invariant: each held task is released or failed. A key stays closed only while its probes fail, and only until its time
+limit.
+"""
+
+import itertools
+import math
+from collections import Counter, deque
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import FailedReport, JobReport
+from node.core.scheduling.bulk_commands import drop_empty_groups
+from node.core.scheduling.closed_keys import MIN_BACKOFF, KeyClosure, admit_probe, get_batch, list_probe_candidates
+from node.core.scheduling.failure_streaks import FailureStreaks, Streak
+from node.core.scheduling.queue import BacklogItem, BulkGroup
+from node.core.scheduling.rate_queues import RateQueue
+from node.core.scheduling.retries import get_retry_policy
+from node.core.scheduling.server_keys import ServerKey, derive_server_keys, find_failed_key, name_server
+from node.core.scheduling.shards import LiveShard
+from node.core.scheduling.state import SchedulerState
+from node.core.scheduling.task import LiveTask
+from node.core.scheduling.timing import sum_retry_delays
+from node.spec.effective import decode_spec
+
+DEFAULT_MAX_WAIT = 6 * 3600.0
+"""Seconds for which a backlog waits for a server that had worked."""
+CONFIRMING_PROBES = 2
+CONFIRMING_SECONDS = 15.0
+"""An outage is confirmed by so many failed probes, or by this time. Nobody is told of a shorter one."""
+MIN_PROBES = 3
+"""Probes that must fail before any task fails without having been tried."""
+MIN_ANSWERS = 3
+"""Other errors in a row that show a server to be up. A single 404 may come from a proxy in front of it."""
+RETRY_PROBE_INTERVAL = 4
+"""One of so many probes is a task that has failed. It goes to another node, and some servers fail each URL once."""
+LOGIN_DELAY = 3.0
+"""Seconds for which a task with a refused login waits, to see whether others are refused too."""
+BUSY_LOGIN_MS = 3000
+"""A login that another task has used so recently has a backlog, even if the tasks arrive one by one."""
+MAX_COMPARED_ITEMS = 100
+MAX_SORTED_PER_TICK = 200
+"""Backlog items that are compared with the closed keys in one tick: about 5 ms."""
+CLEANUP_INTERVAL = 60.0
+
+
+@dataclass(slots=True, eq=False, kw_only=True)
+class Outage:
+    """A closed key of a server or a login, and the tasks that wait for it.
+
+    Attributes:
+        spec: That of a task with this key.
+        report: The last failure. Its job has masked the text.
+        since_ms: When the first task failed.
+        retry_seconds: For how long one of its tasks would be retried alone.
+        is_confirmed: Whether it has lasted long enough to tell users.
+        is_abandoned: Whether its time is up, so that the steward fails the waiting tasks.
+        has_untried_tasks: Whether any task had not failed yet, at the last probe.
+        sweep: The number of the pass over the backlog that collects its tasks; 0 until its first pause has ended.
+
+    """
+
+    key: ServerKey
+    tenant: str
+    spec: TaskSpec
+    report: FailedReport
+    streak: Streak
+    since_ms: int
+    closed_at: float
+    queue: RateQueue[BacklogItem] = field(default_factory=RateQueue)
+    closure: KeyClosure = field(default_factory=KeyClosure)
+    retry_seconds: float = 0.0
+    failed_probes: int = 0
+    probes_until_retry: int = 0
+    is_confirmed: bool = False
+    is_abandoned: bool = False
+    has_untried_tasks: bool = True
+    sweep: int = 0
+
+    @property
+    def server(self) -> str:
+        return name_server(self.spec, self.key.side)
+
+    @property
+    def cause(self) -> str:
+        """The same words on each steward, such as "the sink warehouse is unavailable"."""
+        problem = "refuses the login" if self.key.login else "is unavailable"
+        return f"the {self.key.side} {self.server} {problem}"
+
+    @property
+    def is_taking_turns(self) -> bool:
+        """Whether only failed tasks remain, and probe without growing pauses. Refused logins could lock an account."""
+        return not (self.has_untried_tasks or self.key.login)
+
+
+class Outages:
+    """The closed keys of one steward. `max_wait`: see `DEFAULT_MAX_WAIT`."""
+
+    def __init__(self, scheduler: SchedulerState) -> None:
+        self.max_wait = DEFAULT_MAX_WAIT
+        self.closed: dict[ServerKey, Outage] = {}
+        self.history = FailureStreaks(scheduler)
+        self._scheduler = scheduler
+        self._queues = scheduler.backlog.rate_queues
+
+        self._unsorted: deque[BacklogItem] = deque()
+        """The items that may have to wait, and that leasing might not come to for a long time."""
+        self._sweeps = 0
+        self._next_cleanup = 0.0
+
+    # ---- what jobs report
+
+    def _list_task_keys(self, task: LiveTask) -> list[ServerKey]:
+        """Return the keys that the task's next job needs. Empty if the task is not part of a backlog."""
+        run = task.run
+        if run is None or run.loaded is not None or run.request.kind == "letters" or self._scheduler.is_command:
+            return []
+        spec = run.effective.spec
+        if spec.is_recurring or spec.targets or run.effective.is_continuous or not (run.solo or task.submission.batch):
+            return []
+
+        keys = derive_server_keys(task.tenant, spec)
+        return [key for key in keys if key.side == "sink"] if run.phase == "publish" else keys
+
+    def record_progress(self, task: LiveTask, shard: LiveShard, report: JobReport) -> None:
+        """Record a success if the job has finished or committed. Call it before the report changes the shard."""
+        has_committed = report.state == "progress" and report.position not in (None, shard.position)
+        if has_committed or report.state in ("done", "planned"):
+            self.record_success(self._list_task_keys(task), shard.leased_at)
+
+    def record_success(self, keys: Iterable[ServerKey], leased_at: float) -> None:
+        """Record that jobs with these keys have finished or committed. `leased_at`: when the last was leased."""
+        for key in keys:
+            if not self.history.record_success(key, leased_at) or key not in self.closed:
+                continue
+            outage = self.closed[key]
+            was_probe = leased_at > outage.closed_at
+            if was_probe and not (outage.is_confirmed or key.login):
+                self.history.record_false_alarm(key, len(outage.streak.tasks))
+            self._open_key(key)
+
+    def record_failure(self, task: LiveTask, report: FailedReport, leased_at: float) -> FailedReport:
+        """Record the failure of a job. Returns the report to which the task's retry policy applies."""
+        keys = self._list_task_keys(task)
+        failed_key = find_failed_key(keys, report)
+        if failed_key is None:
+            for key in keys:
+                is_unreached = key.side == "sink" and (report.fault is None or report.fault.side != "sink")
+                self._record_other_error(key, leased_at, has_answered=not is_unreached)
+            return report
+
+        position = keys.index(failed_key)
+        for key in keys[:position]:
+            self._record_other_error(key, leased_at, has_answered=True)
+        # The job has not got as far as the later keys. Their probes must pause too, or they would hit the failed one.
+        for key in keys[position:]:
+            if key in self.closed and leased_at > self.closed[key].closed_at:
+                self._record_failed_probe(self.closed[key])
+
+        verdict = self._judge_failure(failed_key, task, report, leased_at)
+        task.failed_keys |= {failed_key}
+        return verdict
+
+    def _judge_failure(self, key: ServerKey, task: LiveTask, report: FailedReport, leased_at: float) -> FailedReport:
+        if key not in self.closed and self.history.record_failure(key, task, leased_at):
+            self._close_key(key, task, report)
+        outage = self.closed.get(key)
+        if outage is None:
+            # A refused login is final, so the first tasks would have failed by the time that the key closes.
+            is_first_refusal = key.login and not report.retryable and key not in task.failed_keys
+            if is_first_refusal and self._has_backlog(key, task):
+                return _convert_to_wait(report, LOGIN_DELAY)
+            return report
+
+        retry, attempts = get_retry_policy(self._scheduler, task)
+        outage.retry_seconds = max(outage.retry_seconds, report.give_up_after or sum_retry_delays(retry, attempts))
+        outage.report = report
+        outage.streak.answers = 0
+        if report.after:
+            outage.closure.close("", report.after, self._scheduler.now)
+        self._unsorted.appendleft(task)
+
+        # The server may have acted on the request, and the user has asked that it is not repeated.
+        is_sent_once = attempts == 1 and not key.login
+        if is_sent_once or not outage.has_untried_tasks:
+            return replace(report, retryable=True)
+        return _convert_to_wait(report, report.after or 0.0)
+
+    def _has_backlog(self, key: ServerKey, task: LiveTask) -> bool:
+        """Check whether other tasks probably use the same login."""
+        scheduler = self._scheduler
+        if task.submission.batch or scheduler.wall_ms - self.history.get_worked_ms(key) < BUSY_LOGIN_MS:
+            return True
+        if any(other != task.id and other in scheduler.tasks for other in self.history.streaks[key].tasks):
+            return True
+        groups = itertools.islice(itertools.chain.from_iterable(reversed(scheduler.bulk.values())), MAX_COMPARED_ITEMS)
+        return any(len(group) and key in group.list_server_keys(group.pending) for group in groups)
+
+    def _record_other_error(self, key: ServerKey, leased_at: float, *, has_answered: bool) -> None:
+        """Record a failure that says nothing against this key. If it was a probe, the next one need not wait."""
+        streak = self.history.streaks.get(key)
+        outage = self.closed.get(key)
+        if streak is None or (outage is not None and leased_at <= outage.closed_at):
+            return
+
+        if has_answered:
+            streak.answers += 1
+        if streak.answers >= MIN_ANSWERS:
+            self._open_key(key)
+        elif outage is not None:
+            outage.closure.close("", 0.0, self._scheduler.now)
+
+    def _record_failed_probe(self, outage: Outage) -> None:
+        outage.failed_probes += 1
+        outage.is_confirmed |= outage.failed_probes >= CONFIRMING_PROBES
+        time_left = self.compute_time_left(outage)
+        if outage.failed_probes >= MIN_PROBES and time_left <= 0:
+            outage.is_abandoned = True
+        if not outage.is_taking_turns:
+            closure = outage.closure
+            closure.close(closure.probe or "", None, self._scheduler.now, max_backoff=max(time_left, MIN_BACKOFF))
+
+    # ---- closing and opening
+
+    def _close_key(self, key: ServerKey, task: LiveTask, report: FailedReport) -> None:
+        assert task.run is not None
+        now = self._scheduler.now
+        streak = self.history.streaks[key]
+        outage = self.closed[key] = Outage(
+            key=key,
+            tenant=task.tenant,
+            spec=task.run.effective.spec,
+            report=report,
+            streak=streak,
+            since_ms=self._scheduler.wall_ms - round(1000 * (now - streak.since)),
+            closed_at=now,
+        )
+        outage.queue.reason = f"waiting, because {outage.cause}"
+        outage.closure.close("", None, now)
+
+    def _open_key(self, key: ServerKey) -> None:
+        self.history.streaks.pop(key, None)
+        outage = self.closed.pop(key, None)
+        if outage is None:
+            return
+        if outage.is_abandoned:  # so the next batch does not wait for hours again
+            self.history.worked.pop(key, None)
+
+        # The tasks that have failed were at the head of the backlog.
+        backlog = self._scheduler.backlog
+        for item in sorted(self._queues.empty_queue(outage.queue), key=lambda item: isinstance(item, BulkGroup)):
+            backlog.remove(item)
+            backlog.push(item)
+            backlog.report_change(item)
+
+    def probe_at_once(self, outage: Outage) -> None:
+        """Start again with the shortest pauses, because a connection or a secret of the key has changed."""
+        outage.closure = KeyClosure()
+        outage.closure.close("", 0.0, self._scheduler.now)
+        outage.failed_probes = 0  # the change may not have reached the node of the first probe
+
+        # A run fails if its connection has moved since its `load_ms`. These runs have not written anything yet.
+        for item in outage.queue.list_held_items():
+            run = item.run if isinstance(item, LiveTask) else None
+            if run is not None and run.solo and run.shards["0"].position is None:
+                run.load_ms = self._scheduler.wall_ms
+                run.facts_dirty = True
+
+    # ---- holding tasks back
+
+    def hold_item(self, item: BacklogItem) -> bool:
+        """Move the item's waiting tasks to the queues of their closed keys. Returns whether none is left to lease."""
+        if self._queues.is_in_outage(item):
+            return not item.queued  # otherwise it is a probe
+        if isinstance(item, BulkGroup):
+            return self._hold_group(item)
+        assert isinstance(item, LiveTask)
+        return not item.desired.paused and self._hold_for_keys(item, self._list_task_keys(item))
+
+    def _hold_for_keys(self, item: BacklogItem, keys: Iterable[ServerKey]) -> bool:
+        outage = next((self.closed[key] for key in keys if key in self.closed), None)
+        if outage is not None:
+            self._scheduler.backlog.move_to_queue(item, outage.queue)
+        return outage is not None
+
+    def _hold_group(self, group: BulkGroup) -> bool:
+        if not group.pending_count:
+            return False
+        keys = [key for key in group.list_server_keys(group.pending) if key in self.closed]
+        if group.servers is None:
+            return self._hold_for_keys(group, keys)
+
+        # The group reads from several hosts, so the tasks of each dead one become a group of their own.
+        scheduler = self._scheduler
+        ledger = scheduler.replicator.ensure_ledger(group.slot)
+        for indices in group.take_server_tasks({key.server for key in keys if key.side == "source"}):
+            spec = decode_spec(ledger.get_spec(group.submission, indices[0]))
+            part = BulkGroup(group.slot, group.submission, group.tenant, spec, indices)
+            part.priority = group.priority
+            scheduler.bulk[group.slot, group.submission].append(part)
+            if not self._hold_group(part):  # a conflicting submit has replaced the specs
+                scheduler.backlog.push(part)
+
+        if group.pending:
+            return self._hold_for_keys(group, [key for key in keys if key.side == "sink"])
+        scheduler.backlog.remove(group)
+        drop_empty_groups(scheduler, group.slot, group.submission)
+        return True
+
+    def _sort_next_items(self) -> None:
+        """Go on with the pass over the backlog, or begin the next one if an outage waits for it."""
+        scheduler = self._scheduler
+        if not self._unsorted and any(outage.sweep > self._sweeps for outage in self.closed.values()):
+            self._sweeps += 1
+            self._unsorted.extend(scheduler.iter_backlog_items())
+
+        for _ in range(min(len(self._unsorted), MAX_SORTED_PER_TICK)):
+            item = self._unsorted.popleft()
+            is_running = isinstance(item, LiveTask) and item.leased_count
+            if scheduler.is_stewarded(item) and not is_running and item not in scheduler.backlog.held:
+                self.hold_item(item)
+
+    # ---- time
+
+    def tick(self) -> None:
+        now = self._scheduler.now
+        for outage in self.closed.values():
+            outage.streak.last_at = now  # it must last as long as its outage
+            outage.is_confirmed |= now >= outage.closed_at + CONFIRMING_SECONDS
+            # Not at once, because a late success often opens the key again.
+            if not outage.sweep and now >= outage.closed_at + MIN_BACKOFF:
+                outage.sweep = self._sweeps + 1
+        if now >= self._next_cleanup:
+            self._next_cleanup = now + CLEANUP_INTERVAL
+            self.history.drop_old_streaks()
+        if not self.closed:
+            self._unsorted.clear()
+            return
+
+        self._sort_next_items()
+        for outage in list(self.closed.values()):
+            if outage.queue.is_empty:
+                if self._is_deserted(outage):
+                    self._open_key(outage.key)
+            elif not (outage.is_abandoned or outage.queue.admitted or outage.closure.compute_wait(now)):
+                self._start_probe(outage)
+
+    def _is_deserted(self, outage: Outage) -> bool:
+        """Check that no task will come to an empty queue. They have ended, were paused or have another steward."""
+        last_whole_sweep = self._sweeps - 1 if self._unsorted else self._sweeps
+        is_probing = outage.closure.probe is not None and outage.closure.is_closed(self._scheduler.now)
+        return 0 < outage.sweep <= last_whole_sweep and not is_probing
+
+    def _start_probe(self, outage: Outage) -> None:
+        now = self._scheduler.now
+        # The tasks of such a group have left it one by one, or have ended under another steward.
+        for item in outage.queue.list_held_items():
+            if isinstance(item, BulkGroup) and not item.pending_count:
+                self._scheduler.backlog.remove(item)
+
+        untried, failed = list_probe_candidates(outage.queue, now)
+        outage.has_untried_tasks = bool(untried)
+        if failed and (outage.probes_until_retry <= 0 or not untried):
+            outage.probes_until_retry = RETRY_PROBE_INTERVAL - 1
+            admit_probe(self._scheduler, outage.queue, failed)
+        elif untried:
+            outage.probes_until_retry -= 1
+            admit_probe(self._scheduler, outage.queue, untried)
+
+        if outage.queue.admitted and not outage.is_taking_turns:
+            outage.closure.start_probe(now)
+        else:
+            outage.closure.close("", MIN_BACKOFF, now)
+
+    def compute_time_left(self, outage: Outage) -> float:
+        """Return the seconds after which the next failed probe makes the waiting tasks fail."""
+        has_worked = self.history.get_worked_ms(outage.key)
+        limit = self.max_wait if has_worked else min(self.max_wait, outage.retry_seconds)
+        return outage.streak.since + limit - self._scheduler.now
+
+    def iter_abandoned_items(self) -> Iterator[tuple[BacklogItem, FailedReport]]:
+        """Yield the held items that must fail, each with its error. The caller removes them from the backlog."""
+        for outage in [outage for outage in self.closed.values() if outage.is_abandoned]:
+            report = replace(outage.report, error=f"gave up waiting, because {outage.cause}: {outage.report.error}")
+            for item in outage.queue.list_held_items():
+                yield item, report
+
+    # ---- for users
+
+    def find_outage(self, queue: RateQueue[BacklogItem]) -> Outage | None:
+        return next((outage for outage in self.closed.values() if outage.queue is queue), None)
+
+    def count_waiting_tasks(self, outage: Outage) -> Counter[str]:
+        """Count the tasks that wait, by the name of their batch; "" for those without one."""
+        counts = Counter[str]()
+        for item in (*outage.queue.list_held_items(), *outage.queue.admitted):
+            tasks = 1 if isinstance(item, LiveTask) else item.pending_count
+            if tasks:
+                counts[get_batch(self._scheduler, item)] += tasks
+        return counts
+
+
+def _convert_to_wait(report: FailedReport, seconds: float) -> FailedReport:
+    """Return the report as that of a source which asks to wait. Such a failure uses up no attempt."""
+    return replace(report, retryable=True, after=seconds, give_up_after=math.inf)

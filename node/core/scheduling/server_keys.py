@@ -1,0 +1,124 @@
+"""Derives the keys that a task has without stating them: one for each of its servers, and one for each login there.
+
+A failure belongs to one of them. So a dead host holds back only its own tasks, and a bad credential only the tasks that
+use it, even if they share a `rate_key` with others. See `outages`.
+"""
+
+import functools
+import hashlib
+import re
+from array import array
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from collect_node.schema.spec import PluginTable, TaskSpec
+from node.core.protocol.jobs import FailedReport
+from node.core.scheduling.eligibility import find_secret_names
+from node.spec.connections import make_connection_key
+
+_UNAVAILABLE_CODES = ("unreachable", "connection", "network", "timeout", "server", "store", "http-408", "http-5")
+"""Beginnings of the codes with which a retryable error says that a server is down."""
+_LOGIN_CODES = frozenset({"credentials", "access", "secret-command", "sign-in", "http-401", "http-403"})
+_SERVER_ERROR = re.compile(r"HTTP Error 5\d\d|5\d\d Server Error|Server error '5\d\d|ClientResponseError: 5\d\d")
+"""A 5xx in the words of urllib, requests, httpx and aiohttp. The exceptions of a Python function have no code."""
+_LOGIN_ERROR = re.compile(r"HTTP Error 401|401 Client Error|Client error '401|Error: 401|invalid_(grant|client)")
+"""The same for a 401, and the refusals of OAuth 2.0, which come with status 400 (RFC 6749, section 5.2)."""
+_URL_HOST = re.compile(r"[\w+]+://(?:[^/?#]*@)?([^/?#]+)")
+
+
+class ServerKey(NamedTuple):
+    """`side`: "source" or "sink". `server`: a digest of the tenant and the address.
+
+    `login`: a digest of the names of the credentials, or 0 for the server itself.
+    """
+
+    side: str
+    server: int
+    login: int = 0
+
+
+class _SourceOnly(msgspec.Struct):
+    source: PluginTable
+
+
+_decode_source = msgspec.json.Decoder(_SourceOnly).decode
+
+
+def derive_server_keys(tenant: str, spec: TaskSpec) -> list[ServerKey]:
+    """Return the keys of a task, in the order in which a small task needs them. Several sinks count as one server."""
+    keys = []
+    for side in ("source", "sink"):
+        server = _hash_names(tenant, name_server(spec, side))
+        keys.append(ServerKey(side, server))
+        if credentials := list_credentials(tenant, spec, side):
+            keys.append(ServerKey(side, server, _hash_names(*credentials)))
+    return keys
+
+
+def map_source_servers(tenant: str, indices: Sequence[int], specs: Iterable[bytes]) -> "array[int] | None":
+    """Return `ServerKey.server` of each task's source, by the task's index. None if all have the same."""
+    addresses = [_find_address(task.source) for task in map(_decode_source, specs)]
+    if len(set(addresses)) == 1:
+        return None
+
+    servers = array("Q", [0]) * (max(indices) + 1)
+    for index, address in zip(indices, addresses, strict=True):
+        servers[index] = _hash_names(tenant, address)
+    return servers
+
+
+def name_server(spec: TaskSpec, side: str) -> str:
+    """Return the connection, host, function or plugin of one side, as users know it. It contains no credential."""
+    return ", ".join(map(_find_address, _list_tables(spec, side)))
+
+
+def list_credentials(tenant: str, spec: TaskSpec, side: str) -> list[str]:
+    """Return the names under which the connections and secrets of one side are stored."""
+    tables = _list_tables(spec, side)
+    connections = [make_connection_key(tenant, table["connection"]) for table in tables if "connection" in table]
+    return connections + sorted(find_secret_names(tables))
+
+
+def find_failed_key(keys: Iterable[ServerKey], report: FailedReport) -> ServerKey | None:
+    """Return the key whose server was unavailable, or whose login was refused. None for any other error."""
+    fault = report.fault
+    if fault is None:
+        return None
+
+    names_login = report.code in _LOGIN_CODES or bool(_LOGIN_ERROR.search(report.error))
+    # A 403 may instead refuse the address of one host, or report a rate limit.
+    is_refused = names_login and not fault.may_be_local and report.give_up_after is None
+    is_unavailable = report.retryable and (
+        report.code.startswith(_UNAVAILABLE_CODES) or fault.may_be_local or _SERVER_ERROR.search(report.error)
+    )
+    if not (is_refused or is_unavailable):
+        return None
+    return next((key for key in keys if key.side == fault.side and bool(key.login) == is_refused), None)
+
+
+def _list_tables(spec: TaskSpec, side: str) -> list[PluginTable]:
+    return [spec.source] if side == "source" else list(spec.sink)
+
+
+def _find_address(table: PluginTable) -> str:
+    if "connection" in table:
+        return str(table["connection"])
+
+    config = table.get("config")  # that of a function or a program
+    options = table | config if isinstance(config, dict) else table
+    for value in (options.get("url"), *options.values()):
+        url = _URL_HOST.match(value) if isinstance(value, str) else None
+        if url:
+            return url[1]
+
+    match table.get("url"):
+        case {"secret": str(name)}:
+            return name
+    return str(options.get("host") or table.get("function") or table.get("program") or table.get("plugin"))
+
+
+@functools.lru_cache(maxsize=1024)
+def _hash_names(*names: str) -> int:
+    return int.from_bytes(hashlib.blake2b(ascii(names).encode(), digest_size=7).digest())

@@ -1,0 +1,270 @@
+"""A backlog waits while its server fails for all. Here the test plays the servers, in simulated time."""
+
+import json
+from collections import Counter
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+import pytest
+
+from collect_node.plugin.faults import Fault
+from node.core.protocol.jobs import Job
+from node.core.scheduling.failure_streaks import MIN_STREAK
+from tests.node.core.harness import CoreHarness, deliver_messages, make_member, make_node_facts, make_spec
+
+PLACES = 8
+Answer = dict[str, Any] | None
+"""The fields of a failed report, or None for a success."""
+
+
+def fail_with(code: str, side: str = "source", *, is_local: bool = False, **fields: Any) -> Answer:
+    fault = Fault(code=code, side=side, may_be_local=is_local)
+    return {"code": code, "error": f"{side}: {code}", "fault": fault, **fields}
+
+
+UNAVAILABLE = fail_with("http-503")
+REFUSED = fail_with("connection", is_local=True)
+BAD_LOGIN = fail_with("http-401", retryable=False)
+NOT_FOUND = fail_with("http-404", retryable=False)
+SINK_DOWN = fail_with("unreachable", "sink", is_local=True)
+
+
+class Request(NamedTuple):
+    at: float
+    node: str
+    tenant: str
+    host: str
+    number: int
+    secret: str
+    attempt: int
+
+
+class World:
+    """Nodes whose jobs end within one step, as `answer` says."""
+
+    def __init__(self, names: str = "a") -> None:
+        self.nodes = [CoreHarness(name, concurrency=PLACES) for name in names]
+        self.first = self.nodes[0]
+        self.answer: Callable[[Request], Answer] = lambda _: None
+        self.requests: list[Request] = []
+        for node in self.nodes:
+            node.set_members(*map(make_member, names))
+        self.run(3)
+        for node in self.nodes:
+            for name in names:
+                facts = make_node_facts(name)
+                facts.secrets.extend(["KEY", "OTHER"])
+                node.core.scheduler.node_facts[make_member(name).id] = facts
+
+    def submit(
+        self, count: int, *hosts: str, secret: str = "KEY", batch: str = "b", tenant: str = "t", **fields: Any
+    ) -> list[str]:
+        hosts = hosts or ("shop",)
+        urls = (f"http://{hosts[number % len(hosts)]}/{number}" for number in range(count))
+        specs = [make_spec(source={"plugin": "solo", "url": url, "key": {"secret": secret}}, **fields) for url in urls]
+        return self.first.submit(*specs, batch=batch, tenant=tenant)
+
+    def run(self, seconds: float) -> list[Request]:
+        """Return the requests of this time."""
+        before = len(self.requests)
+        for _ in range(round(seconds * 4)):
+            for node in self.nodes:
+                node.advance(0.25, pace=0.25)
+                for job in list(node.jobs.values()):
+                    self._end_job(node, job)
+            deliver_messages(*self.nodes)
+        return self.requests[before:]
+
+    def _end_job(self, node: CoreHarness, job: Job) -> None:
+        source = json.loads(job.spec)["source"]
+        _, _, host, number = source["url"].split("/")
+        request = Request(node.now, node.name, job.tenant, host, int(number), source["key"]["secret"], job.attempt)
+        self.requests.append(request)
+        failure = self.answer(request)
+        node.end_job(job, "failed" if failure else "done", **failure or {})
+
+    def answer_all(self, answer: Answer) -> None:
+        self.answer = lambda _: answer
+
+    def count_states(self, tasks: list[str]) -> Counter[str]:
+        return Counter(self.first.get_reader(task).get_state()[0] for task in tasks)
+
+    def begin_outage(self, answer: Answer, **fields: Any) -> list[str]:
+        """Submit a batch, and let its server fail after the first successes."""
+        tasks = self.submit(200, **fields)
+        self.run(1)
+        self.answer_all(answer)
+        self.run(10)
+        return tasks
+
+
+@pytest.mark.parametrize("answer", [UNAVAILABLE, REFUSED, BAD_LOGIN, SINK_DOWN], ids=["503", "refused", "401", "sink"])
+@pytest.mark.parametrize("fields", [{}, {"expect": {"deadline": 9999}}], ids=["bulk", "live"])
+def test_a_backlog_outlasts_its_attempts(answer: Answer, fields: dict[str, Any]) -> None:
+    world = World()
+    tasks = world.begin_outage(answer, retry={"attempts": 2}, **fields)
+    probes = world.run(600)
+    assert 19 <= len(probes) <= 22
+    assert world.count_states(tasks).keys() == {"succeeded", "pending"}
+    assert "waiting, because the " in str(world.first.get_reader(tasks[-1]).get_state()[1])
+
+    world.answer_all(None)
+    world.run(40)
+    assert world.count_states(tasks) == {"succeeded": 200}
+    assert not world.first.core.steward.outages.closed
+
+
+def test_one_outage_may_follow_another() -> None:
+    world = World()
+    tasks = world.begin_outage(UNAVAILABLE)
+    for answer, cause in ((BAD_LOGIN, "the source shop refuses the login"), (SINK_DOWN, "the sink s is unavailable")):
+        world.answer_all(answer)
+        world.run(60)
+        assert [outage.cause for outage in world.first.core.steward.outages.closed.values()] == [cause]
+    world.answer_all(None)
+    world.run(40)
+    assert world.count_states(tasks) == {"succeeded": 200}
+
+
+def test_a_longer_retry_after_holds() -> None:
+    world = World()
+    world.begin_outage(fail_with("http-503", after=120.0, give_up_after=86_400.0))
+    assert not world.run(105)
+    assert len(world.run(20)) == 1
+
+
+def test_a_changed_credential_is_tried_at_once() -> None:
+    world = World()
+    tasks = world.begin_outage(BAD_LOGIN)
+    world.run(60)
+    world.answer_all(None)
+    outages = world.first.core.steward.outages
+    outages.probe_at_once(*outages.closed.values())
+    world.run(8)
+    assert world.count_states(tasks) == {"succeeded": 200}
+
+
+def test_a_dead_host_holds_only_its_tasks_and_for_the_time_of_their_retries() -> None:
+    world = World()
+    world.answer = lambda request: REFUSED if request.host == "dead" else None
+    tasks = world.submit(400, "shop", "dead")
+    world.run(15)
+    assert world.count_states(tasks[::2]) == {"succeeded": 200}
+    world.run(150)
+    assert "failed" not in world.count_states(tasks)
+
+    world.run(40)
+    assert world.count_states(tasks[1::2]) == {"failed": 200}
+    assert sum(request.host == "dead" for request in world.requests) < 50
+    reason = world.first.get_reader(tasks[-1]).get_state()[1]
+    assert "the source dead is unavailable: source: connection" in str(reason)
+    assert not world.first.core.steward.outages.closed
+    assert not world.first.core.scheduler.bulk
+
+
+@pytest.mark.parametrize(("answer", "field", "other"), [(BAD_LOGIN, "secret", "OTHER"), (REFUSED, "tenant", "u")])
+def test_other_credentials_and_tenants_go_on(answer: Answer, field: str, other: str) -> None:
+    world = World()
+    world.begin_outage(answer)
+    world.run(55)
+    world.answer = lambda request: None if getattr(request, field) == other else answer
+    tasks = world.submit(50, **{field: other})
+    assert len(world.run(5)) == 50
+    assert world.count_states(tasks) == {"succeeded": 50}
+
+
+def test_the_wait_for_a_server_that_had_worked_ends_too() -> None:
+    world = World()
+    world.first.core.steward.outages.max_wait = 500
+    tasks = world.begin_outage(SINK_DOWN)
+    world.first.send_command(tasks[-1], "pause")
+    world.run(480)
+    assert "failed" not in world.count_states(tasks)
+    world.run(20)
+    assert world.count_states(tasks[:-1]).keys() == {"succeeded", "failed"}
+    assert world.count_states(tasks[-1:]) == {"paused": 1}
+
+
+def test_a_404_closes_nothing() -> None:
+    world = World()
+    world.answer_all(NOT_FOUND)
+    tasks = world.submit(100)
+    assert len(world.run(5)) == 100
+    assert world.count_states(tasks) == {"failed": 100}
+
+
+@pytest.mark.parametrize("bad", [range(0, 300, 10), range(100), range(280, 300)], ids=["spread", "first", "last"])
+def test_bad_urls_fail_by_their_own_attempts(bad: range) -> None:
+    world = World()
+    world.answer = lambda request: UNAVAILABLE if request.number in bad else None
+    tasks = world.submit(300, retry={"attempts": 3})
+    world.run(70)
+    assert world.count_states([tasks[number] for number in bad]) == {"failed": len(bad)}
+    assert world.count_states(tasks)["succeeded"] == 300 - len(bad)
+
+
+def test_a_server_that_fails_each_url_once_is_not_down() -> None:
+    world = World()
+    world.answer = lambda request: UNAVAILABLE if request.attempt == 1 else None
+    tasks = world.submit(300)
+    world.run(30)
+    assert world.count_states(tasks) == {"succeeded": 300}
+
+
+def test_a_url_that_alone_refuses_the_login_fails() -> None:
+    world = World()
+    world.answer = lambda request: None if request.number % 10 else BAD_LOGIN
+    tasks = world.submit(200)
+    world.run(12)
+    assert world.count_states(tasks) == {"succeeded": 180, "failed": 20}
+
+
+def test_lone_tasks_fail_at_once() -> None:
+    world = World()
+    world.answer_all(BAD_LOGIN)
+    for _ in range(2 * MIN_STREAK):
+        tasks = world.submit(1, batch="")
+        world.run(0.5)
+        assert world.count_states(tasks) == {"failed": 1}
+
+
+def test_single_submits_are_a_backlog_too() -> None:
+    world = World()
+    world.answer_all(BAD_LOGIN)
+    tasks = [world.submit(1, batch="")[0] for _ in range(50)]
+    assert len(world.run(60)) < 25
+    world.answer_all(None)
+    world.run(35)
+    assert world.count_states(tasks) == {"succeeded": 50}
+
+
+def test_a_schedule_does_not_wait() -> None:
+    world = World()
+    world.begin_outage(BAD_LOGIN)
+    (task,) = world.submit(1, batch="", schedule="* * * * *")
+    world.run(65)
+    assert world.first.get_reader(task).get_last_run_state() == "failed"
+
+
+def test_the_key_of_a_paused_backlog_does_not_stay_closed() -> None:
+    world = World()
+    tasks = world.begin_outage(BAD_LOGIN)
+    steward = world.first.core.steward
+    steward.set_paused_tenants({"t": "ada"})
+    world.run(2)
+    assert not steward.outages.closed
+
+    steward.set_paused_tenants({})
+    world.run(20)
+    world.answer_all(None)
+    world.run(40)
+    assert world.count_states(tasks) == {"succeeded": 200}
+
+
+@pytest.mark.parametrize("healthy", "abc")
+def test_the_work_moves_to_the_only_node_that_reaches_the_server(healthy: str) -> None:
+    world = World("abc")
+    world.answer = lambda request: None if request.node == healthy else REFUSED
+    tasks = world.submit(150)
+    world.run(30)
+    assert world.count_states(tasks) == {"succeeded": 150}
