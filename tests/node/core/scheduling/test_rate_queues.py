@@ -130,3 +130,17 @@ def test_a_scheduled_task_does_not_wait_for_the_end_of_a_backfill() -> None:
     harness.advance(61, pace=1)
     assert harness.get_reader(scheduled).get_state()[0] == "pending"
     assert scheduled in admit(harness, 1) + admit(harness, 1)
+
+
+def test_a_task_that_keeps_closing_the_key_yields_for_a_while() -> None:
+    harness = start_steward()
+    urgent = submit(harness, priority=9)
+    usual = submit(harness, 10)
+    for _ in range(2):
+        assert admit(harness, 1) == urgent
+        harness.end_job(harness.only_job("solo"), "failed", code="http-429", after=3.0, give_up_after=86_400.0)
+        harness.advance(4)
+
+    assert admit(harness, 2) == usual[:2]
+    harness.advance(60, pace=1)
+    assert admit(harness, 1) == urgent

@@ -135,7 +135,7 @@ async def test_tasks_wait_for_a_closed_key_of_their_tenant(client: AsyncClient, 
 async def test_the_key_opens_when_its_only_probe_succeeds(
     client: AsyncClient, node: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("node.services.resources.rates.PROBE_TIMEOUT", NEVER)
+    monkeypatch.setattr("node.core.scheduling.closed_keys.PROBE_TIMEOUT", NEVER)
     requests, may_answer = [], asyncio.Event()
 
     async def answer(request: web.BaseRequest) -> web.Response:
