@@ -3,7 +3,7 @@
 Tasks that were queued in bulk are counted by bitmap. A submission that has ended can move from memory to the archive.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from pyroaring import BitMap
@@ -17,19 +17,12 @@ from state.entries import SubmissionFacts
 from state.facts import FIRST_RUN
 
 MIN_TASKS_FOR_SHARE = 100
-MAX_TOLERATED_SHARE = 0.1
-"""Among at least `MIN_TASKS_FOR_SHARE` tasks, this share may fail before the failures count as an outage."""
+"""Among fewer tasks than this, no failure counts as rare."""
 WARNED = "warned"
 """A key of `SubmissionEnd.states`, always with 0, that marks a submission of a batch whose tasks have warnings.
 
 It is not a field of the archive's row, because a new field would change the checksums of existing rows.
 """
-
-
-def are_failures_rare(tasks: Mapping[str, int]) -> bool:
-    """Check whether so few tasks have failed that their own inputs are the likely cause. `tasks`: state -> count."""
-    total = sum(tasks.values())
-    return total >= MIN_TASKS_FOR_SHARE and tasks.get("failed", 0) <= MAX_TOLERATED_SHARE * total
 
 
 def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFacts, bulk: BitMap) -> dict[str, BitMap]:

@@ -5,6 +5,7 @@
     symptoms   what is wrong with one task; groups of symptoms with one cause
     scan       looks at the tasks that this node stewards
     checked    the tasks that a scan has found fresh, or equal to their source
+    recent     whether the failures among the latest one-off tasks are rare
     stalls     finds tasks that no node can run, and runs that make no progress
     hosts      finds hosts that fail where others succeed
     change_lag finds tasks that are far behind a log, and measures their replication slots

@@ -6,13 +6,13 @@ import heapq
 import shutil
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from collect_node.schema.alerts import AlertExample, AlertGroup, Silence
 from collect_node.schema.cluster import MAX_LAGGING_TASKS, TaskLag
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE
 from node.clock import read_wall_ms
-from node.core.counts import are_failures_rare
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.error_summary import normalize_error
@@ -23,6 +23,7 @@ from node.services.alerts.change_lag import ChangeWatcher
 from node.services.alerts.checked import CheckedTasks
 from node.services.alerts.hosts import HostWatcher
 from node.services.alerts.raised import PluginAlerts
+from node.services.alerts.recent import Outcome, RecentOutcomes, build_failure, iter_successes
 from node.services.alerts.settings import RULES, WAIT, AlertRule
 from node.services.alerts.stalls import StallDetector
 from node.services.alerts.symptoms import (
@@ -49,6 +50,16 @@ SETTLE_MS = 60_000
 """How long after the start or the end of a node new runs may still be slow."""
 
 
+@dataclass(slots=True)
+class _EndedTasks:
+    """The findings about the ended tasks of a slot. `read_in`: the state of the slot. `outcomes`: with their tenant."""
+
+    read_in: object
+    symptoms: list[Symptom] = field(default_factory=list)
+    checked: CheckedTasks = field(default_factory=CheckedTasks)
+    outcomes: list[tuple[str, Outcome]] = field(default_factory=list)
+
+
 class SymptomScanner:
     """Scans this node and its tasks for symptoms.
 
@@ -63,14 +74,14 @@ class SymptomScanner:
         self.hosts = HostWatcher(host, self._find_task)
         self.changes = ChangeWatcher(host)
         self.backlogs = BacklogWatcher(host, self.changes.open_task)
+        self.recent = RecentOutcomes(host)
         self.groups: list[AlertGroup] | None = None
         self.notices: list[AlertGroup] = []
         self.checked = CheckedTasks()
         self._live_boots: set[tuple[NodeId, Boot]] = set()
         self._settled_ms = 0
         self._lagging: dict[str, list[TaskLag]] = {}
-        self._ended: dict[int, tuple[object, list[Symptom], CheckedTasks]] = {}
-        """Slot -> the state in which it was read, and the findings about its tasks that have ended."""
+        self._ended: dict[int, _EndedTasks] = {}
 
     async def scan_symptoms(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
@@ -84,6 +95,7 @@ class SymptomScanner:
         spent = 0.0
         began = time.thread_time()
         checked = CheckedTasks()
+        self.recent.begin_scan()
         for symptoms in self._scan_tasks(checked):
             all_symptoms += (
                 symptom for symptom in symptoms if symptom.cause != DIFFERENT or not self._is_refuted(symptom)
@@ -92,8 +104,11 @@ class SymptomScanner:
                 await asyncio.sleep(0)
                 spent = spent + took
                 began = time.thread_time()
+        self.recent.finish_scan()
 
+        spent += time.thread_time() - began  # other work runs while the nodes answer
         all_symptoms = await self._soften_rare_failures(all_symptoms)
+        began = time.thread_time()
         all_symptoms += self.changes.list_symptoms()
         checked.fresh |= {task.id: task.tenant for task in self.changes.list_fresh_tasks()}
         checked.drop_deleted(self._find_task)
@@ -104,13 +119,11 @@ class SymptomScanner:
 
     async def _soften_rare_failures(self, symptoms: list[Symptom]) -> list[Symptom]:
         """Make the failures of one-off tasks warnings if they are rare, as a few dead URLs among thousands are."""
-        if not any(symptom.is_one_of_many for symptom in symptoms):
+        tenants = {symptom.tenant for symptom in symptoms if symptom.is_one_of_many and symptom.tenant}
+        if not tenants:
             return symptoms
 
-        by_tenant: dict[str, dict[str, int]] = {}
-        for (tenant, state), count in (await self._host.counts.read_user_counts()).items():
-            by_tenant.setdefault(tenant, {})[state] = count
-        tolerated = {tenant for tenant, tasks in by_tenant.items() if are_failures_rare(tasks)}
+        tolerated = await self.recent.find_tolerated_tenants(tenants)
         return [
             symptom._replace(severity="warning") if symptom.is_one_of_many and symptom.tenant in tolerated else symptom
             for symptom in symptoms
@@ -175,7 +188,7 @@ class SymptomScanner:
                 self.hosts.watch_task(task)
                 checked.note_task(task, read_wall_ms())
             yield from self._scan_ended_tasks(ledger, frozenset(live))
-            checked.compared |= self._ended[slot][2].compared
+            checked.compared |= self._ended[slot].checked.compared
 
         for group in [group for groups in scheduler.bulk.values() for group in groups]:
             if group in scheduler.bulk.get((group.slot, group.submission), ()):  # it may have ended or moved meanwhile
@@ -189,26 +202,27 @@ class SymptomScanner:
     def _scan_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
         """Yield the symptoms of ended tasks. A slot is read again when it has changed, and once an hour."""
         state = (dict(ledger.heads), live, read_wall_ms() // 3_600_000)
-        read_in, cached, _ = self._ended.get(ledger.slot, (None, [], None))
-        if read_in != state:
-            cached = []
-            checked = CheckedTasks()
-            for symptoms in self._check_ended_tasks(ledger, live, checked):
-                cached += symptoms
+        ended = self._ended.get(ledger.slot)
+        if ended is None or ended.read_in != state:
+            ended = _EndedTasks(state)
+            for symptoms in self._check_ended_tasks(ledger, live, ended):
+                ended.symptoms += symptoms
                 yield []
-            self._ended[ledger.slot] = state, cached, checked
-        yield cached
+            self._ended[ledger.slot] = ended
+        ended.outcomes = self.recent.keep_newest(ended.outcomes)
+        yield ended.symptoms
 
     def _check_ended_tasks(
-        self, ledger: Ledger, live: frozenset[tuple[str, int]], checked: CheckedTasks
+        self, ledger: Ledger, live: frozenset[tuple[str, int]], ended: _EndedTasks
     ) -> Iterator[list[Symptom]]:
         """Check the tasks that have dead letters, and those that ended recently and have a name or a failed run.
 
         The first check of a slot also finds the older tasks that have captured changes.
         """
         since = read_wall_ms() - RECENT_END_MS
-        for submission, holder in self._list_submissions(ledger, since if ledger.slot in self._ended else 0):
+        for submission, holder in self._list_submissions(ledger, since if ledger.slot in self._ended else 0, ended):
             entry = holder.submissions[submission]
+            ended.outcomes += ((entry.tenant, outcome) for outcome in iter_successes(entry))
             for index, task in list(entry.tasks.items()):
                 has_ended = (
                     (submission, index) not in live and index in entry.present and submission in holder.submissions
@@ -230,17 +244,24 @@ class SymptomScanner:
                 self.hosts.watch_task(live_task)
                 if is_recent:
                     symptoms += self._list_symptoms(live_task, {}, linger=0)
-                    checked.note_task(live_task, read_wall_ms())
+                    ended.checked.note_task(live_task, read_wall_ms())
+                if any(symptom.is_one_of_many for symptom in symptoms):
+                    ended.outcomes.append((entry.tenant, build_failure(live_task)))
                 yield symptoms
 
-    def _list_submissions(self, ledger: Ledger, since_ms: int) -> Iterator[tuple[str, Ledger]]:
-        """Yield the submissions of a slot, each with its ledger. Of the archive, only those that may have symptoms."""
+    def _list_submissions(self, ledger: Ledger, since_ms: int, ended: _EndedTasks) -> Iterator[tuple[str, Ledger]]:
+        """Yield the submissions of a slot, each with its ledger. Of the archive, only those that may have symptoms.
+
+        The successes of the others are added to `ended` unopened, so their end stands in for their start.
+        """
         compactor = self._host.driver.compactor
         archived = []
         for row in compactor.submissions.list_row_headers(ledger.slot):
             is_recent = row.ended_ms > since_ms and (row.name or "failed" in row.states)
             if is_recent or "partial" in row.states:  # a task with dead letters counts as partial
                 archived.append(row.submission)
+            elif row.states.get("succeeded") and row.submission not in ledger.submissions:
+                ended.outcomes.append((row.tenant, Outcome(row.ended_ms, row.states["succeeded"])))
 
         for submission in {*ledger.submissions, *archived}:
             with contextlib.suppress(Refused):  # a damaged row; `collect cluster verify` reports it

@@ -34,7 +34,14 @@ class AlertService(Service):
         self._store = AlertStore(host)
         self._scan = SymptomScanner(host)
         self._steward = AlertSteward(host, self._store)
-        self.parts = (AlertRoutes(self._store), self._steward, self._scan.raised, self._scan.stalls, self._scan.hosts)
+        self.parts = (
+            AlertRoutes(self._store),
+            self._steward,
+            self._scan.raised,
+            self._scan.stalls,
+            self._scan.hosts,
+            self._scan.recent,
+        )
 
     def list_warnings(self) -> Iterable[str]:
         return self._steward.list_warnings()

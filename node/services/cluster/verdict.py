@@ -14,7 +14,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.alerts import AlertGroup
 from collect_node.schema.cluster import DataCheck, DataVerdict, VerdictTone
 from node.calls import TaskScan
-from node.core.counts import are_failures_rare
+from node.core.counts import MIN_TASKS_FOR_SHARE
 
 
 class _Check(NamedTuple):
@@ -97,10 +97,10 @@ def judge_data(tasks: Mapping[str, int], scan: TaskScan, *, is_scanned: bool) ->
 
 
 def _has_only_rare_failures(tasks: Mapping[str, int], scan: TaskScan) -> bool:
-    """Check whether some tasks have failed, but only a few of many one-off tasks."""
+    """Check whether some tasks have failed, but only long ago, or so few of many that the scan tolerates them."""
     failures = (problem for problem in scan.problems if _choose_check(problem) == "failing")
     is_critical = any(problem.severity == "critical" for problem in failures)
-    return bool(tasks.get("failed")) and are_failures_rare(tasks) and not is_critical
+    return bool(tasks.get("failed")) and sum(tasks.values()) >= MIN_TASKS_FOR_SHARE and not is_critical
 
 
 def _choose_check(problem: AlertGroup) -> str:
