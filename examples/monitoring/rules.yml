@@ -62,6 +62,35 @@ groups:
         annotations:
           summary: "Tasks wait, and no run ends. Run `collect why TASK`."
 
+      - alert: BacklogOld
+        expr: max by (tenant) (collect_backlog_age_seconds) > 6 * 3600
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "A task of {{ $labels.tenant }} has been due for over six hours. Run `collect why TASK`."
+
+      - alert: AttemptsFail
+        expr: sum by (tenant, side, code) (rate(collect_failed_attempts_total[5m])) > on (tenant) group_left sum by (tenant) (rate(collect_runs_total{state="succeeded"}[5m]))
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Most attempts of {{ $labels.tenant }} fail: {{ $labels.side }} {{ $labels.code }}. Run `collect top`."
+
+      # The two health checks answer 503 to report a state.
+      - alert: ApiFails
+        expr: sum by (instance) (rate(collect_api_requests_total{status=~"5..",route!~"GET /(readyz|v1/health)"}[5m])) > 0.05 * sum by (instance) (rate(collect_api_requests_total[5m]))
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Over 5 % of the requests to {{ $labels.instance }} fail. Run `collect doctor`."
+
+      - alert: SubmitsSlow
+        expr: histogram_quantile(0.9, sum by (instance, le) (rate(collect_api_request_duration_seconds_bucket{route="POST /v1/tasks"}[5m]))) > 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Submits to {{ $labels.instance }} take over a second. Check disks and network."
+
       - alert: QuotaNearlyUsed
         expr: max by (tenant) (collect_quota_used_ratio) > 0.9
         labels: { severity: warning }

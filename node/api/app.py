@@ -2,6 +2,7 @@
 
 import logging
 import math
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
@@ -11,7 +12,7 @@ from aiohttp.typedefs import Handler, Middleware
 
 from collect_node.schema.tasks import Problem
 from node.api.connections import CONNECTIONS, ConnectionLimits
-from node.api.context import CONTEXT, ApiContext, get_request_id
+from node.api.context import CONTEXT, RECEIVED_AT, ApiContext, get_request_id
 from node.api.openapi import OpenApiRoutes
 from node.api.response import ENCODER, PROBLEM
 from node.api.route import ROUTES, Route
@@ -37,6 +38,7 @@ def build_middleware(
 
     @web.middleware
     async def handle_request(request: web.Request, handler: Handler) -> web.StreamResponse:
+        request[RECEIVED_AT] = time.perf_counter()
         connection = request.protocol
         limits.busy.add(connection)
         try:

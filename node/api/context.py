@@ -35,6 +35,8 @@ ANONYMOUS = Caller("", "")
 CONTEXT = web.AppKey("context", ApiContext)
 _REQUEST_ID = web.RequestKey("request_id", str)
 _VALID_REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,128}")
+RECEIVED_AT = web.RequestKey("received_at", float)
+"""When the headers had arrived, by `time.perf_counter`."""
 CALLER = web.RequestKey("caller", Caller)
 VERIFIER = web.RequestKey("verifier", bytes)
 """The hash of the caller's token."""

@@ -50,6 +50,7 @@ class RouteOptions(TypedDict, total=False):
         name: The operation's id, if it is not the method's name.
         tag: The operation's group in /openapi.json; by default the attribute `tag` of the class.
         strict: False to ignore unknown query parameters.
+        long_poll: The method waits for an event on purpose, so its time does not count as latency.
 
     """
 
@@ -67,6 +68,7 @@ class RouteOptions(TypedDict, total=False):
     name: str
     tag: str
     strict: bool
+    long_poll: bool
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -94,6 +96,7 @@ class Route:
     open: bool = False
     destroys: bool | None = None
     strict: bool = True
+    long_poll: bool = False
 
     async def answer_request(self, request: web.Request) -> web.StreamResponse:
         """Read the arguments, call the method, and encode its result."""

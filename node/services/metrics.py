@@ -4,7 +4,7 @@ A new metric goes into `collect_metrics` of the service that knows the number.
 
 The first `MAX_LABEL_VALUES` values of a label have series of their own, until there are `MAX_SERIES` series with
 labels. All later values share the series `other`. This assignment is fixed while the node runs, because no counter may
-decrease.
+decrease. The metrics of the API are apart from these limits, because the code names all routes.
 """
 
 import asyncio
@@ -22,6 +22,7 @@ from collect_node.schema.sites import Site
 from collect_node.schema.tasks import Task
 from collect_node.site_status import CRITICAL
 from node.api.context import Caller
+from node.api.metrics import RequestMetrics
 from node.api.request import TenantFilter
 from node.api.route import get
 from node.calls import ListSortedTasks
@@ -31,7 +32,7 @@ from node.sites.protocol.service_calls import ListSites
 MAX_LABEL_VALUES = 15
 """A tenant has about 20 series."""
 MAX_SERIES = 410
-"""With the series `other` and those without labels, a node stays below 500."""
+"""With the series `other` and those without labels, the services of a node stay below 500."""
 FIXED_LABELS = frozenset({"state", "level", "store", "version"})
 """Labels whose few values are named in the code."""
 OTHER = "other"
@@ -76,7 +77,7 @@ class Exposition:
 
 
 def build_registry(metrics: Iterable[Metric]) -> CollectorRegistry:
-    """Build a registry with one family per name. Metrics that share a series are summed; ratios take the maximum."""
+    """Build a registry with one family per name. Metrics of one series are summed; ratios and ages take the maximum."""
     families: dict[str, Family] = {}
     values = defaultdict[tuple[str, tuple[str, ...]], float](float)
     for metric in metrics:
@@ -84,7 +85,10 @@ def build_registry(metrics: Iterable[Metric]) -> CollectorRegistry:
             kind = CounterMetricFamily if metric.kind == "counter" else GaugeMetricFamily
             families[metric.name] = kind(metric.name, metric.about, labels=tuple(metric.labels))
         key = metric.name, tuple(metric.labels.values())
-        values[key] = max(values[key], metric.value) if metric.name.endswith("_ratio") else values[key] + metric.value
+        if metric.name.endswith(("_ratio", "_age_seconds")):
+            values[key] = max(values[key], metric.value)
+        else:
+            values[key] += metric.value
     for (name, labels), value in values.items():
         families[name].add_metric(labels, value)
     registry = CollectorRegistry()
@@ -106,11 +110,16 @@ class MetricsService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._exposition = Exposition(host.services)
+        self._requests = RequestMetrics()
+        self.response_hooks = (self._requests.record_request,)
 
     @get("/metrics", role="viewer", scope="tenant", answer_media=MEDIA)
     async def read_metrics(self, request: web.Request, caller: Caller) -> web.StreamResponse:
         """Get the metrics of this node, in the text format of Prometheus or in OpenMetrics."""
-        return await make_aiohttp_handler(await self._exposition.collect_registry(caller.tenant))(request)
+        registry = await self._exposition.collect_registry(caller.tenant)
+        if caller.tenant is None:  # the requests are those of all tenants
+            registry.register(self._requests)
+        return await make_aiohttp_handler(registry)(request)
 
     @get("/metrics/tasks", role="viewer", scope="tenant", answer_media=MEDIA)
     async def read_task_metrics(self, request: web.Request, tenant: TenantFilter) -> web.StreamResponse:

@@ -71,6 +71,8 @@ MAX_CLEARED_PER_FACT = 10_000
 """Ids in one fact: some 200 KB."""
 MAX_REPEATS = 3
 """How often a run repeats shards that a sink has lost, before it fails."""
+MAX_COUNTED_CAUSES = 50
+"""Causes of failed attempts that are told apart for one tenant. A plugin may invent any number of codes."""
 PROGRESS_INTERVAL = 1.0
 """Seconds between two progress facts of a run. Shorter makes ledgers grow and gains little, because the sink's
 position is what counts.
@@ -81,6 +83,7 @@ class RunCounters:
     """Counters for the runs that this node schedules. `runs`: (tenant, final state) -> runs.
 
     `records`: outcome -> tenant -> number of records. `read_bytes`: tenant -> bytes read from sources.
+    `failed_attempts`: tenant -> (side, code) -> attempts.
     No count decreases while its tenant exists. A record that is read again after a failure counts again.
     """
 
@@ -88,6 +91,7 @@ class RunCounters:
         self.runs: Counter[tuple[str, str]] = Counter()
         self.records = {kind: Counter[str]() for kind in _count_by_outcome(Totals())}
         self.read_bytes: Counter[str] = Counter()
+        self.failed_attempts: dict[str, Counter[tuple[str, str]]] = {}
 
     def collect_tenants(self) -> set[str]:
         """Return the tenants that have any count."""
@@ -98,6 +102,15 @@ class RunCounters:
         self.runs = Counter({key: count for key, count in self.runs.items() if key[0] != tenant})
         for counts in (self.read_bytes, *self.records.values()):
             counts.pop(tenant, None)
+        self.failed_attempts.pop(tenant, None)
+
+    def add_failed_attempt(self, tenant: str, report: FailedReport) -> None:
+        counts = self.failed_attempts.setdefault(tenant, Counter())
+        side = report.fault.side if report.fault else ""
+        code = report.code
+        if (side, code) not in counts and len(counts) >= MAX_COUNTED_CAUSES:
+            code = "other"
+        counts[side, code] += 1
 
     def add_progress(self, tenant: str, before: Totals, after: Totals) -> None:
         """Count the increase of a shard's totals."""
@@ -250,6 +263,8 @@ class ResultRecorder:
         self._store_dead_letters(task, run, shard, report)
         if report.state in ("failed", "stopped"):
             run.maybe_published = False
+        if report.state == "failed" and not is_companion_name(task.submission.name):
+            self.counters.add_failed_attempt(task.tenant, report)
         # The first report of an attempt also has what earlier attempts have read.
         read = shard.totals.read if shard.state == "running" else None
         if run.crashes:

@@ -70,7 +70,7 @@ class Allocations:
         self._until: dict[tuple[str, str], float] = {}
         """(key, holder) -> when the permit expires."""
 
-    @put(_PATH, role="operator", scope="tenant", problems=(404, 409, 503), destroys=False)
+    @put(_PATH, role="operator", scope="tenant", problems=(404, 409, 503), destroys=False, long_poll=True)
     async def allocate_permit(self, permit: NamedPermit, body: AllocationBody) -> Allocation:
         """Take a permit of an external system, or renew it.
 

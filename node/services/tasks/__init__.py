@@ -19,6 +19,7 @@ read.py          reads one task, and explains why it does not progress
 waiting.py       answers when a run has ended
 batches.py       reports the progress of batches, and answers when one has ended
 paused_batches.py  warns a submit that its batch is paused
+backlog_age.py   measures for how long the oldest waiting task has been due
 report.py        says where the time of a run went
 streams.py       describes the streams of one task, and lists those of all tasks
 targets.py       lists the targets of a task, and erases one

@@ -147,6 +147,7 @@ class BatchReads:
         scope="tenant",
         problems=(404,),
         answers={200: BatchStatus, 202: BatchStatus},
+        long_poll=True,
     )
     async def wait_for_batch(
         self,

@@ -13,6 +13,7 @@ from node.problems import build_refusal
 from node.replication_slots import SourceReleases
 from node.service import Metric, Service, ServiceHost
 from node.services.tasks.assigned import AssignedTaskCalls
+from node.services.tasks.backlog_age import measure_backlog_ages
 from node.services.tasks.batches import BatchReads
 from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.code_usage import CodeUsage
@@ -181,10 +182,13 @@ class TaskService(Service):
 
     async def collect_metrics(self) -> Iterable[Metric]:
         """Report the tasks that this node schedules, so the sum over all nodes is the total for the mesh."""
-        return collect_run_metrics(await self.host.counts.read_user_counts(), self.host.run_counters)
+        backlog_ages = await measure_backlog_ages(self.host.core.scheduler)
+        return collect_run_metrics(await self.host.counts.read_user_counts(), self.host.run_counters, backlog_ages)
 
 
-def collect_run_metrics(tasks: Counter[tuple[str, str]], counters: RunCounters) -> Iterator[Metric]:
+def collect_run_metrics(
+    tasks: Counter[tuple[str, str]], counters: RunCounters, backlog_ages: Mapping[str, float]
+) -> Iterator[Metric]:
     """Yield the metrics of tasks, runs and rows by tenant. `tasks`: (tenant, state) -> count.
 
     Zeros are reported too, because an alert would miss a series that starts at 1.
@@ -201,6 +205,13 @@ def collect_run_metrics(tasks: Counter[tuple[str, str]], counters: RunCounters) 
             yield Metric(f"collect_records_{kind}_total", "counter", about, counters.records[kind][tenant], labels)
         size = counters.read_bytes[tenant]
         yield Metric("collect_read_bytes_total", "counter", "Bytes read from sources.", size, labels)
+
+        about = "Time since the oldest waiting task became due. Paused tasks do not count."
+        yield Metric("collect_backlog_age_seconds", "gauge", about, backlog_ages.get(tenant, 0), labels)
+        about = "Attempts that have failed, including those that are retried, by cause."
+        for (side, code), count in counters.failed_attempts.get(tenant, {}).items():
+            cause = {"side": side, "code": code}
+            yield Metric("collect_failed_attempts_total", "counter", about, count, labels | cause)
 
 
 def _rank_tenants(tasks: Counter[tuple[str, str]], counters: RunCounters) -> list[str]:

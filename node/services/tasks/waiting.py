@@ -57,7 +57,7 @@ class RunWaits:
     rpc: Rpc
     watches: TaskWatches
 
-    @get("/v1/tasks/{id}/wait", answers={200: Task, 202: Task}, **READ_TASK)
+    @get("/v1/tasks/{id}/wait", answers={200: Task, 202: Task}, long_poll=True, **READ_TASK)
     async def wait_for_run(
         self,
         request: web.Request,

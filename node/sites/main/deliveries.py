@@ -46,6 +46,7 @@ class DeliveryRoutes:
         answer_media=(BINARY,),
         problems=(404, 409, 410, 429, 503),
         destroys=False,
+        long_poll=True,
     )
     async def deliver_records(
         self,

@@ -15,13 +15,15 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as text_format
 
 from collect_node import AsyncClient
+from collect_node.plugin.faults import Fault
 from collect_node.schema.tasks import Task
-from node.core.scheduling.results import RunCounters
+from node.core.scheduling.results import MAX_COUNTED_CAUSES, RunCounters
 from node.service import Metric, Service
 from node.services.catalog import SERVICES
-from node.services.metrics import MAX_LABEL_VALUES, Exposition
+from node.services.metrics import MAX_LABEL_VALUES, Exposition, build_registry
+from node.services.tasks.backlog_age import measure_backlog_ages
 from node.services.tasks.service import collect_run_metrics
-from tests.node.core.harness import CoreHarness
+from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 
@@ -92,6 +94,7 @@ async def test_the_counters_say_what_the_tasks_did(node: RunningNode, http: Clie
         "collect_records_read_total": 4 + 50 + 50,
         "collect_records_written_total": 3 + 50 + 50,
         "collect_records_dead_total": 1,
+        "collect_failed_attempts_total": 1,
         "collect_read_bytes_total": partial.run.bytes + 2 * done.run.bytes,
     }
     async with http.delete(f"/v1/tasks/{done.id}") as response:
@@ -126,7 +129,8 @@ async def test_names_follow_the_conventions_of_prometheus(http: ClientSession) -
     assert {"collect_tasks", "collect_runs", "process_cpu_seconds"} <= {family.name for family in families}
     for family in families:
         assert family.documentation.endswith("."), family.name
-        for name in {sample.name for sample in family.samples}:
+        names = {family.name} if family.type == "histogram" else {sample.name for sample in family.samples}
+        for name in names:
             assert re.fullmatch(r"(collect|process)(_[a-z]+)+", name)
             assert name.endswith("_total") == (family.type == "counter"), name
             words = name.removesuffix("_total").split("_")
@@ -147,6 +151,7 @@ async def test_names_follow_the_conventions_of_prometheus(http: ClientSession) -
 
 
 async def test_open_metrics_are_served_to_those_that_ask(http: ClientSession) -> None:
+    await scrape_metrics(http)  # the first one adds the series of its own route
     accept = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5"
     async with http.get("/metrics", headers={"Accept": accept}) as response:
         assert response.content_type == "application/openmetrics-text"
@@ -191,7 +196,7 @@ async def test_a_crowded_node_has_fewer_than_500_series_and_loses_no_count(tmp_p
 
     class Crowd(Service):
         async def collect_metrics(self) -> Iterable[Metric]:
-            samples = list(collect_run_metrics(Counter((name, "failed") for name in names), RunCounters()))
+            samples = list(collect_run_metrics(Counter((name, "failed") for name in names), RunCounters(), {}))
             for first, other, level in product(names, names, ("memory", "redis", "mesh", "miss")):
                 for name, labels in (
                     ("cache_lookups", {"tenant": first, "kind": other, "level": level}),
@@ -205,3 +210,66 @@ async def test_a_crowded_node_has_fewer_than_500_series_and_loses_no_count(tmp_p
             samples = index_samples(await scrape_metrics(http))
     assert len(samples) < 500
     assert sum(value for (name, _), value in samples.items() if "lookups" in name) == 30 * 30 * 4
+
+
+async def test_requests_are_counted_by_route_and_waiting_is_no_latency(node: RunningNode, http: ClientSession) -> None:
+    task = await run_task(node, source={"plugin": "bench", "records": 1}, sink={"plugin": "discard"})
+    before = index_samples(await scrape_metrics(http))
+    for path in (f"{task.id}/runs", "missing/runs", f"{task.id}/wait", f"{task.id}/dead-letters", "no/such/path"):
+        async with http.get(f"/v1/tasks/{path}", headers={"Accept": "application/x-ndjson"}) as response:
+            await response.read()
+    after = index_samples(await scrape_metrics(http))
+
+    def count_new(metric: str) -> dict[str, float]:
+        return {
+            " ".join(value for _, value in sorted(labels)): count - before.get((name, labels), 0)
+            for (name, labels), count in after.items()
+            if name == metric and count != before.get((name, labels))
+        }
+
+    assert count_new("collect_api_requests_total") == {
+        "GET /metrics 200": 1,
+        "GET /v1/tasks/{id}/runs 200": 1,
+        "GET /v1/tasks/{id}/runs 404": 1,
+        "GET /v1/tasks/{id}/wait 200": 1,
+        "GET /v1/tasks/{id}/dead-letters 200": 1,
+        "other 404": 1,
+    }
+    assert count_new("collect_api_request_duration_seconds_count") == {"GET /metrics": 1, "GET /v1/tasks/{id}/runs": 2}
+
+
+def test_attempts_count_before_their_task_fails_and_invented_codes_are_limited() -> None:
+    harness = CoreHarness()
+    harness.set_members()
+    harness.advance()
+    for number in range(MAX_COUNTED_CAUSES + 3):
+        harness.submit(make_spec())
+        harness.end_job(harness.only_job("solo"), "failed", error="no", code=f"c{number}", fault=Fault(side="sink"))
+    counters = harness.core.steward.results.counters
+    assert not counters.runs
+    assert counters.failed_attempts["t"]["sink", "c0"] == 1
+    assert counters.failed_attempts["t"]["sink", "other"] == 3
+    counters.forget_tenant("t")
+    assert not counters.failed_attempts
+
+
+async def test_the_backlog_is_as_old_as_its_oldest_due_task() -> None:
+    harness = CoreHarness()
+    harness.set_members()
+    harness.advance()
+    unplaceable = make_spec("missing")
+    harness.submit(make_spec(), tenant="retried")
+    harness.end_job(harness.only_job("solo"), "failed", error="no", after=60)
+    harness.submit(make_spec(), tenant="running")
+    harness.submit(make_spec(schedule="2099-01-01T00:00:00Z"), tenant="deferred")
+    harness.submit(make_spec(schedule="0 0 1 1 *"), tenant="scheduled")
+    harness.send_command(harness.submit(unplaceable, tenant="paused")[0], "pause")
+    for _ in range(2):
+        harness.submit(unplaceable, unplaceable, tenant="bulk")
+        harness.advance(1, pace=1)
+    assert await measure_backlog_ages(harness.core.scheduler) == {"retried": 2, "bulk": 2}
+
+
+def test_tenants_that_share_a_series_report_their_highest_age() -> None:
+    registry = build_registry(Metric("collect_backlog_age_seconds", "gauge", "", age) for age in (3, 5))
+    assert registry.get_sample_value("collect_backlog_age_seconds") == 5

@@ -9,9 +9,11 @@ import urllib.request
 from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import yaml
+from aiohttp import ClientSession
 
 from collect_node import AsyncClient
 from collect_node.schema.sites import SiteReport
@@ -21,6 +23,7 @@ from tests.docs.blocks import DOCS, read_blocks
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant
 from tests.node.sites.main.caller import join_site
+from tests.scenarios.test_alerts import FAILING
 from tests.support.ports import reserve_ports
 from tests.support.servers import ROOT, find_program, run_server
 
@@ -33,6 +36,7 @@ PANELS = [
     for panel in json.loads((FOLDER / "dashboard.json").read_text())["panels"]
     for target in panel["targets"]
 ]
+SUBMIT_BUCKET = 'collect_api_request_duration_seconds_bucket{route="POST /v1/tasks",le="%s"}'
 FAULTS = {
     "NodeTakesNoWork": ("collect_ready", "1+0", "0+0"),
     "NodeDead": ('collect_members{state="dead"}', "0+0", "1+0"),
@@ -43,6 +47,10 @@ FAULTS = {
     "RunsFail": ('collect_runs_total{state="failed"}', "3+0", "3+1"),
     "RecordsSetAside": ("collect_records_dead_total", "0+1", "0+20"),
     "BacklogStands": ('collect_tasks{state="pending"}', "0+0", "5+0"),
+    "BacklogOld": ("collect_backlog_age_seconds", "60+0", "30000+60"),
+    "AttemptsFail": ('collect_failed_attempts_total{tenant="t"}', "0+0", "0+50"),
+    "ApiFails": ('collect_api_requests_total{status="500"}', "0+1", "0+100"),
+    "SubmitsSlow": (SUBMIT_BUCKET % "1.0", "0+99", "0+50"),
     "QuotaNearlyUsed": ("collect_quota_used_ratio", "0.5+0", "0.95+0"),
     "SitesOffline": ("collect_site_online", "1+0", "0+0"),
     "SiteBufferNearlyFull": ("collect_site_buffer_used_bytes", "10+0", "90+0"),
@@ -57,6 +65,9 @@ def test_each_rule_fires_for_its_fault_alone(tmp_path: Path) -> None:
         series = {name: bad if rule == fault else good for rule, (name, good, bad) in FAULTS.items()}
         series["collect_records_read_total"] = "0+1000"
         series["collect_site_buffer_limit_bytes"] = "100+0"
+        series['collect_runs_total{tenant="t",state="succeeded"}'] = "0+0"
+        series['collect_api_requests_total{route="GET /v1/health",status="503"}'] = "0+100"
+        series |= {SUBMIT_BUCKET % bound: "0+100" for bound in ("5.0", "+Inf")}
         firing = {"labels": f'{{alertname="{fault}"}}', "value": 1}
         query = 'count by (alertname) (ALERTS{alertstate="firing"})'
         return {
@@ -87,6 +98,10 @@ async def populate_node(node: RunningNode) -> str:
         for number in range(MAX_LABEL_VALUES + 2):
             task = await client.submit_task({**SMALL_TASK, "tenant": f"tenant-{number}"})
         await wait_for_task(client, task.id)
+        await wait_for_task(client, (await client.submit_task(FAILING)).id)
+        with patch.object(node.app.health, "check_readiness", side_effect=RuntimeError):
+            async with ClientSession(node.url, headers=node.headers) as http, http.get("/metrics") as response:
+                assert response.status == 500
         await (await join_site(client, "shop")).sync(SiteReport(buffer_limit=100))
         return (await client.create_access_token("prometheus", role="viewer")).token
 
