@@ -14,8 +14,8 @@ from prometheus_client.registry import Collector
 from node.api.context import RECEIVED_AT
 from node.api.route import PATH_VARIABLE, Route, get_route
 
-BUCKETS = (0.01, 0.05, 0.25, 1.0, 5.0, math.inf)
-"""Upper bounds in seconds. Each costs a series for every route."""
+BUCKETS = (0.01, 0.1, 0.25, 1.0, 5.0, math.inf)
+"""Upper bounds in seconds, among them the target of 100 ms. Each costs a series for every route."""
 
 
 class _RouteCounts:
