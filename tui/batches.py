@@ -49,6 +49,10 @@ def build_batch_row(batch: BatchStatus, snapshot: Snapshot) -> BatchRow:
     if batch.state != "finished":
         progress = min(progress, 0.99)  # it would be rounded to 100%
 
+    note = format_batch_states(batch) if batch.complete else INCOMPLETE
+    if batch.outages:
+        note = describe_largest_outage(batch)
+
     own_tenant = snapshot.cluster.tenant if snapshot.cluster else None
     return BatchRow(
         name=batch.name if batch.tenant in ("default", own_tenant) else f"{batch.tenant}/{batch.name}",
@@ -58,8 +62,14 @@ def build_batch_row(batch: BatchStatus, snapshot: Snapshot) -> BatchRow:
         failed=count_failed_tasks(batch),
         rate=f"{format_number(batch.rate)}/s" if batch.rate else "-",
         eta="-" if batch.eta_s is None else format_duration(batch.eta_s),
-        note=format_batch_states(batch) if batch.complete else INCOMPLETE,
+        note=note,
     )
+
+
+def describe_largest_outage(batch: BatchStatus) -> str:
+    outage, *others = batch.outages
+    more = f"(+{len(others)} in `task batch`) " if others else ""
+    return f"{more}{outage.tasks:,} waiting: {outage.summary}"
 
 
 def count_failed_tasks(batch: BatchStatus) -> int:

@@ -42,6 +42,8 @@ SMALL_SCREEN_LINES = 20
 """With at most this many lines for tasks and events, the events panel is hidden."""
 MIN_TASK_ROWS = 2
 """Batches, rate keys and causes leave room for this many tasks."""
+OUTAGE_LINES = 3
+"""The most lines for the outage of a batch, and again for its remedy."""
 NOTE_WIDTH = 56
 """Characters of a task's note that fit one line of a terminal with 80 columns, when it is wrapped."""
 
@@ -156,11 +158,17 @@ def _render_batch(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[
 
     row = batches.build_batch_row(batch, snapshot)
     pace = f"   {row.ended} ended   rate {row.rate}   eta {row.eta}   {format_count(batch.records, 'row')}"
-    facts = {
+    facts: dict[str, object] = {
         "status": render_state(row.state) + pace,
         "progress": render_bar(row.progress, 40),
         "tasks": batches.format_batch_states(batch),
     }
+    if batch.outages:
+        spare_lines = lines_left - len(facts) - 2 - BORDER_LINES - MIN_TASK_ROWS
+        height = max(1, min(OUTAGE_LINES, spare_lines // 2))
+        facts["outage"] = WrappedText(render_plain(batches.describe_largest_outage(batch), style="yellow"), height)
+        facts["remedy"] = WrappedText(render_plain(batch.outages[0].remedy), height)
+        lines_left -= 2 * (height - 1)
     yield _render_details(f"batch {row.name}" + ("" if batch.complete else f"  {batches.INCOMPLETE}"), facts)
     lines_left -= len(facts) + 2
 

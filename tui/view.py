@@ -275,7 +275,7 @@ def build_header(snapshot: Snapshot, now: float) -> Header:
         tasks_per_s="0",
         records_per_s="0",
         backlog="0",
-        eta=_format_backlog_eta(cluster),
+        eta=_format_backlog_eta(snapshot),
         spark=format_sparkline(snapshot.history),
         states="",
         source=snapshot.url,
@@ -339,9 +339,12 @@ def build_tab(number: int, name: str, snapshot: Snapshot, now: float, *, active:
     return Tab(f"{number} {name}: {row.health}{warned}", row.unhealthy or row.stale, active)
 
 
-def _format_backlog_eta(cluster: Cluster | None) -> str:
+def _format_backlog_eta(snapshot: Snapshot) -> str:
+    cluster = snapshot.cluster
     if cluster is None or not cluster.backlog or cluster.tasks_per_s <= 0:
         return "-"
+    if any(batch and batch.outages for batch in (snapshot.batch, *snapshot.batches)):
+        return "-"  # the rate does not apply to tasks that wait
     return format_duration(cluster.backlog / cluster.tasks_per_s)
 
 

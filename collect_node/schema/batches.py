@@ -2,6 +2,7 @@
 
 import hashlib
 import re
+from datetime import datetime
 from typing import Literal
 
 import msgspec
@@ -57,6 +58,20 @@ class BatchRejection(msgspec.Struct, kw_only=True):
     summary: str
 
 
+class BatchOutage(msgspec.Struct, kw_only=True):
+    """The `tasks` of a batch that wait for one `cause`: a source or a sink is unavailable, or refuses the login.
+
+    They fail if it lasts until `gives_up_at`. `summary` has the cause, the time and the last error.
+    """
+
+    cause: str
+    tasks: int = 0
+    since: datetime
+    gives_up_at: datetime
+    summary: str
+    remedy: str
+
+
 class BatchStatus(msgspec.Struct, kw_only=True):
     """How far a batch is.
 
@@ -66,8 +81,9 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     - `complete`: false if a part of the mesh has not answered, so that the batch may have more tasks.
     - `records`: the rows that its ended tasks have written.
     - `rate`: the tasks that have recently ended per second, and `eta_s` the seconds that the rest needs at that rate.
+      There is no `eta_s` during an outage.
     - `cancelled_at`: when the whole batch was last cancelled or deleted. Cancelling some of its tasks does not count.
-    - `failures`, `rejections`, `warnings`: the most common causes first.
+    - `outages`, `failures`, `rejections`, `warnings`: the most common causes first.
     """
 
     name: str
@@ -82,6 +98,7 @@ class BatchStatus(msgspec.Struct, kw_only=True):
     created_at: str
     finished_at: str | None = None
     cancelled_at: str | None = None
+    outages: list[BatchOutage] = []
     failures: list[BatchFailure] = []
     rejections: list[BatchRejection] = []
     warnings: list[BatchWarning] = []

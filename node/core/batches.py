@@ -19,7 +19,8 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from collect_node.schema.batches import BatchFailure, BatchRejection, BatchState, BatchStatus, BatchWarning
+from collect_node.grouping import group_by
+from collect_node.schema.batches import BatchFailure, BatchOutage, BatchRejection, BatchState, BatchStatus, BatchWarning
 from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.core.letter_causes import explain_letters, group_letters
@@ -33,7 +34,7 @@ RATE_WINDOW = 30
 MAX_CAUSES = 20
 """Causes of each kind in the status of a batch."""
 MAX_REPORTED_CAUSES = 50
-"""Causes of rejections, and of warnings, in the report of one node."""
+"""Causes of outages, of rejections and of warnings in the report of one node."""
 MAX_SUMMARY_LENGTH = 500
 NEVER = 1 << 62
 
@@ -201,6 +202,7 @@ class BatchReport(msgspec.Struct):
     `tally`: of the slots that it stewards. `has_ended`: in all its copies. `marks`: slot -> `SlotMark` for all its
     copies. They stay encoded, because they may be thousands, and are mostly the same as in the last report.
     `has_jobs`: the node runs a job of the batch, for any slot. `newest_ms`: as in `Tally`, for all its copies.
+    `outages`: those for which it holds tasks of the batch back.
     """
 
     tenant: str
@@ -210,6 +212,7 @@ class BatchReport(msgspec.Struct):
     marks: bytes = _NO_MARKS
     has_jobs: bool = False
     newest_ms: int = 0
+    outages: list[BatchOutage] = []
 
 
 class BatchHeader(msgspec.Struct, frozen=True):
@@ -277,6 +280,7 @@ def merge_reports(
 
     rate = _measure_rate(tally, now_ms) if state == "running" else None
     waiting = sum(open_states.values())
+    outages = merge_outages(outage for report in reports for outage in report.outages)
     tenant, name = key
     return BatchStatus(
         name=name,
@@ -287,14 +291,24 @@ def merge_reports(
         complete=complete,
         records=tally.records,
         rate=round(rate, 2) if rate else None,
-        eta_s=round(waiting / rate, 1) if rate and waiting else None,
+        eta_s=round(waiting / rate, 1) if rate and waiting and not outages else None,
         created_at=format_timestamp(tally.created_ms if tally.states else now_ms),
         finished_at=format_timestamp(max(tally.ended_ms, tally.created_ms)) if state == "finished" else None,
         cancelled_at=format_timestamp(tally.cancelled_ms) if tally.cancelled_ms else None,
+        outages=outages,
         failures=_rank_causes(tally.failures),
         rejections=_rank_causes(tally.rejections),
         warnings=_rank_causes(tally.warnings),
     )
+
+
+def merge_outages(outages: Iterable[BatchOutage], limit: int = MAX_CAUSES) -> list[BatchOutage]:
+    """Add up the outages of each cause, and return the largest. Each steward has its own times; the earliest count."""
+    merged = []
+    for same in group_by(outages, lambda outage: outage.cause).values():
+        earliest = min(same, key=lambda outage: outage.since)
+        merged.append(msgspec.structs.replace(earliest, tasks=sum(outage.tasks for outage in same)))
+    return sorted(merged, key=lambda outage: (-outage.tasks, outage.cause))[:limit]
 
 
 @functools.lru_cache(maxsize=128)

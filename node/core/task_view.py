@@ -41,6 +41,7 @@ from node.core.conflict_view import explain_superseded_task, list_conflict_warni
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.forecast.prediction import estimate_remaining_seconds
 from node.core.machine import Core
+from node.core.outage_view import explain_outage
 from node.core.protocol.run_notes import list_notes, select_source_fields
 from node.core.scheduling.bound_names import describe_held_names
 from node.core.scheduling.dead_letters import hide_position, hide_record
@@ -181,7 +182,11 @@ class TaskReader:
     def _explain_key_wait(self) -> str | None:
         """Say for which `rate_key` or server the task waits in the backlog; None if it does not."""
         queue = self._find_key_queue()
-        return queue.reason if queue else None
+        if queue is None:
+            return None
+        outages = self.core.steward.outages
+        outage = outages.find_outage(queue)
+        return explain_outage(outages, outage) if outage else queue.reason
 
     def _find_key_queue(self) -> RateQueue[BacklogItem] | None:
         """Return the queue that holds the task back. Only its steward knows."""

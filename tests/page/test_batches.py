@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.integration.test_batch_warnings import open_tenant
+from tests.integration.test_outage_reports import COMMAND, expire_token, open_api
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 from tests.tui.test_batches import open_shop
 
@@ -54,5 +55,23 @@ async def test_a_batch_shows_rejected_rows_and_warnings(tmp_path: Path, postgres
         for text in ("Rejected rows and warnings by cause", "1 row rejected", "1 warning", "rows may be missing"):
             await tab.wait_for_text(text)
         await tab.check_accessibility()
+        await tab.check_phone_width()
+        assert tab.complaints == []
+
+
+@NEEDS_BROWSER
+@pytest.mark.slow
+async def test_an_outage_is_shown_with_its_remedy(tmp_path: Path) -> None:
+    async with open_api(tmp_path) as api, launch_chromium() as browser, new_tab(browser) as tab:
+        await expire_token(api)
+        await tab.sign_in(api.app.url, api.client)
+        for text in ("waiting: The source shop refuses the login since", COMMAND):
+            await tab.wait_for_text(text)
+        await tab.take_picture("outage-overview")
+
+        await tab.click("items")
+        for text in ("Outages", COMMAND):
+            await tab.wait_for_text(text)
+        await tab.take_picture("outage")
         await tab.check_phone_width()
         assert tab.complaints == []

@@ -140,8 +140,8 @@ def create_silence(
         collect alert silence --tasks 'shop-*' --for 2h --reason "the shop is moving"
 
     Args:
-        rule: Only this rule: failed, quarantined, blocked, stalled, dead_letters, late, anomaly, health, plugin,
-            manual, site_offline or another rule for sites, or a rule of your own.
+        rule: Only this rule: failed, quarantined, blocked, stalled, outage, dead_letters, late, anomaly, health,
+            plugin, manual, site_offline or another rule for sites, or a rule of your own.
         tasks: Only tasks or sites with this name; * stands for any text.
         tenant: Only this tenant.
         everything: All alerts.

@@ -9,7 +9,7 @@ from typing import Annotated, Any
 from cyclopts import Parameter
 
 from collect_node.plurals import format_count
-from collect_node.schema.batches import BatchStatus
+from collect_node.schema.batches import BatchOutage, BatchStatus
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 from node.cli.tasks.batch_hints import format_tenant_option
@@ -18,6 +18,7 @@ from node.terminal.failures import OK, CommandError, UsageError, choose_exit_cod
 from node.terminal.output import OutputFormat, format_pairs, format_table, print_item, print_result, print_warning
 
 INCOMPLETE_WARNING = "the counts may be incomplete: nodes have not answered, or do not agree yet; see `collect cluster`"
+MAX_PRINTED_OUTAGES = 3
 MAX_HOLD_SECONDS = 30.0
 """For how long the progress shows the last complete counts in place of newer ones that lack tasks."""
 
@@ -62,6 +63,8 @@ def show_batches(
         print_item(status, _build_row, output)
     elif not wait:
         print(_describe_batch(status))
+        for outage in status.outages:
+            print(f"\n{_format_outage(outage)}")
         _print_causes(status)
     if not status.complete:
         print_warning(INCOMPLETE_WARNING)
@@ -88,9 +91,12 @@ def follow_batch(
     with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
         with closing(_BatchBar(name) if can_draw_bars() else _BatchLines()) as display:
             counts = SteadyCounts()
+            outages = _OutageNotices()
 
             def show_progress(status: BatchStatus) -> None:
-                display.update(counts.choose_status(status))
+                shown = counts.choose_status(status)
+                outages.update(shown)
+                display.update(shown)
 
             status = call_mesh(
                 endpoint,
@@ -123,6 +129,11 @@ def _format_eta(status: BatchStatus) -> str | None:
     return None if status.eta_s is None else str(timedelta(seconds=round(status.eta_s)))
 
 
+def _format_outage(outage: BatchOutage) -> str:
+    who = format_count(outage.tasks, "task waits", "tasks wait")
+    return f"{who}, because {sanitize_text(outage.summary)}\n  {sanitize_text(outage.remedy)}"
+
+
 def _build_row(status: BatchStatus) -> dict[str, Any]:
     return {
         "name": status.name,
@@ -132,7 +143,7 @@ def _build_row(status: BatchStatus) -> dict[str, Any]:
         "ended": _count_ended(status),
         "failed": status.tasks.get("failed", 0),
         "records": status.records,
-        "eta": _format_eta(status),
+        "eta": "outage" if status.outages else _format_eta(status),
         "rejected": sum(each.rows for each in status.rejections),
         "warnings": sum(each.tasks for each in status.warnings),
     }
@@ -176,6 +187,9 @@ def _format_progress(status: BatchStatus) -> str:
         parts.append(f"{status.rate:,g}/s")
     if eta := _format_eta(status):
         parts.append(f"eta {eta}")
+    if status.outages:
+        more = ", and more" if len(status.outages) > 1 else ""
+        parts.append(f"{status.outages[0].cause}{more}")
     if not status.complete:
         parts.append("(incomplete)")
     return sanitize_text("  ".join(parts))
@@ -199,6 +213,21 @@ class SteadyCounts:
         is_recent = monotonic() - self._complete_at < MAX_HOLD_SECONDS
         lacks_tasks = status.total < self._complete.total
         return self._complete if is_recent and lacks_tasks else status
+
+
+class _OutageNotices:
+    """Prints an outage once, when it begins. Of the many dead hosts of a list of URLs, it prints only the largest."""
+
+    def __init__(self) -> None:
+        self._printed: set[str] = set()
+
+    def update(self, status: BatchStatus) -> None:
+        if status.complete:
+            self._printed &= {outage.cause for outage in status.outages}
+        for outage in status.outages[:MAX_PRINTED_OUTAGES]:
+            if outage.cause not in self._printed:
+                self._printed.add(outage.cause)
+                print(_format_outage(outage), flush=True)
 
 
 class _BatchLines:

@@ -227,7 +227,7 @@ class Outages:
     def _record_failed_probe(self, outage: Outage) -> None:
         outage.failed_probes += 1
         outage.is_confirmed |= outage.failed_probes >= CONFIRMING_PROBES
-        time_left = self.compute_time_left(outage)
+        time_left = outage.streak.since + self.compute_time_limit(outage) - self._scheduler.now
         if outage.failed_probes >= MIN_PROBES and time_left <= 0:
             outage.is_abandoned = True
         if not outage.is_taking_turns:
@@ -249,7 +249,6 @@ class Outages:
             since_ms=self._scheduler.wall_ms - round(1000 * (now - streak.since)),
             closed_at=now,
         )
-        outage.queue.reason = f"waiting, because {outage.cause}"
         outage.closure.close("", None, now)
 
     def _open_key(self, key: ServerKey) -> None:
@@ -386,11 +385,10 @@ class Outages:
         else:
             outage.closure.close("", MIN_BACKOFF, now)
 
-    def compute_time_left(self, outage: Outage) -> float:
-        """Return the seconds after which the next failed probe makes the waiting tasks fail."""
+    def compute_time_limit(self, outage: Outage) -> float:
+        """Return for how many seconds the outage may last. Then the next failed probe makes the waiting tasks fail."""
         has_worked = self.history.get_worked_ms(outage.key)
-        limit = self.max_wait if has_worked else min(self.max_wait, outage.retry_seconds)
-        return outage.streak.since + limit - self._scheduler.now
+        return self.max_wait if has_worked else min(self.max_wait, outage.retry_seconds)
 
     def iter_abandoned_items(self) -> Iterator[tuple[BacklogItem, FailedReport]]:
         """Yield the held items that must fail, each with its error. The caller removes them from the backlog."""
@@ -400,6 +398,9 @@ class Outages:
                 yield item, report
 
     # ---- for users
+
+    def list_confirmed(self) -> list[Outage]:
+        return [outage for outage in self.closed.values() if outage.is_confirmed]
 
     def find_outage(self, queue: RateQueue[BacklogItem]) -> Outage | None:
         return next((outage for outage in self.closed.values() if outage.queue is queue), None)

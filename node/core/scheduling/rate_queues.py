@@ -78,7 +78,7 @@ class RateQueue(Generic[Item]):
     Attributes:
         admitted: Item -> its unspent admissions. These items are in the lanes of the backlog.
         spare: Admissions that no item has needed yet.
-        reason: What its tasks wait for, for users.
+        reason: What its tasks wait for, for users. Empty in an outage; see `node.core.outage_view`.
         probed_at: Batch -> when one of its tasks has last probed the closed key.
 
     """

@@ -6,6 +6,7 @@
     scan       looks at the tasks that this node stewards
     checked    the tasks that a scan has found fresh, or equal to their source
     stalls     finds tasks that no node can run, and runs that make no progress
+    outages    the sources and sinks for which a backlog waits
     hosts      finds hosts that fail where others succeed
     change_lag finds tasks that are far behind a log, and measures their replication slots
     backlogs   measures the unread records of tasks that read a log of messages

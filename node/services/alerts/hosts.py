@@ -10,6 +10,7 @@ blamed on a host. Where no test is possible, the failure of the task is enough.
 
 import asyncio
 import contextlib
+import math
 import re
 import uuid
 from collections.abc import Callable, Iterator
@@ -25,7 +26,8 @@ from node.clock import read_wall_ms
 from node.core.change_view import is_cancelled
 from node.core.protocol.jobs import Job
 from node.core.protocol.wire import WireJob, pack_job, unpack_job
-from node.core.scheduling.task import LiveTask
+from node.core.scheduling.server_keys import ServerKey, derive_server_keys
+from node.core.scheduling.task import HOST_FAILURE_SHOWN_MS, LiveTask
 from node.execution.jobs.probe import PROBE_TIMEOUT, build_probe_job, build_table_probe_job
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
@@ -70,6 +72,8 @@ class HostWatcher:
         """When the last successful test began."""
         self._failing_routes: set[_Route] = set()
         """Their last test has failed."""
+        self._outage_ends: dict[ServerKey, float] = {}
+        """When the last outage of a server has ended, in Unix milliseconds. Infinite while it lasts."""
         self._test_places = asyncio.Semaphore(MAX_CONCURRENT_TESTS)
 
     def watch_task(self, task: LiveTask) -> None:
@@ -82,6 +86,7 @@ class HostWatcher:
         for recent in core.steward.balancer.avoidance.recent.values():
             self.watch_task(recent)
 
+        self._track_outages()
         self._due_tests = {}
         for task_id in list(self._watched):
             task = self._find_task(task_id) if core.find_steward(task_id.slot) == core.me else None
@@ -94,6 +99,20 @@ class HostWatcher:
         if not self._watched:
             self._connected_ms.clear()
 
+    def _track_outages(self) -> None:
+        now = read_wall_ms()
+        expiry = now - HOST_FAILURE_SHOWN_MS
+        self._outage_ends = {key: min(end, now) for key, end in self._outage_ends.items() if end > expiry}
+        for outage in self._host.core.steward.outages.list_confirmed():
+            self._outage_ends[outage.key] = math.inf
+
+    def _was_outage(self, task: LiveTask, failure: HostFailure) -> bool:
+        """Check whether the server was down for all. A task that has waited for it often ends on another host."""
+        if task.recurring or not self._outage_ends:
+            return False
+        keys = (key for key in derive_server_keys(task.tenant, task.effective.spec) if key.side == failure.fault.side)
+        return any(failure.at_ms <= self._outage_ends.get(key, 0) for key in keys)
+
     def _check_task(self, task: LiveTask, failures: list[HostFailure]) -> list[Symptom]:
         # A host that has left, is drained or is outside the task's placement no longer matters.
         eligibility = self._host.core.steward.eligibility
@@ -101,7 +120,8 @@ class HostWatcher:
 
         symptoms = {}
         for failure in failures:
-            if failure.succeeded_on and failure.node in usable and self._confirm_failure(task, failure):
+            is_suspect = failure.succeeded_on and failure.node in usable and not self._was_outage(task, failure)
+            if is_suspect and self._confirm_failure(task, failure):
                 symptoms[failure.node] = _build_symptom(task, failure)
         return list(symptoms.values())
 

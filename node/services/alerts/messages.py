@@ -4,12 +4,14 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from collect_node.plugin.faults import name_host, name_hosts, split_remedy
+from collect_node.plurals import format_count
 from collect_node.schema.alerts import Alert, AlertGroup
 from collect_node.schema.cluster import Concern
 from collect_node.schema.tasks import QUARANTINED
 from node.core.task_view import format_timestamp
 from node.error_summary import ELISION, OUTPUT_SEPARATOR, describe_similar_errors
 from node.services.alerts.lifecycle import OTHER_CAUSES, REFRESH_INTERVAL
+from node.services.alerts.outages import SOME_SOURCES
 from node.services.alerts.symptoms import hash_to_id
 
 NO_END = "0001-01-01T00:00:00Z"
@@ -27,6 +29,11 @@ def summarize_alert(alert: AlertGroup) -> str:
     if alert.rule == "host":
         tasks = f"task {first.name}" if count == 1 else f"{count:,} tasks, such as {first.name}"
         return f"{alert.cause} ({tasks}): {split_remedy(first.text, first.fault)[0]}"
+    if alert.rule == "outage":
+        because = "for example because" if alert.cause in (SOME_SOURCES, OTHER_CAUSES) else "because"
+        return (
+            f"{format_count(count, 'task waits', 'tasks wait')}, {because} {split_remedy(first.text, first.fault)[0]}"
+        )
     noun = "tasks" if first.task else "nodes"
     who = first.name if count == 1 else f"{count:,} {noun}"
     if first.site:
@@ -55,8 +62,8 @@ def to_concern(alert: Alert, *, name_tenant: bool) -> Concern:
     several = (alert.count - alert.muted or alert.count) > 1
     first = alert.examples[0]
     is_site = first.site is not None
-    is_one_task = not (several or is_site or alert.rule == "host")
-    remedy = split_remedy(first.text, first.fault)[1] if is_one_task else ""
+    is_one_task = not (several or is_site or alert.rule in ("host", "outage"))
+    remedy = split_remedy(first.text, first.fault)[1] if is_one_task or alert.rule == "outage" else ""
     prefix = f"{tenant}task " if is_one_task else tenant
 
     code = first.fault.code if first.fault else ""

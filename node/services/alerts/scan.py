@@ -22,6 +22,7 @@ from node.services.alerts.backlogs import BacklogWatcher
 from node.services.alerts.change_lag import ChangeWatcher
 from node.services.alerts.checked import CheckedTasks
 from node.services.alerts.hosts import HostWatcher
+from node.services.alerts.outages import find_outage_symptoms
 from node.services.alerts.raised import PluginAlerts
 from node.services.alerts.settings import RULES, WAIT, AlertRule
 from node.services.alerts.stalls import StallDetector
@@ -95,6 +96,7 @@ class SymptomScanner:
 
         all_symptoms = await self._soften_rare_failures(all_symptoms)
         all_symptoms += self.changes.list_symptoms()
+        all_symptoms += find_outage_symptoms(self._core.steward.outages)
         checked.fresh |= {task.id: task.tenant for task in self.changes.list_fresh_tasks()}
         checked.drop_deleted(self._find_task)
         self.checked = checked

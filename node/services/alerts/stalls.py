@@ -4,6 +4,7 @@ A run makes progress when it reads further than any earlier attempt did, commits
 phase. Repeating the same failed attempt is not progress. A run is not expected to make progress while
 
 - it is paused,
+- it waits for a server that is down, or probes it, which `outages` reports,
 - it follows a stream, and has committed everything that has arrived, or
 - it waits for a free place, and other runs in the mesh make progress and will free one.
 
@@ -61,6 +62,7 @@ class StallDetector:
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
         self._core = host.core
+        self._rate_queues = host.core.scheduler.backlog.rate_queues
         self._progress: dict[TaskKey | BulkGroup, ProgressMark] = {}
         self._previous: dict[TaskKey | BulkGroup, ProgressMark] = {}
         self._ended_runs = 0
@@ -90,7 +92,7 @@ class StallDetector:
         name = task.submission.name or str(task.id)
         if blocked := explain_blocked_task(self._core, task):
             yield _build_blocked_symptom(task.tenant, AlertExample(name, blocked[0], str(task.id)), blocked[1])
-        elif task.desired.paused:
+        elif task.desired.paused or self._rate_queues.is_in_outage(task):
             return
         elif outage := _find_outage(task, name):
             yield outage
@@ -112,7 +114,8 @@ class StallDetector:
         """Check all tasks of a bulk group together. A task leaves its group when it reports progress."""
         now = read_boottime()
         overdue = [index for index, lease in group.leased.items() if now - lease.at > self._limit]
-        if overdue:
+        is_in_outage = self._rate_queues.is_in_outage(group)
+        if overdue and not is_in_outage:
             example = _build_task_example(group, overdue[0], "its node has reported nothing")
             yield self._build_stall_symptom(group.tenant, example, len(overdue))
         elif group.leased:
@@ -130,6 +133,8 @@ class StallDetector:
             yield _build_blocked_symptom(
                 group.tenant, _build_task_example(group, first, reason), "no-node", len(group.pending)
             )
+        elif is_in_outage:
+            return
         elif reason := self._explain_queue_wait(group, self._track_progress(group, (len(group),), 0)):
             yield self._build_stall_symptom(group.tenant, _build_task_example(group, first, reason), len(group.pending))
 
@@ -177,7 +182,7 @@ class StallDetector:
     def _explain_queue_wait(self, item: BulkGroup | LiveTask, waited: float) -> str | None:
         if min(waited, read_boottime() - self._mesh_busy_at) <= self._limit:
             return None
-        if queue := self._core.scheduler.backlog.rate_queues.find_queue(item):
+        if queue := self._rate_queues.find_queue(item):
             return queue.reason
         return next(iter(self._host.quotas.explain_delays(item.tenant)), QUEUE_STUCK)
 

@@ -27,6 +27,7 @@ BUILT_IN_RULES = (
     "quarantined",
     "blocked",
     "stalled",
+    "outage",
     "host",
     "dead_letters",
     "replication_slot",

@@ -35,7 +35,7 @@ _CHECKS = {
     "stopped": _Check(
         "Stopped",
         "failed",
-        ("stopped", "quarantined", "blocked", "stalled", "site_buffer", "site_delivery"),
+        ("stopped", "quarantined", "blocked", "stalled", "outage", "site_buffer", "site_delivery"),
         "has stopped, or has stopped tables",
         "have stopped, or have stopped tables",
     ),
@@ -55,8 +55,10 @@ _CHECKS = {
     "warnings": _Check("Warnings", "warning", (), "has warnings", "have warnings"),
 }
 """The most serious first. The last takes all other problems."""
-_MILD_UNLESS_CRITICAL = ("diff", "site_buffer", "site_delivery", "targets")
-"""A difference was repaired or not compared, a buffer has room, a delivery is tried again, or an older list is used."""
+_MILD_UNLESS_CRITICAL = ("diff", "outage", "site_buffer", "site_delivery", "targets")
+"""A difference was repaired or not compared, some hosts of many are dead, a buffer has room, a delivery is tried again,
+or an older list is used.
+"""
 _NOT_SCANNED = "Not all nodes have reported."
 
 

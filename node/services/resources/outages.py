@@ -2,11 +2,14 @@
 
 `node.core.scheduling.outages` waits for hours only for a server that had worked. A steward may never have seen that, if
 it has joined or was restarted during the outage. So the node asks its peers, and keeps its own list in a file.
+
+It also logs when an outage begins and ends, and counts the waiting tasks for /metrics.
 """
 
 import asyncio
 import contextlib
 import math
+from collections import Counter
 
 import msgspec
 
@@ -15,10 +18,14 @@ from collect_node.schema.spec import Seconds
 from node.calls import Call, handles
 from node.clock import read_boottime
 from node.config.setting import Setting
+from node.core.outage_view import describe_outage
 from node.core.scheduling.outages import DEFAULT_MAX_WAIT, Outage
 from node.core.scheduling.server_keys import ServerKey, list_credentials
-from node.service import ServiceHost
+from node.logs import get_logger
+from node.service import Metric, ServiceHost
 from state.storage.durable import replace_file
+
+log = get_logger(__name__)
 
 MAX_OUTAGE = Setting(
     "tasks.max_outage",
@@ -52,6 +59,8 @@ class OutageWatch:
         self._credentials: dict[Outage, int] = {}
         """A hash of the values of each outage's connections and secrets, at the last check."""
         self._asked_at_probe: dict[Outage, int] = {}
+        self._logged: dict[Outage, int] = {}
+        """The outages whose beginning is in the log, each with the time of its last success before that."""
         self._saved: dict[ServerKey, int] = {}
         self._next_save = -math.inf
         host.settings.add_listener(MAX_OUTAGE.key, self._apply_max_wait)
@@ -65,9 +74,37 @@ class OutageWatch:
         await self._load_successes()
         while True:
             self._notice_changed_credentials()
+            self._log_changes()
             await self._ask_peers()
             await self._save_successes()
             await asyncio.sleep(CHECK_INTERVAL)
+
+    def list_metrics(self) -> list[Metric]:
+        counts = Counter[tuple[str, str]]()
+        for outage in self._outages.list_confirmed():
+            counts[outage.tenant, outage.key.side] += self._outages.count_waiting_tasks(outage).total()
+        about = "Tasks that this node holds back because their source or sink is unavailable, or refuses the login."
+        return [
+            Metric("collect_outage_waiting_tasks", "gauge", about, count, {"tenant": tenant, "side": side})
+            for (tenant, side), count in counts.items()
+        ]
+
+    def _log_changes(self) -> None:
+        confirmed = self._outages.list_confirmed()
+        for outage in self._logged.keys() - confirmed:
+            worked_ms = self._logged.pop(outage)
+            if outage.is_abandoned:
+                log.error("an outage has lasted too long, so its tasks fail", tenant=outage.tenant, cause=outage.cause)
+            elif self._history.get_worked_ms(outage.key) > worked_ms:
+                log.info("an outage is over, and its tasks go on", tenant=outage.tenant, cause=outage.cause)
+            else:  # they were cancelled, paused or moved, or now get another error
+                log.info("tasks no longer wait for an outage", tenant=outage.tenant, cause=outage.cause)
+
+        for outage in confirmed:
+            if outage not in self._logged:
+                self._logged[outage] = self._history.get_worked_ms(outage.key)
+                words = describe_outage(self._outages, outage)
+                log.warning("tasks wait for an outage", tenant=outage.tenant, cause=words.summary, remedy=words.remedy)
 
     def _notice_changed_credentials(self) -> None:
         """Compare the values themselves, because a secret may also be a file that an operator replaces."""

@@ -55,7 +55,7 @@ class ResourceService(Service):
     async def collect_metrics(self) -> Iterable[Metric]:
         turns_help = "Requests that this node has allowed for a rate_key."
         limit_help = "Requests that this node allows at once for a rate_key."
-        return [
+        of_keys = [
             Metric("collect_rate_turns_total", "counter", turns_help, schedule.granted, {"key": key})
             for key, schedule in self._rates.schedules.items()
         ] + [
@@ -63,6 +63,7 @@ class ResourceService(Service):
             for key, permits in self._permits.permits.items()
             if (setting := self._permits.get_setting(key))
         ]
+        return of_keys + self._outages.list_metrics()
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as parts:

@@ -11,6 +11,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from collect_node.grouping import group_pairs
 from collect_node.schema.batches import BatchList, BatchStatus
 from gossip.identity import NodeId
 from node.api.request import NameParam, OwningTenant, TenantFilter
@@ -20,13 +21,16 @@ from node.api.signature import Param
 from node.calls import Call, handles
 from node.clock import read_wall_ms
 from node.core.batches import (
+    MAX_REPORTED_CAUSES,
     BatchHeader,
     BatchKey,
     BatchReport,
     choose_listed_batches,
     have_enough_nodes_answered,
+    merge_outages,
     merge_reports,
 )
+from node.core.outage_view import iter_batch_outages
 from node.problems import Refused, build_not_found, build_refusal
 from node.runtime.batch_index import BatchIndex
 from node.runtime.calls import NoAnswer
@@ -242,6 +246,10 @@ class BatchReads:
         reports: list[BatchReport] = []
         async with self._open_index() as index:
             await _run_in_turns(index.report_batches(call.keys, call.before_ms, reports))
+
+        outages = group_pairs(iter_batch_outages(self._core.steward.outages))
+        for report in reports:
+            report.outages = merge_outages(outages.get((report.tenant, report.name), ()), MAX_REPORTED_CAUSES)
         return reports
 
     @handles

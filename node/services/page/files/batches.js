@@ -31,6 +31,9 @@ const listWarnings = ({ rejections = [], warnings = [] }) => [
   ...warnings.map((each) => ({ ...each, label: count(each.tasks, 'warning') })),
 ];
 
+/** A node of version 3.3.0 sends no outages. */
+const listOutages = ({ outages = [] }) => outages.map((each) => ({ ...each, label: `${number(each.tasks)} waiting` }));
+
 const formatEnded = (batch) =>
   `${number(countEnded(batch))} of ${batch.complete ? '' : 'at least '}${number(batch.total)}`;
 const formatRate = ({ rate }) => (rate ? `${amount(rate)} tasks/s` : null);
@@ -69,7 +72,7 @@ const renderPauseButtons = (batch, kind) => [
 
 const describeFirstCause = (batch) => {
   const failures = batch.failures.map((each) => ({ ...each, label: `${number(each.tasks)} failed` }));
-  const [first, ...others] = [...failures, ...listWarnings(batch)];
+  const [first, ...others] = [...listOutages(batch), ...failures, ...listWarnings(batch)];
   if (!first) return null;
   const more = others.length ? ` (and ${count(others.length, 'other cause')})` : '';
   return `${first.label}${more}: ${formatError(first.summary || first.cause)}`;
@@ -146,6 +149,14 @@ const renderCauses = (batch, chosen, go) => {
   return batch.failures.length > 0 && card('Failures by cause', batch.failures.map(renderCause));
 };
 
+const renderOutages = (batch) => {
+  const renderOutage = ({ cause, label, summary, remedy }) => h('div.cause.problem', { 'data-key': cause },
+    h('span', null, state('warning', label)),
+    h('div', null, h('p', null, prose(capitalize(summary))), h('p.quiet', null, prose(capitalize(remedy)))));
+  const outages = listOutages(batch);
+  return outages.length > 0 && card('Outages', outages.map(renderOutage));
+};
+
 const renderWarnings = (batch) => {
   const renderCause = ({ cause, label, summary, example }) => h('div.cause.problem', { 'data-key': cause },
     h('span', null, state('warning', label)),
@@ -204,6 +215,7 @@ const renderBatch = async (name, mesh, query) => {
       ['End', renderEnd(batch)],
       ['Submitted', when(batch.created_at)],
     ])),
+    renderOutages(batch),
     keys,
     renderCauses(batch, filter.error, go),
     renderWarnings(batch),

@@ -71,7 +71,8 @@ const renderFailure = ({ cause, summary, count: total, last_at: lastAt, tasks, h
 
 const renderProblem = ({ id, rule, cause, count: total, examples }, tone) => {
   const tasks = [...new Map(examples.map(({ task, name }) => [task, name]))];
-  const isAlike = examples.every(({ text }) => text === examples[0].text);
+  // Each node words an outage with its own time and error, and any of them has the remedy.
+  const isAlike = rule === 'outage' || examples.every(({ text }) => text === examples[0].text);
   const hasCommand = rule === 'dead_letters' || rule === 'diff'; // the page has a view for what that command does
   const detail = hasCommand ? examples[0].text.split('; ')[0] : examples[0].text;
   // A cause with elisions only serves to group errors.
