@@ -7,6 +7,7 @@
     checked    the tasks that a scan has found fresh, or equal to their source
     recent     whether the failures among the latest one-off tasks are rare
     stalls     finds tasks that no node can run, and runs that make no progress
+    outages    the sources and sinks for which a backlog waits
     hosts      finds hosts that fail where others succeed
     change_lag finds tasks that are far behind a log, and measures their replication slots
     backlogs   measures the unread records of tasks that read a log of messages
