@@ -15,6 +15,7 @@ from node.services.events import EventService
 from node.services.external_stores.service import MirrorService
 from node.services.locks import LockService
 from node.services.metrics import MetricsService
+from node.services.outages import OutageService
 from node.services.page.service import PageService
 from node.services.resources.service import ResourceService
 from node.services.retention.service import RetentionService
@@ -34,6 +35,7 @@ SERVICES: tuple[type[Service], ...] = (
     ClusterService,
     SettingService,
     ResourceService,
+    OutageService,
     EventService,
     LockService,
     CacheService,

@@ -27,6 +27,8 @@ FALSE_ALARM_SECONDS = 60.0
 """After a false alarm, the next streak must be this many times as long, for this time. So a stretch of bad tasks costs
 the good ones behind it only a few pauses.
 """
+BUSY_MS = 3000
+"""A key that another task has used so recently has a backlog, even if the tasks arrive one by one."""
 MAX_WORKED_KEYS = 20_000
 WORKED_EXPIRY_MS = 8 * 86_400_000
 """For how long a server counts as having worked. This is long enough for a weekly batch."""
@@ -111,6 +113,11 @@ class FailureStreaks:
         """Return when a job has last succeeded at the key; 0 if that is unknown or long ago."""
         at_ms = self.worked.get(key, _Success(0)).at_ms
         return at_ms if self._scheduler.wall_ms - at_ms < WORKED_EXPIRY_MS else 0
+
+    def is_busy(self, key: ServerKey, leased_at: float) -> bool:
+        """Check whether a job has just succeeded at the key, other than the one that was leased at this time."""
+        last = self.worked.get(key, _Success(0))
+        return last.leased_at != leased_at and self._scheduler.wall_ms - last.at_ms < BUSY_MS
 
     def learn_success(self, key: ServerKey, at_ms: int) -> None:
         """Add a success that another node has seen, or this one before its restart."""

@@ -50,9 +50,8 @@ RETRY_PROBE_INTERVAL = 4
 """One of so many probes is a task that has failed. It goes to another node, and some servers fail each URL once."""
 LOGIN_DELAY = 3.0
 """Seconds for which a task with a refused login waits, to see whether others are refused too."""
-BUSY_LOGIN_MS = 3000
-"""A login that another task has used so recently has a backlog, even if the tasks arrive one by one."""
 MAX_COMPARED_ITEMS = 100
+"""The newest submits among which a task without a batch looks for others with its login."""
 MAX_SORTED_PER_TICK = 200
 """Backlog items that are compared with the closed keys in one tick: about 5 ms."""
 CLEANUP_INTERVAL = 60.0
@@ -127,7 +126,7 @@ class Outages:
     def _list_task_keys(self, task: LiveTask) -> list[ServerKey]:
         """Return the keys that the task's next job needs. Empty if the task is not part of a backlog."""
         run = task.run
-        if run is None or run.loaded is not None or run.request.kind == "letters" or self._scheduler.is_command:
+        if run is None or run.loaded is not None or run.request.kind == "letters":
             return []
         spec = run.effective.spec
         if spec.is_recurring or spec.targets or run.effective.is_continuous or not (run.solo or task.submission.batch):
@@ -182,7 +181,7 @@ class Outages:
         if outage is None:
             # A refused login is final, so the first tasks would have failed by the time that the key closes.
             is_first_refusal = key.login and not report.retryable and key not in task.failed_keys
-            if is_first_refusal and self._has_backlog(key, task):
+            if is_first_refusal and self._has_backlog(key, task, leased_at):
                 return _convert_to_wait(report, LOGIN_DELAY)
             return report
 
@@ -200,10 +199,10 @@ class Outages:
             return replace(report, retryable=True)
         return _convert_to_wait(report, report.after or 0.0)
 
-    def _has_backlog(self, key: ServerKey, task: LiveTask) -> bool:
+    def _has_backlog(self, key: ServerKey, task: LiveTask, leased_at: float) -> bool:
         """Check whether other tasks probably use the same login."""
         scheduler = self._scheduler
-        if task.submission.batch or scheduler.wall_ms - self.history.get_worked_ms(key) < BUSY_LOGIN_MS:
+        if task.submission.batch or self.history.is_busy(key, leased_at):
             return True
         if any(other != task.id and other in scheduler.tasks for other in self.history.streaks[key].tasks):
             return True

@@ -40,8 +40,8 @@ def _may_be_one_of_many(outages: Outages, outage: Outage) -> bool:
     """
     if outage.key.side == "sink" or "connection" in outage.spec.source:
         return False
-    has_login = bool(list_credentials(outage.tenant, outage.spec, "source"))
-    return not (has_login and outages.history.get_worked_ms(outage.key))
+    is_api = bool(outage.spec.limits.rate_key or list_credentials(outage.tenant, outage.spec, "source"))
+    return not (is_api and outages.history.get_worked_ms(outage.key))
 
 
 def _find_waiting_task(outage: Outage) -> TaskId | None:

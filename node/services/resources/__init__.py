@@ -4,7 +4,6 @@
     rates            the turns of a server, over the whole mesh
     permits          the requests that are open at a server, over the whole mesh
     admissions       when the tasks that wait for a server in the backlog may start
-    outages          what a steward must learn about a server that is down
     adaptive_limit   how many permits a server gets, by its latency and errors
     allocations      permits and turns for clients of the API
     service          joins the parts

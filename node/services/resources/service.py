@@ -11,7 +11,6 @@ from node.service import Metric, Service, ServiceHost
 from node.services.resources.admissions import AdmissionControl, AdmissionRequests
 from node.services.resources.allocations import Allocations
 from node.services.resources.limits import LIMITS, apply_resource_limits
-from node.services.resources.outages import MAX_OUTAGE, OutageWatch
 from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
@@ -20,7 +19,7 @@ from plugins.traits import takes_turns_with_key
 
 
 class ResourceService(Service):
-    settings = (*LIMITS, RATES, KEY_CONCURRENCY, MAX_OUTAGE)
+    settings = (*LIMITS, RATES, KEY_CONCURRENCY)
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
@@ -31,9 +30,8 @@ class ResourceService(Service):
         self._allocations = Allocations(host, self._permits)
         self._admissions = AdmissionControl(host, self._rates, self._permits)
         self._requests = AdmissionRequests(host, self._rates)
-        self._outages = OutageWatch(host)
         status = ResourceStatus(host, self._rates, self._permits)
-        self.parts = (self._rates, self._permits, self._allocations, self._admissions, self._outages, status)
+        self.parts = (self._rates, self._permits, self._allocations, self._admissions, status)
         self.checks = (self._check_rate_keys,)
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
@@ -55,7 +53,7 @@ class ResourceService(Service):
     async def collect_metrics(self) -> Iterable[Metric]:
         turns_help = "Requests that this node has allowed for a rate_key."
         limit_help = "Requests that this node allows at once for a rate_key."
-        of_keys = [
+        return [
             Metric("collect_rate_turns_total", "counter", turns_help, schedule.granted, {"key": key})
             for key, schedule in self._rates.schedules.items()
         ] + [
@@ -63,12 +61,10 @@ class ResourceService(Service):
             for key, permits in self._permits.permits.items()
             if (setting := self._permits.get_setting(key))
         ]
-        return of_keys + self._outages.list_metrics()
 
     async def run(self) -> None:
         async with asyncio.TaskGroup() as parts:
             parts.create_task(self._requests.run())
-            parts.create_task(self._outages.run())
             parts.create_task(self._maintain_keys())
 
     async def _maintain_keys(self) -> None:

@@ -12,7 +12,7 @@ from msgspec.json import Encoder
 from collect_node import AsyncClient
 from collect_node.schema.connections import ConnectionSpec
 from node.core.scheduling.server_keys import ServerKey
-from node.services.resources.outages import WORKED_FILE
+from node.services.outages import WORKED_FILE
 from tests.node.running import RunningNode, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 

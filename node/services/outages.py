@@ -22,7 +22,7 @@ from node.core.outage_view import describe_outage
 from node.core.scheduling.outages import DEFAULT_MAX_WAIT, Outage
 from node.core.scheduling.server_keys import ServerKey, list_credentials
 from node.logs import get_logger
-from node.service import Metric, ServiceHost
+from node.service import Metric, Service, ServiceHost
 from state.storage.durable import replace_file
 
 log = get_logger(__name__)
@@ -51,9 +51,11 @@ class FindSuccesses(Call[_Successes], name="outages.successes"):
     keys: list[ServerKey]
 
 
-class OutageWatch:
+class OutageService(Service):
+    settings = (MAX_OUTAGE,)
+
     def __init__(self, host: ServiceHost) -> None:
-        self._host = host
+        super().__init__(host)
         self._outages = host.core.steward.outages
         self._history = self._outages.history
         self._credentials: dict[Outage, int] = {}
@@ -66,11 +68,9 @@ class OutageWatch:
         host.settings.add_listener(MAX_OUTAGE.key, self._apply_max_wait)
 
     def _apply_max_wait(self) -> None:
-        self._outages.max_wait = self._host.settings.get(MAX_OUTAGE)
+        self._outages.max_wait = self.host.settings.get(MAX_OUTAGE)
 
     async def run(self) -> None:
-        if self._host.core.scheduler.is_command:  # its only task is no backlog
-            return
         await self._load_successes()
         while True:
             self._notice_changed_credentials()
@@ -79,7 +79,7 @@ class OutageWatch:
             await self._save_successes()
             await asyncio.sleep(CHECK_INTERVAL)
 
-    def list_metrics(self) -> list[Metric]:
+    async def collect_metrics(self) -> list[Metric]:
         counts = Counter[tuple[str, str]]()
         for outage in self._outages.list_confirmed():
             counts[outage.tenant, outage.key.side] += self._outages.count_waiting_tasks(outage).total()
@@ -117,7 +117,7 @@ class OutageWatch:
     def _hash_credentials(self, outage: Outage) -> int:
         names = list_credentials(outage.tenant, outage.spec, outage.key.side)
         try:
-            return hash(tuple(map(self._host.secrets.read_value, names)))
+            return hash(tuple(map(self.host.secrets.read_value, names)))
         except Retryable:  # it is being replaced
             return 0
 
@@ -130,7 +130,7 @@ class OutageWatch:
         if not keys:
             return
 
-        for successes in (await self._host.ask_live_nodes(FindSuccesses(keys))).values():
+        for successes in (await self.host.ask_live_nodes(FindSuccesses(keys))).values():
             for key, at_ms in successes or ():
                 self._history.learn_success(key, at_ms)
 
@@ -141,7 +141,7 @@ class OutageWatch:
     async def _load_successes(self) -> None:
         # Without the file, the tasks of an outage only fail sooner, and say so.
         with contextlib.suppress(OSError, msgspec.DecodeError):
-            data = await asyncio.to_thread((self._host.data / WORKED_FILE).read_bytes)
+            data = await asyncio.to_thread((self.host.data / WORKED_FILE).read_bytes)
             self._saved = dict(msgspec.msgpack.decode(data, type=_Successes))
         for key, at_ms in self._saved.items():
             self._history.learn_success(key, at_ms)
@@ -157,5 +157,5 @@ class OutageWatch:
             successes = {key: last.at_ms for key, last in worked.items()}
             data = msgspec.msgpack.encode(list(successes.items()))
             with contextlib.suppress(OSError):  # a full disk has an alert of its own
-                await asyncio.to_thread(replace_file, self._host.data / WORKED_FILE, data)
+                await asyncio.to_thread(replace_file, self.host.data / WORKED_FILE, data)
                 self._saved = successes
