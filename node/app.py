@@ -323,7 +323,8 @@ class NodeApp(LocalNode):
     def _on_notice(self, notice: Notice) -> None:
         self.events.publish(notice.kind, dict(notice.data))
         if notice.data.get("state") == "failed":
-            about = {field: notice.data.get(field) for field in ("name", "task", "run", "error")}
+            subject = ("first", "tasks") if notice.kind == "batch" else ("name", "task")
+            about = {field: notice.data.get(field) for field in (*subject, "run", "error")}
             log.warning("run failed", **about)
 
     def _on_member_changed(self, member: Member, before: MemberState | None) -> None:

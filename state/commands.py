@@ -7,7 +7,10 @@ a replica passes on kinds and fields of later versions unchanged. Fields at thei
 from typing import Any, ClassVar
 
 import msgspec
+from pyroaring import BitMap
 
+from collect_node.plugin.faults import Fault
+from state.entries import SubmissionFacts
 from state.facts import AwaitedBatch, CommandFact, Millis
 
 
@@ -65,6 +68,20 @@ class Undelete(Command, frozen=True):
     kind = "undelete"
     cancelled_at: int | None = None
     paused: bool = False
+
+
+class FailWaiting(Command, frozen=True):
+    """Fails the first run of tasks that still wait for it. A steward writes it, and only as a bulk command."""
+
+    kind = "fail"
+    error: str
+    fault: Fault | None = None
+
+
+class Requeue(Command, frozen=True):
+    """Undoes `FailWaiting`, so that the tasks wait for their first run again. It is only a bulk command too."""
+
+    kind = "requeue"
 
 
 class Edit(Command, frozen=True, kw_only=True):
@@ -223,6 +240,17 @@ def encode_command(command: Command, *, revision: int, at_ms: int, indices: list
             arguments[field.encode_name] = value
     run = arguments.pop("run", "")
     return CommandFact(revision, command.kind, at_ms, indices, by, arguments, run)
+
+
+def encode_bulk_command(command: Command, entry: SubmissionFacts, indices: BitMap, *, at_ms: int) -> CommandFact:
+    """Build the fact of a bulk command. Its revision is above that of all known commands for these tasks."""
+    known = [earlier.fact.revision for earlier in entry.bulk_commands]
+    known += [fact.revision for index, task in entry.tasks.items() if index in indices for fact in task.commands]
+    fact = encode_command(command, revision=1 + max(known, default=0), at_ms=at_ms, indices=[])
+
+    bits = BitMap(indices)
+    bits.run_optimize()
+    return msgspec.structs.replace(fact, bits=bits.serialize())
 
 
 def decode_command(fact: CommandFact) -> Command | None:

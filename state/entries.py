@@ -12,8 +12,10 @@ from typing import Any, NamedTuple, Protocol
 
 from pyroaring import BitMap
 
+from collect_node.plugin.faults import Fault
 from state.envelope import SegmentId, Writer
 from state.facts import (
+    FIRST_RUN,
     AwaitedBatch,
     CommandFact,
     EndedShard,
@@ -254,16 +256,31 @@ class BulkCommand(NamedTuple):
     bits: BitMap
 
 
+class BulkFailure(NamedTuple):
+    """Tasks that have failed together without having run; see `FailWaiting`. `bits`: their indices."""
+
+    at_ms: int
+    error: str
+    fault: Fault | None
+    bits: BitMap
+
+
 class BulkState(NamedTuple):
     """The result of a submission's bulk commands, as indices. It holds for the tasks without facts of their own.
 
     `cancelled` includes `deleted`. `priorities`: priority -> the tasks that have got it. Do not change the bitmaps.
+    A task is in at most one of the `failures`. Read them through `SubmissionFacts`, because a run overrides them.
     """
 
     paused: BitMap
     cancelled: BitMap
     deleted: BitMap
     priorities: dict[int, BitMap]
+    failures: tuple[BulkFailure, ...] = ()
+
+    @property
+    def failed(self) -> BitMap:
+        return BitMap().union(*(failure.bits for failure in self.failures))
 
 
 NO_BULK_STATE = BulkState(BitMap(), BitMap(), BitMap(), {})
@@ -401,6 +418,20 @@ class SubmissionFacts:
             (outcome for outcome in self.outcomes if index in outcome.bits),
             key=lambda outcome: (_STATE_RANK.get(outcome.group.state, 9), outcome.at_ms),
         )
+
+    def find_failure(self, index: int) -> BulkFailure | None:
+        """Return the bulk failure of the task's first run. None also if another steward has recorded that run."""
+        if index in self.done or (index in self.tasks and FIRST_RUN in self.tasks[index].runs):
+            return None
+        for failure in self.bulk_state.failures:
+            if index in failure.bits:
+                return failure
+        return None
+
+    def list_failures(self, indices: BitMap) -> list[BulkFailure]:
+        """Return the bulk failures, narrowed to these tasks. They must have no runs of their own."""
+        narrowed = (each._replace(bits=(each.bits & indices) - self.done) for each in self.bulk_state.failures)
+        return [failure for failure in narrowed if failure.bits]
 
     def merge_findings(self, index: int) -> Totals:
         """Return the `fields` and `names` of the task's first run, if it has a bulk outcome.

@@ -112,7 +112,7 @@ class CommandFact(Fact, frozen=True, array_like=True):
 
     indices: the tasks, by index in the submission.
     bits: in their place, a serialized bitmap of the tasks. Such a *bulk command* gives no task facts of its own. It
-        pauses, resumes, cancels, deletes or sets the priority.
+        pauses, resumes, cancels, deletes, fails, requeues or sets the priority.
     """
 
     revision: BoundedInt

@@ -6,6 +6,7 @@ Rules:
 - Cancel: it ends every run that was requested up to the revision of the cancel, and no later fact of a user
   undoes it. Only the restore of a deleted task does.
 - Edits: if some were concurrent, `node.spec.edits` merges them part by part.
+- Bulk failure: it ends the first run until a later requeue. Any record of that run wins over it.
 - Other commands: the latest by (revision, time, kind) wins.
 - Plan: the one with the lowest token counts.
 - Shard: if it ended for one steward, it has ended for all. If it has two outcomes, the better one counts.
@@ -28,6 +29,7 @@ from state.commands import (
     Command,
     Delete,
     Edit,
+    FailWaiting,
     Home,
     MarkNormal,
     MarkUnusual,
@@ -35,6 +37,7 @@ from state.commands import (
     Pause,
     ReplaceSpec,
     ReplayLetters,
+    Requeue,
     Resume,
     RetryRun,
     RunCommand,
@@ -44,7 +47,7 @@ from state.commands import (
     Undelete,
     decode_command,
 )
-from state.entries import BulkCommand, BulkState, RunFacts, SubmissionFacts, TaskFacts
+from state.entries import BulkCommand, BulkFailure, BulkState, RunFacts, SubmissionFacts, TaskFacts
 from state.facts import (
     FIRST_RUN,
     AwaitedBatch,
@@ -236,6 +239,8 @@ def merge_bulk_commands(commands: Iterable[BulkCommand]) -> BulkState:
     cancelled = BitMap()
     deleted = BitMap()
     priorities: dict[int, BitMap] = {}
+    failures: list[BulkFailure] = []
+    failed = BitMap()
     for fact, bits in sorted(commands, key=lambda command: _command_sort_key(command.fact)):
         match decode_command(fact):
             case Pause():
@@ -252,7 +257,13 @@ def merge_bulk_commands(commands: Iterable[BulkCommand]) -> BulkState:
                 priorities = {other: rest for other, indices in priorities.items() if (rest := indices - bits)}
                 if priority is not None:
                     priorities[priority] = priorities.get(priority, BitMap()) | bits
-    return BulkState(paused, cancelled, deleted, priorities)
+            case FailWaiting(error=error, fault=fault):
+                failures.append(BulkFailure(fact.at_ms, error, fault, bits - failed))  # two stewards may fail a task
+                failed |= bits
+            case Requeue():
+                failures = [each._replace(bits=rest) for each in failures if (rest := each.bits - bits)]
+                failed -= bits
+    return BulkState(paused, cancelled, deleted, priorities, tuple(failures))
 
 
 def _apply_command(state: dict[str, Any], requests: dict[str, RunRequest], fact: CommandFact) -> None:  # noqa: C901 -- one case for each command

@@ -89,8 +89,8 @@ class Tally(msgspec.Struct):
             second = ended_ms // 1000
             self.recent_ends[second] = self.recent_ends.get(second, 0) + tasks
 
-    def add_failure(self, task: str, error: str) -> None:
-        _add_causes(self.failures, [BatchFailure(cause=_find_cause(error), tasks=1, example=task, summary=error)])
+    def add_failure(self, task: str, error: str, count: int = 1) -> None:
+        _add_causes(self.failures, [BatchFailure(cause=_find_cause(error), tasks=count, example=task, summary=error)])
 
     def add(self, other: "Tally") -> None:
         self.submissions += other.submissions

@@ -40,13 +40,15 @@ def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFac
     groups = core.scheduler.bulk.get((slot, name), ())
     desired = submission.bulk_state
     kept = bulk - desired.deleted
-    unfinished = kept - submission.done - desired.cancelled
+    failed = (kept & desired.failed) - submission.done - desired.cancelled
+    unfinished = kept - submission.done - desired.cancelled - failed
     paused = unfinished if submission.tenant in core.scheduler.paused_tenants else unfinished & desired.paused
     active = unfinished - paused
     leased = active & BitMap(index for group in groups for index in group.leased)
     return {
         "succeeded": kept & submission.done,
         "cancelled": (kept & desired.cancelled) - submission.done,
+        "failed": failed,
         "paused": paused,
         "running": leased,
         "pending": active - leased,
@@ -114,7 +116,8 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
     # Tasks with facts of their own are read one by one. The others are only bits in the bitmaps of the submission.
     individual = BitMap(submission.tasks)
     bulk = submission.present - individual
-    cancelled = bulk - submission.done
+    failed = (bulk & submission.bulk_state.failed) - submission.done - submission.bulk_state.cancelled
+    cancelled = bulk - submission.done - failed
     if not cancelled.issubset(submission.bulk_state.cancelled):
         return None
     # A task that was cancelled while it ran is live until its job has stopped.
@@ -123,8 +126,9 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
 
     deleted = submission.bulk_state.deleted
     states = submission.count_outcomes(bulk - deleted)
-    if count := len(cancelled - deleted):
-        states["cancelled"] = states.get("cancelled", 0) + count
+    for state, indices in (("cancelled", cancelled - deleted), ("failed", failed)):
+        if indices:
+            states[state] = states.get(state, 0) + len(indices)
     ended = [submission.created_ms, *(outcome.at_ms for outcome in submission.outcomes)]
     ended += [command.fact.at_ms for command in submission.bulk_commands]
     records = sum(rows for _, _, rows in iter_bulk_ends(submission, bulk - deleted)) if submission.batch else 0

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import msgspec
 from pyroaring import BitMap
 
+from collect_node.plugin.faults import Fault
 from node.core.change_view import find_change_position
 from node.core.counts import split_bulk_tasks
 from node.core.machine import Core
@@ -84,6 +85,7 @@ class SubmissionRows:
         is_stale: Whether `refresh` must run before the following attributes are used.
         rows: The rows by index. A deleted task has none.
         bulk: The bulk tasks by state.
+        bulk_failures: The bulk tasks whose run has failed, by their failure.
         states: All tasks by state. Those that are `FAILING` are also under that key.
         tasks: All tasks that are not deleted.
         counts: The number of tasks by the state in which they are counted.
@@ -92,8 +94,8 @@ class SubmissionRows:
     """
 
     __slots__ = (
-        "_individual", "_leased", "_option_groups", "_recurring", "_unread", "batch", "bulk", "counts", "id_prefix",
-        "is_stale", "rankings", "rows", "slot", "states", "submission", "tasks",
+        "_individual", "_leased", "_option_groups", "_recurring", "_unread", "batch", "bulk", "bulk_failures",
+        "counts", "id_prefix", "is_stale", "rankings", "rows", "slot", "states", "submission", "tasks",
     )  # fmt: skip
 
     def __init__(self, slot: int, submission: str, facts: SubmissionFacts, live: Iterable[int] = ()) -> None:
@@ -105,6 +107,7 @@ class SubmissionRows:
         self.is_stale = True
         self.rows: dict[int, TaskRow] = {}
         self.bulk: dict[str, BitMap] = {}
+        self.bulk_failures: list[tuple[Failure, BitMap]] = []
         self.states: dict[str, BitMap] = {}
         self.tasks = BitMap()
         self.counts: dict[str, int] = {}
@@ -191,6 +194,10 @@ class SubmissionRows:
         if bulk := facts.present - self._individual:
             split = split_bulk_tasks(core, self.slot, self.submission, facts, bulk)
             self.bulk = {state: indices for state, indices in split.items() if indices}
+        self.bulk_failures = [
+            (_describe_failure(each.error, each.fault, format_timestamp(each.at_ms)), each.bits)
+            for each in facts.list_failures(bulk - facts.bulk_state.deleted)
+        ]
 
         states = defaultdict(BitMap, {state: indices.copy() for state, indices in self.bulk.items()})
         counts = Counter({state: len(indices) for state, indices in self.bulk.items()})
@@ -204,6 +211,15 @@ class SubmissionRows:
         self.counts = dict(counts)
         self.tasks = BitMap().union(*states.values())
         self.rankings = {}
+
+    def iter_failures(self, indices: BitMap) -> Iterator[tuple[Failure, BitMap]]:
+        """Yield the failures of these tasks, each with the tasks that share it."""
+        for index, row in self.rows.items():
+            if row.failure is not None and index in indices:
+                yield row.failure, BitMap([index])
+        for failure, failed in self.bulk_failures:
+            if failed.intersect(indices):
+                yield failure, failed & indices
 
     # ---- sort values
 
@@ -248,7 +264,7 @@ class SubmissionRows:
     def _list_bulk_classes(self, core: Core, ledger: Ledger, key: str) -> list[BitMap]:
         """Divide the bulk tasks so that one task of a class has the sort value of all, apart from their outcomes."""
         classes = list(self.bulk.values())
-        if key in ("priority", "updated"):
+        if key in ("priority", "updated", "records"):
             for command in ledger.submissions[self.submission].bulk_commands:
                 halves = (half for indices in classes for half in (indices & command.bits, indices - command.bits))
                 classes = [half for half in halves if half]
@@ -268,13 +284,16 @@ class SubmissionRows:
         return self._option_groups
 
 
+def _describe_failure(error: str, fault: Fault | None, at: str) -> Failure:
+    return Failure(error, normalize_error(error), fault.host if fault else "", at)
+
+
 def _read_row(reader: TaskReader) -> TaskRow:
     state = reader.get_state()[0]
     last_run = reader.get_last_run_state()
     failure = None
     if error := reader.find_failure_cause():
-        fault = reader.find_last_fault()
-        failure = Failure(error, normalize_error(error), fault.host if fault else "", reader.read_sort_value("updated"))
+        failure = _describe_failure(error, reader.find_last_fault(), reader.read_sort_value("updated"))
 
     is_failing = last_run == "failed" and reader.get_counted_state() == FAILING
     return TaskRow(state, is_failing, last_run, failure, bool(merge.collect_letter_ids(reader.facts)))

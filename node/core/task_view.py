@@ -65,7 +65,7 @@ from sharding.ownership import NO_TOKEN
 from state import coverage as ranges
 from state import merge
 from state.commands import Home
-from state.entries import RunFacts, SubmissionFacts, TaskFacts
+from state.entries import BulkFailure, RunFacts, SubmissionFacts, TaskFacts
 from state.facts import FIRST_RUN, STAGES, BoundNames, RunFact, ShardProgress, TargetTotals, Totals, split_shard_key
 from state.ledger import Ledger
 from state.merge import RunRequest
@@ -348,6 +348,8 @@ class TaskReader:
         """Return the state, the error and the fault of a run; None if it has not ended."""
         if name == FIRST_RUN and (outcome := self.submission.find_outcome(self.id.task_index)):
             return outcome.group.state, None, None
+        if failure := self.live_task.find_bulk_failure(name):
+            return "failed", failure.error, failure.fault
         fact = merge.find_run_fact(self.facts, name)
         return (fact.state, fact.error or None, fact.fault) if fact and fact.state in merge.TERMINAL else None
 
@@ -365,6 +367,9 @@ class TaskReader:
             if bulk:
                 outcomes.append(RecentRun(bulk.group.state, format_timestamp(bulk.at_ms), bulk.group.written))
                 continue
+            if failure := self.live_task.find_bulk_failure(name):
+                outcomes.append(RecentRun("failed", format_timestamp(failure.at_ms), 0))
+                continue
             fact = merge.find_run_fact(self.facts, name)
             if fact and fact.state in merge.TERMINAL:
                 outcomes.append(RecentRun(fact.state, format_timestamp(fact.finished_ms), fact.totals.written))
@@ -375,7 +380,8 @@ class TaskReader:
             return False  # any runs are those of a deleted task with this name
         if self.live_run is not None and name == self.live_run.name:
             return True
-        is_known = name in self.facts.runs or self.live_task.has_bulk_outcome(name)
+        task = self.live_task
+        is_known = name in self.facts.runs or task.has_bulk_outcome(name) or bool(task.find_bulk_failure(name))
         return is_known and not is_run_pruned(self.facts.summaries, name)
 
     def _iter_run_names(self) -> Iterator[str]:
@@ -407,6 +413,17 @@ class TaskReader:
             notes=list_notes(fields),
         )
 
+    def _describe_bulk_failure(self, failure: BulkFailure) -> Run:
+        return Run(
+            id=FIRST_RUN,
+            state="failed",
+            scheduled_at=format_timestamp(self.submission.created_ms),
+            finished_at=format_timestamp(failure.at_ms),
+            error=failure.error,
+            error_code=failure.fault.code if failure.fault else None,
+            fault=failure.fault,
+        )
+
     def _name_nodes(self, nodes: Iterable[str]) -> list[str]:
         """Return the sorted names of these nodes. The id stands for a node that the mesh has forgotten."""
         members = self.core.ownership.members
@@ -423,6 +440,8 @@ class TaskReader:
     def _describe_run(self, name: str) -> Run:
         if name == FIRST_RUN and self.id.task_index in self.submission.done:
             return self._describe_bulk_run()
+        if failure := self.live_task.find_bulk_failure(name):
+            return self._describe_bulk_failure(failure)
 
         shards = self._open_shards(name)
         live = shards.live

@@ -15,7 +15,7 @@ from sharding.ids import TaskId, derive_submission_id, format_task_ids
 from sharding.slots import GROUP_LINES, SLOTS, digest_to_slot, hash_submission, hash_task_name, make_slot
 from state import facts as model
 from state import merge
-from state.commands import Command, Edit, encode_command
+from state.commands import Command, Edit, encode_bulk_command, encode_command
 from state.entries import SubmissionFacts, TaskFacts
 from state.envelope import Writer, chunk_by_size
 from state.facts import AwaitedBatch, ClearedLetters, Fact, SubmitPart
@@ -137,15 +137,9 @@ def build_bulk_command_fact(
     The revision and `key` are as in `build_command_fact`. For `is_duplicate_command`, the indices are empty: a repeated
     request may select other tasks.
     """
-    entry = ledger.submissions[submission]
-    known = [earlier.fact.revision for earlier in entry.bulk_commands]
-    known += [fact.revision for index, task in entry.tasks.items() if index in indices for fact in task.commands]
-    fact = encode_command(command, revision=1 + max(known, default=0), at_ms=now_ms, indices=[])
-
-    bits = BitMap(indices)
-    bits.run_optimize()
+    fact = encode_bulk_command(command, ledger.submissions[submission], indices, at_ms=now_ms)
     fact_key = model.make_fact_key("w", submission, derive_command_name(command.kind, key, []), writer)
-    return submission, fact_key, msgspec.structs.replace(fact, bits=bits.serialize())
+    return submission, fact_key, fact
 
 
 def _attach_base(ledger: Ledger, submission: str, index: int, edit: Edit) -> Edit:

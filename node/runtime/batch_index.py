@@ -264,11 +264,12 @@ class BatchIndex:
         recent_ms = scheduler.wall_ms - RATE_WINDOW * 1000
         bulk = submission.present - individual
         states = split_bulk_tasks(self._core, slot, name, submission, bulk)
-        # The steward has yet to stop the jobs of these cancelled tasks, or to write that they have succeeded.
+        # The steward has yet to stop the jobs of these tasks, or to write that they have succeeded.
         groups = scheduler.bulk.get((slot, name), ())
         unsettled = BitMap().union(*(BitMap(group.leased) | group.collect_unrecorded_indices() for group in groups))
-        states["running"] |= states["cancelled"] & unsettled
-        states["cancelled"] -= unsettled
+        for state in ("cancelled", "failed"):
+            states["running"] |= states[state] & unsettled
+            states[state] -= unsettled
         for state, indices in states.items():
             tally.add_tasks(state, len(indices))
         tally.add_tasks("pending", submission.count - len(submission.present))  # their specs have yet to arrive
@@ -277,6 +278,7 @@ class BatchIndex:
         for command in submission.bulk_commands:
             if command.bits.intersect(states["cancelled"]):  # they have not run, so they say nothing of the rate
                 tally.add_ends(command.fact.at_ms, 0, 0, is_recent=False)
+        tally.add(_count_bulk_failures(slot, name, submission, states["failed"]))
 
         for result in tasks.values():
             if result is None:
@@ -446,17 +448,17 @@ class BatchIndex:
             name, _ = row
             tally = Tally()
             for causes in self._read_archived_causes(slot, name):
-                tally.add(causes.tally)
+                tally.add(causes)
                 yield
             known[row] = tally
         into.add(known[row])
         yield
 
-    def _read_archived_causes(self, slot: int, name: str) -> list[TaskCauses]:
+    def _read_archived_causes(self, slot: int, name: str) -> Iterator[Tally]:
         ledger = self._archive.read_archived(slot, name) or self._core.replicator.ledgers[slot]
         submission = ledger.submissions.get(name)
         if submission is None:
-            return []
+            return
 
         causes = []
         for index in BitMap(submission.tasks) & submission.present:
@@ -464,7 +466,19 @@ class BatchIndex:
             if not reader.desired.deleted:
                 state, reason, _ = reader.get_state()
                 causes.append(TaskCauses(reader, state, reason))
-        return causes
+
+        bulk = submission.present - BitMap(submission.tasks) - submission.bulk_state.cancelled
+        yield _count_bulk_failures(slot, name, submission, bulk)
+        yield from (each.tally for each in causes)
+
+
+def _count_bulk_failures(slot: int, name: str, submission: SubmissionFacts, indices: BitMap) -> Tally:
+    """Return the causes and the end of those of these bulk tasks that have failed."""
+    tally = Tally()
+    for failure in submission.list_failures(indices):
+        tally.add_failure(str(TaskId(slot, name, failure.bits.min())), failure.error, len(failure.bits))
+        tally.add_ends(failure.at_ms, 0, 0, is_recent=False)
+    return tally
 
 
 def _count_row(row: ArchiveRow) -> Tally:

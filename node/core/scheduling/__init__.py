@@ -19,7 +19,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `rate_queues`: small tasks wait for their `rate_key` by priority, and without a place
 - `closed_keys`: the circuit breaker: when a closed key is probed, and by which task
 - `server_keys`, `failure_streaks`, `outages`: the keys of a task's servers, when they close, and how a backlog waits
-- `bulk_commands`: pauses, cancels or reprioritises the tasks of a bulk group together
+- `bulk_commands`: pauses, cancels, fails or reprioritises the tasks of a bulk group together
 - `flows`: a share of jobs for work that would otherwise queue behind an unrelated slow server
 - `eligibility`: whether a node can run a task, and why not
 - `sides`: splits the needs of a task into those of its source and of each sink, which may run on different nodes

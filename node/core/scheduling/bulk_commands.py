@@ -4,10 +4,13 @@ from array import array
 
 from pyroaring import BitMap
 
+from collect_node.plugin.faults import Fault
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import TaskKey
+from state.commands import FailWaiting, encode_bulk_command
 from state.entries import BulkState
+from state.facts import make_fact_key
 
 _Treatment = tuple[bool, int]
 """Whether tasks are paused, and their priority. All waiting tasks of a group have the same."""
@@ -31,7 +34,7 @@ def update_bulk_groups(scheduler: SchedulerState, slot: int, name: str) -> list[
         scheduler.emit_bulk_notice(slot, name, waiting & desired.cancelled, "cancelled")
 
     stopping: list[TaskKey] = []
-    stopped = desired.paused | desired.cancelled
+    stopped = desired.paused | desired.cancelled | desired.failed
     for group in list(groups):
         stopping += [(slot, name, index) for index in group.leased if index in stopped]
         groups += _split_group(scheduler, group, desired)
@@ -43,7 +46,8 @@ def update_bulk_groups(scheduler: SchedulerState, slot: int, name: str) -> list[
 
 def _split_group(scheduler: SchedulerState, group: BulkGroup, desired: BulkState) -> list[BulkGroup]:
     """Leave the group those of its waiting tasks that get one treatment. Returns new groups for the others."""
-    parts = _split_by_treatment(BitMap(group.pending) - desired.cancelled, desired, group.spec.priority)
+    waiting = BitMap(group.pending) - desired.cancelled - desired.failed
+    parts = _split_by_treatment(waiting, desired, group.spec.priority)
 
     # A leased task returns to its group if its node is lost, so a group with leases is never paused.
     candidates = (treatment for treatment in parts if not (group.leased and treatment[0]))
@@ -72,6 +76,29 @@ def _split_by_treatment(indices: BitMap, desired: BulkState, submitted_priority:
         parts[False, priority] = part - desired.paused
         parts[True, priority] = part & desired.paused
     return {treatment: part for treatment, part in parts.items() if part}
+
+
+def fail_waiting_tasks(scheduler: SchedulerState, group: BulkGroup, error: str, fault: Fault | None) -> None:
+    """Fail the waiting tasks of a group with one fact. Its leased tasks go on. Needs `is_mesh_upgraded`."""
+    waiting = BitMap(group.pending)
+    del group.pending[:]
+    scheduler.backlog.remove(group)
+    drop_empty_groups(scheduler, group.slot, group.submission)
+
+    submission = scheduler.replicator.ensure_ledger(group.slot).submissions[group.submission]
+    fact = encode_bulk_command(FailWaiting(error, fault), submission, waiting, at_ms=scheduler.wall_ms)
+    key = make_fact_key("w", group.submission, f"fail-{scheduler.next_serial()}", scheduler.writer)
+    # Not with the next flush: until then, a command for one of these tasks would start it.
+    scheduler.replicator.write(group.slot, [(group.submission, key, fact)], scheduler.now)
+    scheduler.emit_bulk_notice(group.slot, group.submission, waiting, "failed", error=error, fault=fault)
+
+
+def collect_scheduled_tasks(scheduler: SchedulerState, slot: int, name: str) -> BitMap:
+    """Return the tasks of a submission that are live or in a bulk group."""
+    indices = BitMap(key[2] for key in scheduler.tasks.list_slot_keys(slot) if key[1] == name)
+    for group in scheduler.bulk.get((slot, name), ()):
+        indices.update(group.pending, group.leased, group.collect_unrecorded_indices())
+    return indices
 
 
 def drop_empty_groups(scheduler: SchedulerState, slot: int, name: str) -> None:

@@ -213,7 +213,7 @@ class LeaseReclaimer:
         if (group := self._scheduler.find_bulk_group(task_id)) is not None:
             return group.leased[task_id.task_index].node == node
         submission = self._scheduler.replicator.ensure_ledger(task_id.slot).submissions.get(task_id.submission)
-        if submission is None or task_id.task_index in submission.done:
+        if submission is None or task_id.task_index in submission.done or submission.find_failure(task_id.task_index):
             return False
         commands = submission.list_commands(task_id.task_index)
         desired = self._scheduler.compute_desired_state(submission.tenant, commands)

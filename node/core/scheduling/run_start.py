@@ -316,6 +316,8 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
     """
     name = run.request.origin
     facts = {run_id: fact for run_id in task.facts.runs if (fact := merge.find_run_fact(task.facts, run_id))}
+    if run.generation and task.find_bulk_failure(name):  # the task has started over since
+        return True
     if (failed := facts.get(name)) is None:
         return is_run_pruned(task.facts.summaries, name)
     if failed.revision < task.desired.cursor_revision:  # the user has set the cursor since

@@ -284,7 +284,9 @@ class SchedulerState:
             fields["host"] = fault.host
         self.effects.append(Notice("task", fields))
 
-    def emit_bulk_notice(self, slot: int, name: str, ended: BitMap, state: str) -> None:
+    def emit_bulk_notice(
+        self, slot: int, name: str, ended: BitMap, state: str, *, fault: Fault | None = None, **data: object
+    ) -> None:
         """Report that these bulk tasks of a submission have ended: a few one by one, many in one event.
 
         That event has their `indices` as a bitmap, which `expand_task_ids` turns into ids only if somebody listens.
@@ -293,7 +295,9 @@ class SchedulerState:
         if submission is None or not ended:
             return
 
-        fields = {**_identify_tasks(submission, FIRST_RUN), "state": state, "run": FIRST_RUN}
+        fields = {**_identify_tasks(submission, FIRST_RUN), "state": state, "run": FIRST_RUN, **data}
+        if fault and fault.host:
+            fields["host"] = fault.host
         if len(ended) <= MAX_SINGLE_NOTICES:
             for task in format_task_ids(slot, name, ended):
                 self.effects.append(Notice("task", {"task": task, **fields}))

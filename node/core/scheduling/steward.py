@@ -8,7 +8,12 @@ from node.core.protocol.effects import Effect
 from node.core.protocol.jobs import FailedReport, JobReport
 from node.core.quorum.holder import SlotLeases
 from node.core.scheduling.balancing import LoadBalancer
-from node.core.scheduling.bulk_commands import drop_empty_groups, update_bulk_groups
+from node.core.scheduling.bulk_commands import (
+    collect_scheduled_tasks,
+    drop_empty_groups,
+    fail_waiting_tasks,
+    update_bulk_groups,
+)
 from node.core.scheduling.dead_letters import get_stored_letters
 from node.core.scheduling.definitions import EDITED_BEFORE_START, explain_restart, may_have_begun_unrecorded
 from node.core.scheduling.eligible_nodes import EligibleNodes
@@ -41,6 +46,7 @@ from node.spec.template_keys import derive_templates
 from sharding.ids import TaskId, is_single_submission
 from state import facts as model
 from state import merge
+from state.commands import Requeue
 from state.entries import SubmissionFacts
 from state.envelope import Writer
 from state.facts import CommandFact, SubmitPart
@@ -163,6 +169,8 @@ class Steward:
                     self._dirty_slots.add(slot)
             elif isinstance(fact, CommandFact) and fact.bits:
                 self._commanded_submissions.add((slot, submission))
+                if fact.kind == Requeue.kind:  # the submission is taken up again when the command is durable
+                    self._adopted.pop((slot, submission), None)
             elif isinstance(fact, CommandFact):
                 self._dirty_tasks.update((slot, submission, index) for index in fact.indices)
             elif author != self.scheduler.writer or kind == "l":  # shards also write dead letters, outside the steward
@@ -326,6 +334,12 @@ class Steward:
 
     def _fail_bulk_tasks(self, group: BulkGroup, report: FailedReport, budget: int) -> int:
         """Fail waiting tasks of the group. Returns how much of the budget that has used."""
+        # A task that is alone may have a name, and the tasks that run after it need a full record of its run.
+        if self.scheduler.is_mesh_upgraded and group.pending_count > 1:
+            self.results.counters.runs[group.tenant, "failed"] += group.pending_count
+            fail_waiting_tasks(self.scheduler, group, report.error, report.fault)
+            return 1
+
         keys = [(group.slot, group.submission, index) for index in group.pending[:budget]]
         for key in keys:
             self._refresh_task(key)
@@ -545,8 +559,10 @@ class Steward:
         submission = ledger.submissions[name]
         specs = ledger.get_part_specs(name, start)
         templates = derive_templates(specs) if submission.count > 1 else [b""] * len(specs)
-        ended = submission.done | submission.bulk_state.cancelled
-        is_untouched = not submission.tasks and not ended
+        skipped = submission.done | submission.bulk_state.cancelled
+        if submission.bulk_commands:  # after a `Requeue`, the part is taken up a second time
+            skipped |= submission.bulk_state.failed | collect_scheduled_tasks(self.scheduler, slot, name)
+        is_untouched = not submission.tasks and not skipped
         if is_untouched and len(set(templates)) == 1:  # the usual case, and much cheaper than the loop below
             by_template.setdefault(templates[0], []).extend(range(start, start + len(specs)))
             return
@@ -554,7 +570,7 @@ class Steward:
         for index, template in enumerate(templates, start):
             if index in submission.tasks:
                 self._refresh_task((slot, name, index))
-            elif index not in ended:
+            elif index not in skipped:
                 by_template.setdefault(template, []).append(index)
 
     def _queue_similar_tasks(self, slot: int, name: str, indices: list[int]) -> None:

@@ -46,7 +46,7 @@ from plugins.capabilities import BUFFER_SINK
 from sharding.ids import TaskId
 from state import merge
 from state.commands import Home
-from state.entries import SubmissionFacts, TaskFacts
+from state.entries import BulkFailure, SubmissionFacts, TaskFacts
 from state.facts import FIRST_RUN, Fields, HostFailure, RunFact, TargetTotals, merge_fields
 from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned, parse_run_revision
@@ -343,13 +343,17 @@ class LiveTask:
         """
         return run == FIRST_RUN and self.id.task_index in self.submission.done
 
+    def find_bulk_failure(self, run: str) -> BulkFailure | None:
+        """Return the failure of the run, if it has failed while it waited in a bulk group. It then has no facts."""
+        return self.submission.find_failure(self.id.task_index) if run == FIRST_RUN else None
+
     def collect_seen_fields(self, generation: int) -> Fields:
         """Return all fields that the published runs of this generation have found."""
         first = {} if generation else self.submission.merge_findings(self.id.task_index).fields
         return merge_fields(first, merge.merge_seen_fields(self.facts, generation))
 
     def _is_end_recorded(self, run: str) -> bool:
-        if self.has_bulk_outcome(run):
+        if self.has_bulk_outcome(run) or self.find_bulk_failure(run):
             return True
         if self.id.task_index not in self.submission.tasks:
             return False

@@ -28,6 +28,7 @@ from node.services.alerts.stalls import StallDetector
 from node.services.alerts.symptoms import (
     MAX_TEXT_LENGTH,
     Symptom,
+    find_bulk_failures,
     find_dead_letters,
     find_symptoms,
     group_symptoms,
@@ -209,6 +210,7 @@ class SymptomScanner:
         since = read_wall_ms() - RECENT_END_MS
         for submission, holder in self._list_submissions(ledger, since if ledger.slot in self._ended else 0):
             entry = holder.submissions[submission]
+            yield list(find_bulk_failures(ledger.slot, submission, entry, since))
             for index, task in list(entry.tasks.items()):
                 has_ended = (
                     (submission, index) not in live and index in entry.present and submission in holder.submissions

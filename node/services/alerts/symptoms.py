@@ -7,6 +7,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from msgspec.structs import replace
+from pyroaring import BitMap
 
 from collect_node.grouping import group_by
 from collect_node.plugin.faults import Fault, name_host
@@ -20,7 +21,9 @@ from node.error_summary import describe_dead_letters, normalize_error
 from node.services.alerts.settings import AlertRule
 from node.spec.companions import DIFFERENT, FINDINGS, NOT_COMPARED, is_companion_name, read_comparison
 from node.spec.units import format_duration
+from sharding.ids import TaskId
 from state import merge
+from state.entries import SubmissionFacts
 from state.facts import TargetTotals, Totals
 
 MAX_EXAMPLES = 10
@@ -137,6 +140,22 @@ def _find_failures(task: LiveTask) -> Iterator[Symptom]:
         is_one_off = task.effective.spec.mode == "full" and not task.effective.starts_itself
         is_anonymous = not task.submission.name or bool(task.submission.batch)
         yield failed._replace(example=example, is_one_of_many=is_one_off and is_anonymous)
+
+
+def find_bulk_failures(slot: int, name: str, submission: SubmissionFacts, since_ms: int) -> Iterator[Symptom]:
+    """Report the tasks of a submission that have failed together after `since_ms`, with one example for each error."""
+    if not submission.bulk_state.failures:
+        return
+    resolved = BitMap(
+        index for index, task in submission.tasks.items() if task.runs or merge.merge_commands(task.commands).deleted
+    )
+    for failure in submission.list_failures(submission.present - submission.bulk_state.cancelled - resolved):
+        if failure.at_ms > since_ms:
+            task = str(TaskId(slot, name, failure.bits.min()))
+            example = AlertExample(task, failure.error[:MAX_TEXT_LENGTH], task, fault=failure.fault)
+            cause = normalize_error(failure.error)[:MAX_TEXT_LENGTH]
+            count = len(failure.bits)
+            yield Symptom(submission.tenant, "failed", cause, example, "critical", tasks=count, is_one_of_many=True)
 
 
 def _find_unusual_runs(task: LiveTask, *, now_ms: int, linger: float, settled_ms: int) -> Iterator[Symptom]:

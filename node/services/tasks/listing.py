@@ -388,15 +388,23 @@ class _FailureTally:
         self._first_at = "~"  # it sorts after every time
         self._latest: list[tuple[str, str, str]] = []
 
-    def add(self, failure: Failure, task_id: str, name: str | None) -> None:
-        self._count += 1
+    def add(self, failure: Failure, id_prefix: str, indices: BitMap, name: str | None) -> None:
+        self._count += len(indices)
         self._first_at = min(self._first_at, failure.at)
         self._hosts.add(failure.host)
         if failure.error not in self._errors:
             errors = [*self._errors, failure.error]
             self._errors = [min(errors), max(errors)]
-        push = heapq.heappush if len(self._latest) < MAX_FAILURE_EXAMPLES else heapq.heappushpop
-        push(self._latest, (failure.at, task_id, name or task_id))
+
+        for index in reversed(indices.to_array()):
+            task_id = f"{id_prefix}{index:03x}"
+            example = failure.at, task_id, name or task_id
+            if len(self._latest) < MAX_FAILURE_EXAMPLES:
+                heapq.heappush(self._latest, example)
+            elif example > self._latest[0]:
+                heapq.heapreplace(self._latest, example)
+            else:  # the remaining ones sort lower still
+                break
 
     def summarize(self) -> FailedTasks:
         hosts = sorted(self._hosts - {""})
@@ -567,13 +575,10 @@ class SlotSearch:
         for match in self._iter_matches(self._iter_entries(search, search.slots), search):
             if match is not None:
                 entry, rows, indices = match
-                for index in indices:
-                    failure = rows.rows[index].failure if index in rows.rows else None
-                    if failure is None:
-                        continue
+                for failure, failed in rows.iter_failures(indices):
                     if failure.cause not in tallies:
                         tallies[failure.cause] = _FailureTally(failure.cause)
-                    tallies[failure.cause].add(failure, f"{rows.id_prefix}{index:03x}", entry.name)
+                    tallies[failure.cause].add(failure, rows.id_prefix, failed, entry.name)
             yield
 
     # ---- names and ids
@@ -638,9 +643,13 @@ def _select_tasks(rows: SubmissionRows, search: TaskSearch[Any], states: set[str
         return selected
 
     matching = BitMap([index for index, row in rows.rows.items() if _matches_row(row, search)])
-    # A bulk task has neither dead letters nor an error, and its only run has succeeded or not ended.
+    # A bulk task has no dead letters, and only one run.
     if search.last_run == "succeeded" and not (search.dead_letters or search.error):
         matching.update(rows.bulk.get("succeeded", ()))
+    if search.last_run in (None, "", "failed") and not search.dead_letters:
+        for failure, failed in rows.bulk_failures:
+            if not search.error or matches_error(failure.error, search.error):
+                matching |= failed
     return selected & matching
 
 

@@ -29,6 +29,8 @@ COMMAND_TEXTS = {
     "undelete": "submitted again",
     "run": "a run was requested",
     "retry": "a retry was requested",
+    "requeue": "a retry was requested",
+    "fail": "gave up waiting for its server",
     "letters": "dead letters were sent again",
     "normal": "a run was marked as normal",
     "unusual": "a run was marked as unusual again",

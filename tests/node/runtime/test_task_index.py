@@ -70,10 +70,10 @@ def send_bulk_command(harness: CoreHarness, compactor: Compactor, task: str, rng
     at = parse_task_id(task)
     assert at is not None
     compactor.restore_submission(at.slot, at.submission)
-    kind = rng.choice(["pause", "resume", "cancel", "delete"])
+    kind = rng.choice(["pause", "resume", "cancel", "delete", "fail", "fail", "requeue"])
     fact = build_bulk_command_fact(
         harness.core.replicator.ensure_ledger(at.slot), at.submission, BitMap(range(at.task_index + 1)),
-        msgspec.convert({}, COMMAND_TYPES[kind]), writer=harness.core.writer, key=str(rng.random()),
+        msgspec.convert({"error": "gone: 3"}, COMMAND_TYPES[kind]), writer=harness.core.writer, key=str(rng.random()),
         now_ms=harness.wall,
     )  # fmt: skip
     harness.core.write_facts(at.slot, [fact], harness.now, harness.wall)

@@ -6,12 +6,16 @@ from collections import Counter
 import pytest
 from pyroaring import BitMap
 
+from collect_node.plugin.faults import Fault
 from gossip.member import MemberState
 from node.core import user_facts
 from node.core.counts import find_submission_end, split_bulk_tasks
 from node.core.history import SubmissionHistory
+from node.core.scheduling.bulk_commands import fail_waiting_tasks
+from node.runtime.events import expand_task_ids
 from node.spec.effective import decode_spec
-from state.commands import Cancel, Command, Delete, Pause, Resume, SetPriority
+from state.commands import Cancel, Command, Delete, FailWaiting, Pause, Requeue, Resume, SetPriority
+from state.facts import FIRST_RUN
 from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
 
 BACKLOG = 300
@@ -161,14 +165,77 @@ def test_waiting_tasks_move_to_their_new_priority(harness: CoreHarness) -> None:
     assert decode_spec(harness.started[before].spec).priority == 9, "its rate key serves it first too"
 
 
+def fail_backlog(harness: CoreHarness, error: str) -> None:
+    scheduler = harness.core.scheduler
+    for group in [group for groups in scheduler.bulk.values() for group in groups if group.pending]:
+        fail_waiting_tasks(scheduler, group, error, Fault(code="http-503", host="a"))
+    harness.advance()
+
+
+def test_waiting_tasks_fail_and_return_without_facts_of_their_own(harness: CoreHarness) -> None:
+    tasks = harness.submit(*[make_spec()] * BACKLOG)
+    running = len(harness.jobs)
+    for error in ("down", "down again"):
+        fail_backlog(harness, error)
+        assert count_states(harness, tasks) == {"running": running, "failed": BACKLOG - running}
+        assert harness.get_reader(tasks[-1]).get_state()[:2] == ("failed", error)
+        events = [expand_task_ids(dict(each.data)) for each in harness.notices if each.data.get("error") == error]
+        assert {(event["state"], event["host"]) for event in events} == {("failed", "a")}
+        assert sorted(task for event in events for task in event["ids"]) == tasks[running:]
+
+        for requeued in (tasks[-50:], tasks):
+            send_bulk_command(harness, requeued, Requeue())
+            harness.advance()
+        assert count_states(harness, tasks) == {"running": running, "pending": BACKLOG - running}
+
+    assert sorted(finish_jobs(harness)) == tasks
+    assert [job.key.run for job in harness.started] == [FIRST_RUN] * BACKLOG
+    assert not harness.locate_task(tasks[0])[0].tasks
+
+
+def test_a_task_that_has_failed_in_bulk_takes_commands(harness: CoreHarness) -> None:
+    *_, edited, retried, replaced, rerun = harness.submit(*[make_spec()] * BACKLOG)
+    fail_backlog(harness, "down")
+    finish_jobs(harness)
+    run = "20231114T221500Z-000003-retry-a"
+    harness.send_command(edited, "priority", priority=9)
+    harness.send_command(retried, "retry", run=run, origin=FIRST_RUN)
+    harness.send_command(replaced, "replace", spec=make_spec(priority=1), generation=1)
+    harness.send_command(replaced, "retry", run=run, origin=FIRST_RUN)
+    harness.send_command(rerun, "run", run=run)
+
+    assert finish_jobs(harness) == [retried, replaced, rerun]
+    # A lost node may have stored the rows of the first run, so the sinks must recognise its retry.
+    assert [job.sink_run for job in harness.started[-3:]] == [FIRST_RUN, run, run]
+    assert [each.state for each in harness.get_reader(retried).list_runs()] == ["failed", "succeeded"]
+    assert harness.get_reader(edited).get_state()[:2] == ("failed", "down")
+
+
+def test_a_recorded_run_wins_over_the_failure_from_another_steward(harness: CoreHarness) -> None:
+    tasks = harness.submit(*[make_spec()] * BACKLOG)
+    finished, begun, *_ = harness.jobs.values()
+    harness.end_job(finished)
+    harness.end_job(begun, "progress")
+    harness.advance(1.0)
+    send_bulk_command(harness, tasks, FailWaiting("down"))
+    obey_stops(harness)
+    assert finish_jobs(harness) == [begun.key.task]
+    assert count_states(harness, tasks) == {"succeeded": 2, "failed": BACKLOG - 2}
+
+    send_bulk_command(harness, tasks, Requeue())
+    assert sorted(finish_jobs(harness)) == tasks[2:]
+
+
 def test_a_new_steward_honours_the_commands() -> None:
     mesh = [CoreHarness(name) for name in "ab"]
     for harness in mesh:
         harness.set_members(make_member("a"), make_member("b"))
         pause_tenants(harness, "t")
-    tasks = mesh[0].submit(*[make_spec()] * 30)
+    tasks = mesh[0].submit(*[make_spec()] * 40)
     send_bulk_command(mesh[0], tasks[:10], Pause())
     send_bulk_command(mesh[0], tasks[10:20], Cancel())
+    send_bulk_command(mesh[0], tasks[30:], FailWaiting("down", Fault(code="http-503")))
+    send_bulk_command(mesh[0], tasks[30:35], Requeue())
     advance_all(mesh, 2.0)
 
     steward = mesh[0].core.find_task_steward(tasks[0])
@@ -177,8 +244,9 @@ def test_a_new_steward_honours_the_commands() -> None:
     survivor.set_members(make_member(survivor.name), make_member(steward, state=MemberState.DEAD, since=survivor.now))
     pause_tenants(survivor)
     survivor.advance(30, pace=0.5)
-    assert sorted(finish_jobs(survivor)) == tasks[20:]
-    assert count_states(survivor, tasks) == {"paused": 10, "cancelled": 10, "succeeded": 10}
+    assert sorted(finish_jobs(survivor)) == tasks[20:35]
+    assert count_states(survivor, tasks) == {"paused": 10, "cancelled": 10, "succeeded": 15, "failed": 5}
+    assert survivor.get_reader(tasks[-1]).find_last_fault() == Fault(code="http-503")
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -173,8 +173,10 @@ def test_other_credentials_and_tenants_go_on(answer: Answer, field: str, other: 
     assert world.count_states(tasks) == {"succeeded": 50}
 
 
-def test_the_wait_for_a_server_that_had_worked_ends_too() -> None:
+@pytest.mark.parametrize("is_mesh_upgraded", [False, True])
+def test_the_wait_for_a_server_that_had_worked_ends_too(*, is_mesh_upgraded: bool) -> None:
     world = World()
+    world.first.core.scheduler.is_mesh_upgraded = is_mesh_upgraded
     world.first.core.steward.outages.max_wait = 500
     tasks = world.begin_outage(SINK_DOWN)
     world.first.send_command(tasks[-1], "pause")
@@ -183,6 +185,8 @@ def test_the_wait_for_a_server_that_had_worked_ends_too() -> None:
     world.run(20)
     assert world.count_states(tasks[:-1]).keys() == {"succeeded", "failed"}
     assert world.count_states(tasks[-1:]) == {"paused": 1}
+    assert bool(world.first.locate_task(tasks[0])[0].bulk_commands) == is_mesh_upgraded
+    assert world.first.core.steward.results.counters.runs["t", "failed"] == world.count_states(tasks)["failed"]
 
 
 def test_a_404_closes_nothing() -> None:
