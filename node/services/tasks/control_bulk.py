@@ -1,4 +1,4 @@
-"""Pauses, resumes, cancels, deletes or reprioritises many tasks with one fact for each submission.
+"""Pauses, resumes, cancels, deletes, retries or reprioritises many tasks with one fact for each submission.
 
 `BulkSender` asks each steward to do that in its slots, and `BulkWriter` does it there. A task that needs more than the
 fact, such as a confirmed loss or a released replication slot, is only named. `control_many` then changes it by itself.
@@ -20,9 +20,11 @@ from node.core import user_facts
 from node.core.counts import split_bulk_tasks
 from node.core.task_view import FAILING, TaskReader
 from node.core.user_facts import FactWrite
+from node.error_summary import matches_error
 from node.replication_slots import SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
+from node.services.tasks.control_options import ControlOptions
 from node.services.tasks.control_states import build_state_command
 from node.services.tasks.listing import TaskSelector
 from node.services.tasks.replicas import Replicas
@@ -32,12 +34,12 @@ from node.spec.tenant_grants import UPSTREAM
 from sharding.ids import TaskId
 from sharding.slots import make_slot
 from state import merge
-from state.commands import Command, SetPriority
+from state.commands import Command, Requeue, SetPriority
 from state.entries import SubmissionFacts
 from state.ledger import Ledger
 from state.storage.archive import ArchiveRow
 
-BULK_ACTIONS = ("pause", "resume", "cancel", "delete", "prioritize")
+BULK_ACTIONS = ("pause", "resume", "cancel", "delete", "prioritize", "retry")
 WORK_SECONDS = 0.5
 """Seconds after which a node answers, and leaves its other slots for the next call."""
 CALL_TIMEOUT = 5.0
@@ -58,6 +60,7 @@ class ControlSubmissions(Call[SlotChanges], name="control-submissions", kw_only=
     """Any node -> a steward or a replica: apply one of `BULK_ACTIONS` to the matching tasks in these slots.
 
     `key`: the request's Idempotency-Key. `whole_batch`: see `Cancel`. `only_checks`: write nothing.
+    Only a retry has the filters `last_run` and `error`.
     """
 
     slots: list[int]
@@ -69,6 +72,8 @@ class ControlSubmissions(Call[SlotChanges], name="control-submissions", kw_only=
     state: tuple[str, ...] = ()
     tenant: str | None = None
     batch: str | None = None
+    last_run: str | None = None
+    error: str | None = None
 
 
 @dataclass
@@ -86,10 +91,16 @@ class BulkSender:
     host: ServiceHost
     replicas: Replicas
 
-    def can_send(self, action: str, selection: TaskSelector) -> bool:
+    def can_send(self, action: str, options: ControlOptions, selection: TaskSelector) -> bool:
         """Check whether an action can go by submission. The other filters select tasks that are read one by one."""
         if action not in BULK_ACTIONS:
             return False
+        if action == "retry":
+            # A new retry policy, or a replay of dead letters, is a command for each task.
+            has_options = options != ControlOptions(confirmed=options.confirmed)
+            if has_options or not self.host.core.scheduler.is_mesh_upgraded:
+                return False
+            selection = selection._replace(last_run=None, error=None)
         return not any(selection._replace(state=(), tenant=None, batch=None))
 
     async def send_to_mesh(self, call: ControlSubmissions) -> BulkResult:
@@ -166,7 +177,7 @@ class BulkWriter:
         ledger = self._core.replicator.ensure_ledger(slot)
         owners: dict[str, ArchiveRow | SubmissionFacts] = {}
         # All tasks in the archive have ended, and only these actions apply to such tasks.
-        if call.action in ("delete", "prioritize") and slot in self._compactor.submissions.archive.counts:
+        if call.action in ("delete", "prioritize", "retry") and slot in self._compactor.submissions.archive.counts:
             owners |= {row.submission: row for row in self._compactor.submissions.list_row_headers(slot)}
         owners |= {name: entry for name, entry in ledger.submissions.items() if entry.parts}
 
@@ -196,15 +207,20 @@ class BulkWriter:
         entry = ledger.submissions[name]
         plain = self._find_plain_tasks(ledger.slot, name, entry)
         selected = BitMap()
+        separate = BitMap()
         for state, indices in split_bulk_tasks(self._core, ledger.slot, name, entry, plain).items():
             if call.state and state not in call.state:
                 continue
-            if _applies_to_state(call.action, state):
+            if call.action == "retry":
+                if state == "failed":
+                    selected |= _filter_by_last_run(entry, indices, call)
+                elif state == "cancelled":  # a cancel is final, so each needs a new run
+                    separate |= _filter_by_last_run(entry, indices, call)
+            elif _applies_to_state(call.action, state):
                 selected |= indices
             elif call.action == "resume":  # the pause of a task that has ended would hold back its retry
                 selected |= indices & entry.bulk_state.paused
 
-        separate = BitMap()
         for index in entry.present - plain:
             reader = TaskReader(self._core, TaskId(ledger.slot, name, index), read_wall_ms(), ledger)
             if not _matches_task(reader, call):
@@ -219,7 +235,7 @@ class BulkWriter:
         """Find the tasks that need not be read: those in a bulk group, and those that have ended without facts."""
         if entry.name:
             return BitMap()
-        plain = entry.done | entry.bulk_state.cancelled
+        plain = entry.done | entry.bulk_state.cancelled | entry.bulk_state.failed
         for group in self._core.scheduler.bulk.get((slot, name), ()):
             plain.update(group.pending, group.leased)
         live = (key[2] for key in self._core.scheduler.tasks.list_slot_keys(slot) if key[1] == name)
@@ -230,7 +246,7 @@ class BulkWriter:
         effective = reader.live_task.effective
         if action == "prioritize":
             return False
-        if self._releases.may_hold_slot(effective.spec):
+        if action == "retry" or self._releases.may_hold_slot(effective.spec):
             return True
         if action == "pause":
             return False
@@ -246,6 +262,8 @@ class BulkWriter:
         command: Command
         if call.action == "prioritize":
             command = SetPriority(priority=call.priority)
+        elif call.action == "retry":
+            command = Requeue()
         else:
             command = build_state_command(call.action, whole_batch=call.whole_batch and bool(entry.batch))
 
@@ -279,8 +297,24 @@ def _may_match(owner: ArchiveRow | SubmissionFacts, call: ControlSubmissions) ->
     return any(_applies_to_state(call.action, state) for state in states)
 
 
+def _filter_by_last_run(entry: SubmissionFacts, indices: BitMap, call: ControlSubmissions) -> BitMap:
+    """Apply the filters `last_run` and `error` to bulk tasks that have not succeeded."""
+    if not (call.last_run or call.error):
+        return indices
+    failures = entry.list_failures(indices)
+    return BitMap().union(*(each.bits for each in failures if _matches_last_run("failed", each.error, call)))
+
+
+def _matches_last_run(state: str | None, error: str | None, call: ControlSubmissions) -> bool:
+    if call.last_run and state != call.last_run:
+        return False
+    return not call.error or matches_error(error, call.error)
+
+
 def _matches_task(reader: TaskReader, call: ControlSubmissions) -> bool:
     if reader.desired.deleted:
+        return False
+    if not _matches_last_run(reader.get_last_run_state(), reader.find_failure_cause(), call):
         return False
     state = reader.get_state()[0]
     if call.state and state not in call.state:
@@ -297,4 +331,4 @@ def _matches_task(reader: TaskReader, call: ControlSubmissions) -> bool:
 def _applies_to_state(action: str, state: str) -> bool:
     if action == "prioritize":
         return is_priority_settable(state)
-    return action == "delete" or state not in TERMINAL
+    return action in ("delete", "retry") or state not in TERMINAL

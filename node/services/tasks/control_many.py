@@ -160,7 +160,7 @@ class BulkControls:
         # Without a further filter, the request is for all tasks of each batch that it touches.
         options.whole_batch = action in ("cancel", "delete") and not any(selection._replace(tenant=None, batch=None))
         result = MatchCount(told=0)
-        if self._bulk.can_send(action, selection):
+        if self._bulk.can_send(action, options, selection):
             bulk = await self._bulk.send_to_mesh(_build_bulk_call(action, options, selection, key))
             result.told = bulk.changed
             if action == "pause":
@@ -243,7 +243,7 @@ class BulkControls:
 
     async def _list_matching_losses(self, action: str, options: ControlOptions, selection: TaskSelector) -> list[Loss]:
         """List what an action would destroy in all matching tasks, so that it is refused before any is changed."""
-        if self._bulk.can_send(action, selection):
+        if self._bulk.can_send(action, options, selection):
             check = _build_bulk_call(action, options, selection, "", only_checks=True)
             pages = self._read_separate_tasks(await self._bulk.send_to_mesh(check))
         else:
@@ -277,6 +277,8 @@ def _build_bulk_call(
         state=selection.state,
         tenant=selection.tenant or None,
         batch=selection.batch,
+        last_run=selection.last_run,
+        error=selection.error,
     )
 
 
