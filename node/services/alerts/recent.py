@@ -19,7 +19,7 @@ from node.core.forecast.past_runs import GOOD_STATES
 from node.core.scheduling.task import LiveTask
 from node.service import ServiceHost
 from state import merge
-from state.entries import SubmissionFacts
+from state.entries import BulkFailure, SubmissionFacts
 
 RECENT_TASKS = 1000
 MAX_TOLERATED_SHARE = 0.1
@@ -135,6 +135,16 @@ def iter_successes(submission: SubmissionFacts) -> Iterator[Outcome]:
         last = merge.find_run_fact(task, task.runs.newest)
         if last is not None and last.state in GOOD_STATES and not last.error:
             yield Outcome(last.started_ms)
+
+
+def iter_bulk_failures(submission: SubmissionFacts, failures: Sequence[BulkFailure]) -> Iterator[Outcome]:
+    """Yield the outcomes of tasks that have given up waiting for their server. They have no start.
+
+    A few of a submission are the dead hosts of a list, and count from their submit. Many count from their failure.
+    """
+    are_few = sum(len(failure.bits) for failure in failures) <= MAX_TOLERATED_SHARE * submission.count
+    for failure in failures:
+        yield Outcome(submission.created_ms if are_few else failure.at_ms, len(failure.bits), failure.at_ms)
 
 
 def build_failure(task: LiveTask) -> Outcome:

@@ -24,15 +24,17 @@ from node.services.alerts.checked import CheckedTasks
 from node.services.alerts.hosts import HostWatcher
 from node.services.alerts.outages import find_outage_symptoms
 from node.services.alerts.raised import PluginAlerts
-from node.services.alerts.recent import Outcome, RecentOutcomes, build_failure, iter_successes
+from node.services.alerts.recent import Outcome, RecentOutcomes, build_failure, iter_bulk_failures, iter_successes
 from node.services.alerts.settings import RULES, WAIT, AlertRule
 from node.services.alerts.stalls import StallDetector
 from node.services.alerts.symptoms import (
     MAX_TEXT_LENGTH,
     Symptom,
+    build_bulk_symptom,
     find_dead_letters,
     find_symptoms,
     group_symptoms,
+    list_bulk_failures,
     refutes_differences,
 )
 from node.spec.companions import DIFFERENT, REQUESTED, SCHEDULED, is_companion_name, locate_companion
@@ -224,7 +226,11 @@ class SymptomScanner:
         since = read_wall_ms() - RECENT_END_MS
         for submission, holder in self._list_submissions(ledger, since if ledger.slot in self._ended else 0, ended):
             entry = holder.submissions[submission]
-            ended.outcomes += ((entry.tenant, outcome) for outcome in iter_successes(entry))
+            failures = list_bulk_failures(entry, since)
+            outcomes = (*iter_successes(entry), *iter_bulk_failures(entry, failures))
+            ended.outcomes += ((entry.tenant, outcome) for outcome in outcomes)
+            yield [build_bulk_symptom(ledger.slot, submission, entry.tenant, failure) for failure in failures]
+
             for index, task in list(entry.tasks.items()):
                 has_ended = (
                     (submission, index) not in live and index in entry.present and submission in holder.submissions
