@@ -10,6 +10,7 @@ import pytest
 from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import Job
 from node.core.scheduling.failure_streaks import MIN_STREAK
+from node.core.task_rows import SubmissionRows
 from tests.node.core.harness import CoreHarness, deliver_messages, make_member, make_node_facts, make_spec
 
 PLACES = 8
@@ -268,3 +269,22 @@ def test_the_work_moves_to_the_only_node_that_reaches_the_server(healthy: str) -
     tasks = world.submit(150)
     world.run(30)
     assert world.count_states(tasks) == {"succeeded": 150}
+
+
+def test_a_waiting_task_is_not_sorted_by_its_former_rate() -> None:
+    world = World()
+    world.answer_all(UNAVAILABLE)
+    (task,) = world.submit(1, retry={"strategy": "fixed", "delay": 1})
+    world.run(4)
+    world.answer_all(fail_with("http-503", after=600.0))
+    world.run(2)
+
+    core = world.first.core
+    task_id = world.first.get_reader(task).live_task.id
+    ledger = core.replicator.ledgers[task_id.slot]
+    rows = SubmissionRows(task_id.slot, task_id.submission, ledger.submissions[task_id.submission], live=[0])
+    list(rows.refresh(core, ledger))
+    for rate in (0.0, None):
+        list(rows.rank_tasks(core, ledger, "rate"))
+        assert list(rows.rankings["rate"].groups) == [rate]
+        world.run(30)
