@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from tests.sim.world import World
 
 BATCH_SEEDS = (19, *range(0, 100, 10))
-"""The tasks of a world have batches if its seed ends with these digits. No documented seed of a mutant does."""
+"""The tasks of a world have batches if its seed ends with these digits."""
 SUBMITS_PER_BATCH = 4
 
 

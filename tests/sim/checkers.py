@@ -153,7 +153,12 @@ def _list_requested_runs(world: "World", task: "SubmittedTask") -> list[str]:
 
 def _allowed_states(world: "World", task: "SubmittedTask", run: str) -> set[str]:
     broken = run == FIRST_RUN and task.is_incremental and world.get_source_options(task)["fail"]
-    return {"failed" if broken else "succeeded", *(["cancelled"] if task.cancelled else [])}
+    states = {"failed" if broken else "succeeded"}
+    if task.cancelled:
+        states.add("cancelled")
+    if task.may_fail:
+        states.add("failed")
+    return states
 
 
 def nothing_lost(world: "World") -> None:

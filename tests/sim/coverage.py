@@ -11,9 +11,11 @@ from node.core.protocol import messages
 from node.core.protocol.effects import StopJob
 from node.core.quorum.permit import RunPermits
 from node.core.scheduling.executor import FINAL_REPORT_STATES, Executor
+from node.core.scheduling.outages import Outages
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.reclaiming import LeaseReclaimer
 from node.core.scheduling.results import ResultRecorder
+from node.core.scheduling.server_keys import ServerKey
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.steward import Steward
 from state.envelope import Envelope
@@ -51,6 +53,7 @@ REQUIRED_PATHS = (
     "outcomes of a submission", "succeeded in a bundle", "left its bundle", "runs pruned",
     "succeeded in a bundle on another node", "success of a bundle repeated",
     *(f"member of a bundle: {why}" for why in ("slow", "failed", "stopped", "worker died", "node died")),
+    *(f"key of a {kind} {event}" for kind in ("source", "login", "sink") for event in ("closed", "reopened")),
 )  # fmt: skip
 """None of these is at zero over many seeds."""
 MIN_SEEDS_FOR_COVERAGE = 100
@@ -68,7 +71,7 @@ def count_paths(hits: Hits) -> Iterator[None]:
 
 
 def _build_patches(hits: Hits) -> list[Patch]:
-    parts = (_patch_replication, _patch_execution, _patch_stewardship, _patch_bulk, _patch_others)
+    parts = (_patch_replication, _patch_execution, _patch_stewardship, _patch_bulk, _patch_outages, _patch_others)
     return [change for part in parts for change in part(hits)]
 
 
@@ -293,6 +296,23 @@ def _patch_bulk(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe is a nes
         _spy_on(BulkGroup, "remove", remove),
         _spy_on(BulkGroup, "take_outcomes", take_outcomes),
     ]
+
+
+def _patch_outages(hits: Hits) -> list[Patch]:
+    def count_event(key: ServerKey, event: str) -> None:
+        kind = "login" if key.login else key.side
+        hits[f"key of a {kind} {event}"] += 1
+
+    def close_key(self: Outages, key: ServerKey, *_: Any) -> None:
+        count_event(key, "closed")
+
+    def open_key(self: Outages, key: ServerKey) -> None:
+        outage = self.closed.get(key)
+        # Neither a false alarm counts, nor a key whose tasks have gone to another steward.
+        if outage is not None and outage.failed_probes and not outage.queue.is_empty:
+            count_event(key, "reopened")
+
+    return [_spy_on(Outages, "_close_key", close_key), _spy_on(Outages, "_open_key", open_key)]
 
 
 def _patch_others(hits: Hits) -> list[Patch]:

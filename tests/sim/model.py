@@ -95,10 +95,11 @@ def make_spec(
     sink: str = "model",
     grows: bool = False,
     secret: bool = True,
+    urls: Mapping[str, str] = NOTHING,
     more: Mapping[str, Any] = NOTHING,
 ) -> bytes:
     """A task of the model plugins. The first `fail` attempts of its first shard fail, in the first run. `more`: further
-    keys of the task."""
+    keys of the task. `urls`: the address of the "source" or the "sink"."""
     source: dict[str, Any] = {
         "plugin": "model" if sharded or grows else "solo",
         "records": records,
@@ -108,6 +109,10 @@ def make_spec(
     if secret:
         source["password"] = {"secret": secrecy.NAME}
     task: dict[str, Any] = {"source": source, "sink": [{"plugin": sink}], **more}
+    if "source" in urls:
+        source["url"] = urls["source"]
+    if "sink" in urls:
+        task["sink"][0]["url"] = urls["sink"]
     if grows:
         task |= {"mode": "incremental", "incremental": {"field": "n"}}
         task |= {"retry": {"attempts": 2, "delay": 0.2, "strategy": "fixed"}}

@@ -15,6 +15,7 @@ from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.handover import Handovers
+from node.core.scheduling.outages import Outages
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.reclaiming import LeaseReclaimer
 from node.core.scheduling.results import ResultRecorder
@@ -400,6 +401,23 @@ def commit_under_a_token_of_its_own() -> list[Patch]:
         return commit
 
     return [wrap_attribute(ModelSink, "commit", wrap)]
+
+
+# ---- outages
+
+
+@planted
+def failed_probes_are_not_repeated() -> list[Patch]:
+    """The closed key of a server gets no further probe after one has failed."""
+
+    def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
+        def start_probe(self: Outages, outage: Any) -> None:
+            if not outage.failed_probes:
+                real(self, outage)
+
+        return start_probe
+
+    return [wrap_attribute(Outages, "_start_probe", wrap)]
 
 
 # ---- secrets

@@ -12,7 +12,7 @@ from multiprocessing.context import ForkServerContext
 from typing import NamedTuple
 
 from node.tuning import freeze_loaded_objects, tune_interpreter
-from tests.sim import clones, conflicts, coverage, replacement
+from tests.sim import clones, conflicts, coverage, outages, replacement
 from tests.sim.world import World
 
 
@@ -39,6 +39,8 @@ def simulate_world(
             world.hits += conflicts.simulate_conflicts(seed)
         if seed % replacement.ONE_IN == 0:
             world.hits += replacement.simulate_replacement(seed)
+        if seed % outages.ONE_IN == 0:
+            world.hits += outages.simulate_outages(seed)
     except Exception as error:  # noqa: BLE001 -- a crash of the code under test is a finding like any other
         where = traceback.extract_tb(error.__traceback__)[-1]
         failure = f"{type(error).__name__}: {error} ({where.name}, line {where.lineno})"

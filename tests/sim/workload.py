@@ -53,6 +53,8 @@ class SubmittedTask:
     acked: int = 0
     excused: bool = False
     cancelled: bool = False
+    may_fail: bool = False
+    """Whether one of its own jobs has met an error that is not retried."""
     deleted: list[RecordId] = field(default_factory=list)
     runs: dict[str, list[RecordId]] = field(default_factory=dict)
     """Further runs that were asked for, with the envelopes that ask."""
@@ -142,6 +144,10 @@ class Workload:
         raws = [self._draw_small_spec(f"{tenant}-{key}-{i}") for i in range(self._simple.randint(12, 36))]
         self.world.hits["burst of small tasks"] += 1
         return self._submit_specs(raws, tenant, key, self._simple.choice(self.world.regions), None)
+
+    def submit_backlog(self, raws: list[bytes]) -> list[SubmittedTask]:
+        tenant, key = self._tenant_and_key()
+        return self._submit_specs(raws, tenant, key, self.world.regions[0], None)
 
     def _draw_small_spec(self, name: str) -> bytes:
         sink = "plain" if self._simple.random() < 0.2 else "model"
