@@ -61,7 +61,7 @@ class BatchRejection(msgspec.Struct, kw_only=True):
 class BatchOutage(msgspec.Struct, kw_only=True):
     """The `tasks` of a batch that wait for one `cause`: a source or a sink is unavailable, or refuses the login.
 
-    They fail if it lasts until `gives_up_at`. `summary` has the cause, the time and the last error.
+    They fail at `gives_up_at` at the latest. `summary` has the cause, the time and the last error.
     """
 
     cause: str

@@ -834,13 +834,13 @@ class TaskReader:
                 )  # fmt: skip
         return [*entries, *self._group_dead_letters()]
 
-    @staticmethod
-    def _build_error(run: str, shard: str, status: ShardStatus, step: str) -> ErrorEntry:
+    def _build_error(self, run: str, shard: str, status: ShardStatus, step: str) -> ErrorEntry:
         retry_ms = status.retry_ms if isinstance(status, ShardProgress) else 0
+        is_ahead = retry_ms > self.wall_ms  # afterwards it may still wait for its server, its key or a place
         return ErrorEntry(
             run=run, shard=shard, step=step, code=status.code, reason=status.error, count=status.attempt,
             at=format_timestamp(status.at_ms), attempt=status.attempt, node=status.node or None,
-            retry_at=format_timestamp(retry_ms) if retry_ms else None, fault=status.fault,
+            retry_at=format_timestamp(retry_ms) if is_ahead else None, fault=status.fault,
         )  # fmt: skip
 
     def _group_dead_letters(self) -> list[ErrorEntry]:

@@ -13,6 +13,8 @@ from collect_node.plugin import Record
 
 PAGE_SIZE = 5
 SUFFIX = ".endpoint"
+OUTAGE_MARK = "down"
+"""While a file of this name exists, the endpoints in its folder answer with 503."""
 _TOKEN_PREFIX = "cGFnZQ-"
 
 
@@ -44,8 +46,11 @@ class _Handler(BaseHTTPRequestHandler):
         return path, dict(parse_qsl(query))
 
     def _read_rows(self) -> list[Record] | None:
-        """Return the rows of all pages, or answer with 404. A row without a `version` passes any `since`."""
+        """Return the rows of all pages, or answer with an error. A row without a `version` passes any `since`."""
         path, query = self._parse_url()
+        if (Path(path).parent / OUTAGE_MARK).exists():
+            self.send_error(503)
+            return None
         try:
             rows = json.loads(Path(path + SUFFIX).read_text())
         except FileNotFoundError:

@@ -67,6 +67,8 @@ class Backlog:
             self._fill_table()
             self._add_odd_pages()
             self._follow_batch()
+            if TRANSFORMS[self._case.transform].hides:  # not in all cases, because it takes seconds
+                self._wait_out_outage()
             self._sink.check_definition()
 
     def _fill_table(self) -> None:
@@ -118,6 +120,17 @@ class Backlog:
         waiting = self._client.submit_task(last | {"after_batch": batch}).id
         assert poll(lambda: self._client.get_task(waiting).state in TERMINAL), self._client.explain_task(waiting)
         self._check_batch(batch, succeeded=PAGES + 1)
+
+    def _wait_out_outage(self) -> None:
+        """The API is down until the batch says so."""
+        rows = self._change_rows(range(6 * PAGES, 7 * PAGES))
+        self._model.run()
+        mark = self._folder / api.OUTAGE_MARK
+        mark.touch()
+        batch = self._submit_pages("outage", rows)
+        assert poll(lambda: bool(self._client.get_batch(batch).outages)), self._client.get_batch(batch)
+        mark.unlink()
+        self._check_batch(batch, succeeded=PAGES)
 
     def _change_rows(self, keys: Iterable[int]) -> list[Record]:
         """Insert the rows into the model's source, or replace them. A filter leaves out every seventh."""

@@ -64,7 +64,7 @@ class Outage:
     Attributes:
         spec: That of a task with this key.
         report: The last failure. Its job has masked the text.
-        since_ms: When the first task failed.
+        since_ms: When the key closed. `closed_at` is the same on the boot-time clock.
         retry_seconds: For how long one of its tasks would be retried alone.
         is_confirmed: Whether it has lasted long enough to tell users.
         is_abandoned: Whether its time is up, so that the steward fails the waiting tasks.
@@ -226,7 +226,7 @@ class Outages:
     def _record_failed_probe(self, outage: Outage) -> None:
         outage.failed_probes += 1
         outage.is_confirmed |= outage.failed_probes >= CONFIRMING_PROBES
-        time_left = outage.streak.since + self.compute_time_limit(outage) - self._scheduler.now
+        time_left = outage.closed_at + self.compute_time_limit(outage) - self._scheduler.now
         if outage.failed_probes >= MIN_PROBES and time_left <= 0:
             outage.is_abandoned = True
         if not outage.is_taking_turns:
@@ -238,14 +238,13 @@ class Outages:
     def _close_key(self, key: ServerKey, task: LiveTask, report: FailedReport) -> None:
         assert task.run is not None
         now = self._scheduler.now
-        streak = self.history.streaks[key]
         outage = self.closed[key] = Outage(
             key=key,
             tenant=task.tenant,
             spec=task.run.effective.spec,
             report=report,
-            streak=streak,
-            since_ms=self._scheduler.wall_ms - round(1000 * (now - streak.since)),
+            streak=self.history.streaks[key],
+            since_ms=self._scheduler.wall_ms,
             closed_at=now,
         )
         outage.closure.close("", None, now)
@@ -385,7 +384,7 @@ class Outages:
             outage.closure.close("", MIN_BACKOFF, now)
 
     def compute_time_limit(self, outage: Outage) -> float:
-        """Return for how many seconds the outage may last. Then the next failed probe makes the waiting tasks fail."""
+        """Return for how many seconds the key may stay closed. The next failed probe then fails the waiting tasks."""
         has_worked = self.history.get_worked_ms(outage.key)
         return self.max_wait if has_worked else min(self.max_wait, outage.retry_seconds)
 

@@ -233,6 +233,16 @@ def test_lone_tasks_fail_at_once() -> None:
         assert world.count_states(tasks) == {"failed": 1}
 
 
+def test_an_earlier_lone_failure_does_not_shorten_the_wait() -> None:
+    world = World()
+    world.answer_all(BAD_LOGIN)
+    world.submit(1, batch="")
+    world.run(300)
+    tasks = world.submit(50)
+    world.run(100)
+    assert world.count_states(tasks) == {"pending": 50}
+
+
 def test_single_submits_are_a_backlog_too() -> None:
     world = World()
     world.answer_all(BAD_LOGIN)

@@ -47,6 +47,16 @@ def test_nobody_is_told_of_a_short_outage() -> None:
     assert not list(iter_batch_outages(outages))
 
 
+@pytest.mark.parametrize(("tasks", "is_warned"), [(6, True), (100, False)])
+def test_the_deadline_is_not_promised_to_tasks_that_spend_their_attempts(tasks: int, *, is_warned: bool) -> None:
+    world = World()
+    world.answer_all(REFUSED)
+    world.submit(tasks)
+    world.run(10)
+    ((_, outage),) = iter_batch_outages(world.first.core.steward.outages)
+    assert ("use up their attempts" in outage.remedy) == is_warned
+
+
 def test_the_outages_of_stewards_add_up() -> None:
     reports = []
     for delay in (5, 0):
