@@ -70,6 +70,9 @@ class OutageService(Service):
     def _apply_max_wait(self) -> None:
         self._outages.max_wait = self.host.settings.get(MAX_OUTAGE)
 
+    def forget_tenant(self, tenant: str, /) -> None:
+        self._history.forget_tenant(tenant)
+
     async def run(self) -> None:
         await self._load_successes()
         while True:

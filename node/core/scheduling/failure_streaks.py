@@ -124,6 +124,11 @@ class FailureStreaks:
         if at_ms and not self.get_worked_ms(key):
             self.worked[key] = _Success(at_ms)
 
+    def forget_tenant(self, tenant: str) -> None:
+        """Forget which servers have worked for a deleted tenant. Its streaks expire, and its keys open when empty."""
+        for key in [key for key in self.worked if key.belongs_to(tenant)]:
+            del self.worked[key]
+
     def drop_old_streaks(self) -> None:
         now = self._scheduler.now
         self.streaks = {key: streak for key, streak in self.streaks.items() if now < streak.last_at + STREAK_TIMEOUT}

@@ -395,8 +395,7 @@ class BulkGroup:
             return self._keys
 
         servers = dict.fromkeys(map(self.servers.__getitem__, indices))
-        logins = [key.login for key in self._keys if key.side == "source"]
-        sources = [ServerKey("source", server, login) for server in servers for login in logins]
+        sources = [key._replace(server=server) for server in servers for key in self._keys if key.side == "source"]
         return sources + [key for key in self._keys if key.side == "sink"]
 
     def take_server_tasks(self, servers: set[int]) -> list[list[int]]:

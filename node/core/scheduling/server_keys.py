@@ -29,14 +29,18 @@ _URL_HOST = re.compile(r"[\w+]+://(?:[^/?#]*@)?([^/?#]+)")
 
 
 class ServerKey(NamedTuple):
-    """`side`: "source" or "sink". `server`: a digest of the tenant and the address.
+    """`side`: "source" or "sink". `tenant`, `server`: digests of the name and the address.
 
     `login`: a digest of the names of the credentials, or 0 for the server itself.
     """
 
+    tenant: int
     side: str
     server: int
     login: int = 0
+
+    def belongs_to(self, tenant: str) -> bool:
+        return self.tenant == _hash_names(tenant)
 
 
 class _SourceOnly(msgspec.Struct):
@@ -50,14 +54,14 @@ def derive_server_keys(tenant: str, spec: TaskSpec) -> list[ServerKey]:
     """Return the keys of a task, in the order in which a small task needs them. Several sinks count as one server."""
     keys = []
     for side in ("source", "sink"):
-        server = _hash_names(tenant, name_server(spec, side))
-        keys.append(ServerKey(side, server))
+        key = ServerKey(_hash_names(tenant), side, _hash_names(name_server(spec, side)))
+        keys.append(key)
         if credentials := list_credentials(tenant, spec, side):
-            keys.append(ServerKey(side, server, _hash_names(*credentials)))
+            keys.append(key._replace(login=_hash_names(*credentials)))
     return keys
 
 
-def map_source_servers(tenant: str, indices: Sequence[int], specs: Iterable[bytes]) -> "array[int] | None":
+def map_source_servers(indices: Sequence[int], specs: Iterable[bytes]) -> "array[int] | None":
     """Return `ServerKey.server` of each task's source, by the task's index. None if all have the same."""
     addresses = [_find_address(task.source) for task in map(_decode_source, specs)]
     if len(set(addresses)) == 1:
@@ -65,7 +69,7 @@ def map_source_servers(tenant: str, indices: Sequence[int], specs: Iterable[byte
 
     servers = array("Q", [0]) * (max(indices) + 1)
     for index, address in zip(indices, addresses, strict=True):
-        servers[index] = _hash_names(tenant, address)
+        servers[index] = _hash_names(address)
     return servers
 
 

@@ -584,7 +584,7 @@ class Steward:
 
         group = BulkGroup(slot, name, ledger.submissions[name].tenant, spec, indices)
         if len(indices) > 1 and "connection" not in spec.source:
-            group.servers = map_source_servers(group.tenant, indices, ledger.get_specs(name, indices))
+            group.servers = map_source_servers(indices, ledger.get_specs(name, indices))
         self.scheduler.bulk.setdefault((slot, name), []).append(group)
         self.scheduler.backlog.push(group)
 

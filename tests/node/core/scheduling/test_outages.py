@@ -190,6 +190,20 @@ def test_the_wait_for_a_server_that_had_worked_ends_too(*, is_mesh_upgraded: boo
     assert world.first.core.steward.results.counters.runs["t", "failed"] == world.count_states(tasks)["failed"]
 
 
+def test_a_later_tenant_of_the_same_name_inherits_no_successes() -> None:
+    world = World()
+    for tenant in "tu":
+        world.submit(1, tenant=tenant)
+    world.run(1)
+    world.first.core.steward.outages.history.forget_tenant("t")
+
+    world.answer_all(REFUSED)
+    later, other = (world.submit(100, tenant=tenant, retry={"attempts": 3}) for tenant in "tu")
+    world.run(20)
+    assert world.count_states(later) == {"failed": 100}
+    assert "failed" not in world.count_states(other)
+
+
 def test_a_404_closes_nothing() -> None:
     world = World()
     world.answer_all(NOT_FOUND)
