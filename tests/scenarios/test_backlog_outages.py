@@ -25,6 +25,7 @@ from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.http_server import serve_api
 from tests.scenarios.mesh import Mesh, NodeSetup, wait_until
+from tests.scenarios.test_locks import wait_until_voting
 from tests.support.ports import reserve_ports
 from tests.support.servers import run_postgresql
 
@@ -163,6 +164,7 @@ async def test_a_batch_waits_out_three_outages(server: StoppablePostgresql, tmp_
 
     async with serve_api() as api, mesh:
         api.handler = items.answer
+        await wait_until_voting(*mesh.nodes)  # or the rate key would have no majority after the kill
         async with first.open_client() as owner:
             token = await create_tenant(owner, "shop", networks=["127.0.0.0/8"])
             await owner.change_settings({"rates.shop:api": f"{RATE}/s"})
