@@ -270,13 +270,6 @@ class Outages:
         outage.closure.close("", 0.0, self._scheduler.now)
         outage.failed_probes = 0  # the change may not have reached the node of the first probe
 
-        # A run fails if its connection has moved since its `load_ms`. These runs have not written anything yet.
-        for item in outage.queue.list_held_items():
-            run = item.run if isinstance(item, LiveTask) else None
-            if run is not None and run.solo and run.shards["0"].position is None:
-                run.load_ms = self._scheduler.wall_ms
-                run.facts_dirty = True
-
     # ---- holding tasks back
 
     def hold_item(self, item: BacklogItem) -> bool:
