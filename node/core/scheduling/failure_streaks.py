@@ -43,7 +43,7 @@ class _Success(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Streak:
-    """`tasks`: those that have failed, and whether each is in a batch. `answers`: see `Outages.record_failure`."""
+    """`tasks`: those that have failed, and whether each is in a batch. `answers`: other errors since the last."""
 
     since: float
     last_at: float

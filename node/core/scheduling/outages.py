@@ -53,7 +53,7 @@ LOGIN_DELAY = 3.0
 MAX_COMPARED_ITEMS = 100
 """The newest submits among which a task without a batch looks for others with its login."""
 MAX_SORTED_PER_TICK = 200
-"""Backlog items that are compared with the closed keys in one tick: about 5 ms."""
+"""Backlog items that are compared with the closed keys in one tick, to keep it short."""
 CLEANUP_INTERVAL = 60.0
 
 
@@ -91,14 +91,10 @@ class Outage:
     sweep: int = 0
 
     @property
-    def server(self) -> str:
-        return name_server(self.spec, self.key.side)
-
-    @property
     def cause(self) -> str:
         """The same words on each steward, such as "the sink warehouse is unavailable"."""
         problem = "refuses the login" if self.key.login else "is unavailable"
-        return f"the {self.key.side} {self.server} {problem}"
+        return f"the {self.key.side} {name_server(self.spec, self.key.side)} {problem}"
 
     @property
     def is_taking_turns(self) -> bool:
@@ -126,10 +122,13 @@ class Outages:
     def _list_task_keys(self, task: LiveTask) -> list[ServerKey]:
         """Return the keys that the task's next job needs. Empty if the task is not part of a backlog."""
         run = task.run
+        # Steps have servers of their own, and a replay of dead letters does not read the source.
         if run is None or run.loaded is not None or run.request.kind == "letters":
             return []
         spec = run.effective.spec
-        if spec.is_recurring or spec.targets or run.effective.is_continuous or not (run.solo or task.submission.batch):
+        is_one_off = not (spec.is_recurring or run.effective.is_continuous)
+        is_one_of_many = run.solo or task.submission.batch
+        if spec.targets or not (is_one_off and is_one_of_many):
             return []
 
         keys = derive_server_keys(task.tenant, spec)
@@ -144,7 +143,8 @@ class Outages:
     def record_success(self, keys: Iterable[ServerKey], leased_at: float) -> None:
         """Record that jobs with these keys have finished or committed. `leased_at`: when the last was leased."""
         for key in keys:
-            if not self.history.record_success(key, leased_at) or key not in self.closed:
+            has_ended_streak = self.history.record_success(key, leased_at)
+            if not has_ended_streak or key not in self.closed:
                 continue
             outage = self.closed[key]
             was_probe = leased_at > outage.closed_at
@@ -225,7 +225,8 @@ class Outages:
 
     def _record_failed_probe(self, outage: Outage) -> None:
         outage.failed_probes += 1
-        outage.is_confirmed |= outage.failed_probes >= CONFIRMING_PROBES
+        if outage.failed_probes >= CONFIRMING_PROBES:
+            outage.is_confirmed = True
         time_left = outage.closed_at + self.compute_time_limit(outage) - self._scheduler.now
         if outage.failed_probes >= MIN_PROBES and time_left <= 0:
             outage.is_abandoned = True
@@ -330,7 +331,8 @@ class Outages:
         now = self._scheduler.now
         for outage in self.closed.values():
             outage.streak.last_at = now  # it must last as long as its outage
-            outage.is_confirmed |= now >= outage.closed_at + CONFIRMING_SECONDS
+            if now >= outage.closed_at + CONFIRMING_SECONDS:
+                outage.is_confirmed = True
             # Not at once, because a late success often opens the key again.
             if not outage.sweep and now >= outage.closed_at + MIN_BACKOFF:
                 outage.sweep = self._sweeps + 1

@@ -551,7 +551,7 @@ class ResultRecorder:
         self.scheduler.unrecorded[task.id] = task
         waiting = run.shards.list_shards_in_states("pending") if run.phase == "shards" else [run.step]
         for shard in waiting:
-            if shard.state == "pending" and task.run is run:
+            if shard.state == "pending" and task.run is run:  # the failure of an earlier one may have ended the run
                 shard.error = report.error
                 shard.code = report.code
                 shard.fault = report.fault

@@ -78,7 +78,7 @@ MAX_WOKEN_PER_TICK = 25
 RUNS_PER_WOKEN_TASK = 10
 """Reading so many kept runs for the first time costs about as much as one woken task."""
 MAX_ABANDONED_PER_TICK = 25
-"""Items that fail in one tick because an outage has lasted too long: about 10 ms."""
+"""Items that fail in one tick because an outage has lasted too long. More would hold up the node."""
 TENANT_WAKEUP_STEP = 0.0002
 """Seconds between the live tasks that learn of their tenant's pause or resume. All at once could block the node."""
 

@@ -557,13 +557,16 @@ class JobRun:
         message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
         # This limit may be shorter than the timeout of a connection whose packets are dropped.
         has_read = self._pipeline is not None and self._pipeline.progress.has_read_records
-        side, plugin = _split_step(self._step or (self._pipeline.step if self._pipeline is not None else ""))
+        side, plugin = _split_step(self._get_step())
         fault = Fault(code="timeout", side=side, plugin=plugin, may_be_local=not has_read)
         return FailedReport(**self.job.report_header, code="timeout", error=message, fault=fault)
 
+    def _get_step(self) -> str:
+        """Return what the job is doing, such as "source http"."""
+        return self._step or (self._pipeline.step if self._pipeline is not None else "")
+
     def _describe_error(self, error: BaseException) -> FailedReport:
-        step = self._step or (self._pipeline.step if self._pipeline is not None else "")
-        report = build_failure_report(error, step, self.plugins)
+        report = build_failure_report(error, self._get_step(), self.plugins)
         if self._pipeline is None:
             return report
 

@@ -262,7 +262,9 @@ class AdmissionRequests:
         jobs, obstacle = await self._ask_coordinator(qualify_rate_key(*key), demand)
         self._open_calls.remove((key, demand.priority))
         is_probe = jobs > 0 and obstacle == CLOSED_KEY
-        unspent = jobs - 1 if is_probe and self._admit_untried_task(key) else jobs
+        unspent = jobs
+        if is_probe and self._admit_untried_task(key):
+            unspent -= 1
         self._queues.add_admissions(key, unspent, obstacle)
         if jobs:
             self._host.driver.flush_soon()
