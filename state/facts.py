@@ -560,7 +560,10 @@ class RunPlan(Fact, frozen=True, array_like=True):
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):
-    """A running shard. position: what its sink has committed. error, code, fault: from the last attempt."""
+    """A running shard. position: what its sink has committed. error, code, fault: from the last attempt.
+
+    waits: the earlier attempts that have only waited for a server, and so do not count against the retry policy.
+    """
 
     token: Token
     state: str
@@ -575,6 +578,7 @@ class ShardProgress(Fact, frozen=True, array_like=True):
     max_cursor: Any = None
     spent: StageTimes = ()
     fault: Fault | None = None
+    waits: BoundedInt = 0
 
     def __post_init__(self) -> None:
         if self.error and self.fault is None:

@@ -1,6 +1,7 @@
 """The shards of a run in the memory of its steward."""
 
 import functools
+import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -50,7 +51,8 @@ class LiveShard:
     """Failed attempts in a row that did not advance the position."""
     throttled_attempts: int = 0
     """Attempts since the last progress that ended because the source asked to wait, or in a tolerated outage."""
-    stuck_since: float = 0.0
+    stuck_since: float = math.inf
+    """When the first of these failures has reached this steward."""
     _failed_position: Any = None
     position: Any = None
     reached: Any = None
@@ -87,7 +89,7 @@ class LiveShard:
     def to_progress(self, token: Token) -> ShardProgress:
         return ShardProgress(
             token, self.state, self.node or "", self.attempt, self.position, self.totals, self.error, self.code,
-            self.at_ms, self.retry_ms, self.max_cursor, self.spent, self.fault,
+            self.at_ms, self.retry_ms, self.max_cursor, self.spent, self.fault, self.throttled_attempts,
         )  # fmt: skip
 
     def to_ended_shard(self, token: Token, at_ms: int) -> EndedShard:
@@ -105,6 +107,7 @@ class LiveShard:
             self.stalled_attempts = 0
             self.throttled_attempts = 0
             self.stuck_since = now
+        self.stuck_since = min(self.stuck_since, now)  # the earlier failures may have reached another steward
         self._failed_position = self.position
         if throttled:
             self.throttled_attempts += 1
@@ -147,7 +150,9 @@ class LiveShard:
         self._mark_begun()
         self.attempt = progress.attempt
         self.position = progress.position
-        self.stalled_attempts = 0 if progress.position is not None else progress.attempt - 1
+        if progress.position is None:
+            self.throttled_attempts = progress.waits
+            self.stalled_attempts = max(progress.attempt - 1 - progress.waits, 0)
         self._failed_position = progress.position
         self.base = self.totals = _trim_to_committed_totals(progress.totals)
         self.error = progress.error

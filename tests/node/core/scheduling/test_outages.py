@@ -51,11 +51,22 @@ class World:
         for node in self.nodes:
             node.set_members(*map(make_member, names))
         self.run(3)
+        self._share_secrets()
+
+    def _share_secrets(self) -> None:
         for node in self.nodes:
-            for name in names:
-                facts = make_node_facts(name)
+            for other in self.nodes:
+                facts = make_node_facts(other.name)
                 facts.secrets.extend(["KEY", "OTHER"])
-                node.core.scheduler.node_facts[make_member(name).id] = facts
+                node.core.scheduler.node_facts[make_member(other.name).id] = facts
+
+    def restart_first_node(self) -> None:
+        worked = self.first.core.steward.outages.history.worked  # a real node keeps them in a file
+        self.nodes[0] = self.first = self.first.restart()
+        self.first.set_members()
+        for key, success in worked.items():
+            self.first.core.steward.outages.history.learn_success(key, success.at_ms)
+        self._share_secrets()
 
     def submit(
         self, count: int, *hosts: str, secret: str = "KEY", batch: str = "b", tenant: str = "t", **fields: Any
@@ -113,6 +124,19 @@ def test_a_backlog_outlasts_its_attempts(answer: Answer, fields: dict[str, Any])
     world.run(40)
     assert world.count_states(tasks) == {"succeeded": 200}
     assert not world.first.core.steward.outages.closed
+
+
+def test_a_new_steward_does_not_count_the_waits_as_attempts() -> None:
+    world = World()
+    tasks = world.begin_outage(UNAVAILABLE, retry={"attempts": 3})
+    world.run(1800)
+    assert max(request.attempt for request in world.requests) >= 3
+
+    world.restart_first_node()
+    world.run(120)
+    world.answer_all(None)
+    world.run(45)
+    assert world.count_states(tasks) == {"succeeded": 200}
 
 
 def test_one_outage_may_follow_another() -> None:
