@@ -25,11 +25,12 @@ from msgspec.json import Encoder
 
 from collect_node import AsyncClient
 from collect_node.plugin import Record
+from collect_node.plugin.table_suite import TableTarget
 from tests.combinations.cases import GROUP_SINKS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.http_server import FakeApi, serve_api
-from tests.plugins.shared.tables.stores import STORES
+from tests.plugins.shared.tables.stores import STORES, ServerStore
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,8 @@ FOLDER_READERS = {
     "csv": "read_csv('{}/*.csv', union_by_name = true, header = true, all_varchar = true)",
     "jsonl": "read_json('{}/*.jsonl', union_by_name = true)",
 }
-DATABASES = (*GROUP_SINKS, "mongodb")
+SQL_SINKS = (*GROUP_SINKS, "mariadb")
+DATABASES = (*SQL_SINKS, "mongodb")
 SINKS = (*DATABASES, *FOLDER_READERS)
 SEEDS = range(int(os.environ.get("MEMBER_SEEDS", "3")))
 PRIVATE = "private.example.org"
@@ -133,15 +135,17 @@ class Destination:
     def __init__(self, sink: str, folder: Path, servers: Callable[[str], Any]) -> None:
         self._sink = sink
         self._folder = folder
-        self._store = None
-        if sink in DATABASES:
+        self._store: TableTarget | None = None
+        if sink == "mariadb":
+            self._store = ServerStore(servers(sink))
+        elif sink in DATABASES:
             self._store = STORES[sink](lambda name: folder if name == "tmp_path" else servers(name))
 
     def locate_table(self, table: str) -> Spec:
         options = {"path": table} if self._store is None else dict(self._store.locate_table(table))
         if "path" in options:
             options["path"] = f"{self._folder.name}/{options['path']}"
-        return {"plugin": "sql" if self._sink in GROUP_SINKS else self._sink, **options}
+        return {"plugin": "sql" if self._sink in SQL_SINKS else self._sink, **options}
 
     def read_rows(self, table: str) -> list[Record]:
         if self._store is not None:

@@ -13,6 +13,7 @@ from msgspec.json import Encoder
 from collect_node import AsyncClient
 from node.app import NodeApp
 from sharding.ids import TaskId, parse_task_id
+from tests.node.execution.pipeline.real_jobs import query_sqlite
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT
 
@@ -58,11 +59,12 @@ async def test_an_abandoned_backlog_is_shown_as_failed_and_one_call_retries_it(
         if not is_up:
             return web.Response(status=503)
         served[request.path] += 1
-        return web.json_response([{"id": 1}])
+        return web.json_response([{"path": request.path}])
 
     async with RawTestServer(answer) as server:
         sources = [{"plugin": "http", "url": str(server.make_url(f"/{number}"))} for number in range(TASKS)]
-        specs = [{"source": source, "sink": {"plugin": "discard"}} for source in sources]
+        sink = {"plugin": "sql", "url": "sqlite:copy.db", "table": "items", "mode": "append"}
+        specs = [{"source": source, "sink": sink} for source in sources]
         with closing(RunningNode(tmp_path, settings=SETTINGS)) as node:
             await wait_until_ready(node.app)
             async with AsyncClient([node.url]) as client:
@@ -91,5 +93,6 @@ async def test_an_abandoned_backlog_is_shown_as_failed_and_one_call_retries_it(
                 run = (await client.get_task(others[-1])).run
     assert (batch.tasks, batch.failures) == ({"succeeded": TASKS - 1}, [])
     assert list(served.values()) == [1] * (TASKS - 1)
+    assert Counter(path for (path,) in query_sqlite(tmp_path / "copy.db", "SELECT path FROM items")) == served
     assert run is not None
     assert run.id == "0-submit"
