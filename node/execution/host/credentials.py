@@ -11,6 +11,7 @@ import msgspec
 from collect_node.plugin import InvalidOption, Permanent, Plugin, Retryable
 from collect_node.plugin.local_faults import may_be_local
 from collect_node.schema.access import TenantPolicy
+from collect_node.schema.connections import ConnectionInfo
 from node.execution.host.facts import JobFacts
 from node.execution.host.grants import Grant
 from node.execution.host.plugin_calls import ReplaceSecret
@@ -153,18 +154,30 @@ class JobCredentials:
                 remedy=("change the connection back, or ", refresh, " to collect everything again"),
                 code="connection",
             )
-        if 0 < self._facts.job.load_ms < info.moved_ms and not self._facts.keeps_state:
-            raise Permanent(
-                f"the connection {info.name!r} was changed during this run; "
-                f"start a new run with `{self._facts.suggest_rerun('run').command}`",
-                code="connection",
-            )
+        # A small run that has stored nothing begins again at the new address, as after an outage of the old one.
+        job = self._facts.job
+        has_moved_in_job = info.moved_ms != self.used.first_connections[table["connection"]].info.moved_ms
+        if job.key.kind != "solo" or job.resume is not None or has_moved_in_job:
+            self._refuse_moved_connection(info)
 
         try:
             bound = connections.bind_table(dict(table), info, plugin_class)
             return connections.add_options(bound, template.options)
         except InvalidOption as error:
             raise Permanent(f"{error}; {error.remedy}", code="options") from None
+
+    def refuse_moved_connections(self) -> None:
+        """Raise Permanent if any connection of the job has led elsewhere earlier in its run."""
+        for connection in self.used.first_connections.values():
+            self._refuse_moved_connection(connection.info)
+
+    def _refuse_moved_connection(self, info: ConnectionInfo) -> None:
+        if 0 < self._facts.job.load_ms < info.moved_ms and not self._facts.keeps_state:
+            raise Permanent(
+                f"the connection {info.name!r} was changed during this run; "
+                f"start a new run with `{self._facts.suggest_rerun('run').command}`",
+                code="connection",
+            )
 
     def read_first_secret(self, name: str) -> str:
         """Return the value that a secret had when this job first read it."""

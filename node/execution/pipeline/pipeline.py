@@ -185,6 +185,8 @@ class Pipeline:
 
         self._step = self._source.step
         context = await self._source.open(resume, self._sinks)
+        if self._sinks.has_position:  # the steward may not know of it, because the report of a commit can be lost
+            self._source.check_continuation()
         for stage in self._stages:
             context = stage.prepare_source(context)
         self._may_flush = context.changes.whole_transactions

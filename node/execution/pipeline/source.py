@@ -49,6 +49,10 @@ class ShardSource:
         encoding = "" if self._plugins.facts.spec.transform else sinks.accepted_encoding
         return replace(context, accepts_encoding=encoding, interrupted=sinks.has_position)
 
+    def check_continuation(self) -> None:
+        """Raise Permanent if the open source cannot add to the rows that a sink has of this shard."""
+        self._plugins.credentials.refuse_moved_connections()
+
     def start_reading(self, context: CollectContext) -> None:
         assert self.plugin is not None
         self._stream = self.plugin.collect(context)

@@ -55,15 +55,6 @@ async def test_a_backlog_goes_on_when_its_connection_is_corrected(
 
             await client.add_connection("shop", ConnectionSpec(url=api, password="valid-token"), yes=True)
             batch = await client.wait_for_batch("items", timeout=HANG_TIMEOUT)
-
-            # A run that has begun may have a checkpoint of the old address in its sink, so it must not just go on.
-            if path:
-                (failure,) = batch.failures
-                assert "was changed during this run" in failure.summary
-                assert batch.tasks == {"failed": failure.tasks, "succeeded": TASKS - failure.tasks}
-                for task in (await client.list_tasks(state=["failed"])).items:
-                    await client.control_task(task.id, "run")
-                batch = await client.wait_for_batch("items", timeout=HANG_TIMEOUT)
     assert batch.tasks == {"succeeded": TASKS}, batch.failures
 
 

@@ -13,8 +13,10 @@ from typing import Any
 import msgspec
 import pytest
 from aiohttp import web
+from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Record
+from collect_node.schema.connections import ConnectionInfo, ConnectionSpec
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import BatchMembership, Job, JobKey, JobReport, ShardResults, TaskPast
 from node.execution.host.loop import StopReason
@@ -22,14 +24,17 @@ from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
+from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
 from node.execution.jobs.members import LeaseContext
 from node.execution.pipeline.pipeline import Pipeline
+from node.spec.connections import Connection
 from plugins.http import buffering
 from plugins.http.session import CONNECTIONS_PER_HOST
 from plugins.registry import Registry
+from plugins.shared.network.net import NetworkRules
 from plugins.transforms.fields import FieldsTransform
 from state.facts import FIRST_RUN
 from tests.node.execution.pipeline.real_jobs import FUNCTIONS, OpaqueTransform, query_sqlite, use_fields, use_function
@@ -54,6 +59,7 @@ class Worker:
         self._api = api
         self._file = folder / "copy.db"
         self._numbers = itertools.count()
+        self._source = {"plugin": "http", "records": "rows", "next": "next"}
         self.pages: dict[str, Page] = {}
         self.requests = Counter[str]()
         self.pipelines = 0
@@ -63,9 +69,14 @@ class Worker:
 
         registry = Registry.from_entry_points()
         registry.add("transform", "opaque", OpaqueTransform)
+        roots = FolderRoots({"default": folder})
+        network = NetworkRules(allow=["127.0.0.1/32"])
+        self.sandboxes = Sandboxes(roots, network)
         self._host = PluginHost(
             registry=registry,
-            roots=FolderRoots({"default": folder}),
+            roots=roots,
+            network=network,
+            sandboxes=self.sandboxes,
             secrets=Secrets(None, self.environment),
             metrics=PluginCounters().get_metrics,
             log=lambda event, **fields: pytest.fail(f"{event}: {fields}"),
@@ -85,11 +96,19 @@ class Worker:
         following = f"{task}/{int(number) + 1}"
         return web.json_response({"rows": page, "next": following if following in self.pages else None})
 
+    def set_connection(self, *, moved_ms: int) -> None:
+        """Let the jobs that are built from now on reach the server through a named connection."""
+        url = self._api.build_url("/")
+        info = ConnectionInfo(name="api", url=url, plugin="http", granted=True, moved_ms=moved_ms)
+        connection = Connection(info, ConnectionSpec(url=url))
+        self.environment["COLLECT_SECRET_api@default"] = msgspec.json.encode(connection).decode()
+        self._source["connection"] = "api"
+
     def build_job(self, *pages: Page, load_ms: int = 1000, **sections: Any) -> Job:
         task = f"local-1f8-alwfuau3wyvr6{next(self._numbers):03x}"
         self.pages |= {f"/{task}/{number}": page for number, page in enumerate(pages)}
         spec = {
-            "source": {"plugin": "http", "url": self._api.build_url(f"/{task}/0"), "records": "rows", "next": "next"},
+            "source": self._source | {"url": self._api.build_url(f"/{task}/0")},
             "sink": [{"plugin": "sql", "url": "sqlite:copy.db", "table": "items", "mode": "append"}],
             **sections,
         }
@@ -136,6 +155,7 @@ async def worker(tmp_path: Path, shared: dict[Any, Any], monkeypatch: pytest.Mon
     async with serve_api() as api:
         made = Worker(api, tmp_path, shared)
         yield made
+        await made.sandboxes.close()
 
 
 def list_rows(*ids: int) -> list[Record]:
@@ -169,6 +189,8 @@ async def test_members_need_no_pipeline_and_share_their_expressions(
 async def test_only_the_member_with_a_bad_row_or_name_needs_a_pipeline(worker: Worker) -> None:
     transform = [use_fields(types={"n": "integer"}, compute={"twice": "id * 2"})]
     pages: list[Page] = [list_rows(1), [{"id": 2, "n": "many"}, *list_rows(3)], [{"id": 4}], 404, list_rows(5)]
+    # The table must exist. The sink would decline the others while the pipeline of the second is creating it.
+    await worker.run_bundle([worker.build_job(list_rows(0), transform=transform)])
     reports = await worker.run_bundle([worker.build_job(page, transform=transform) for page in pages])
 
     assert [(report.state, report.code, report.counts.dead) for report in reports] == [
@@ -179,7 +201,7 @@ async def test_only_the_member_with_a_bad_row_or_name_needs_a_pipeline(worker: W
         ("done", "", 0),
     ]
     assert [letter.record for letter in reports[1].letters] == [{"id": 2, "n": "many"}]
-    assert worker.select() == [(1,), (3,), (5,)]
+    assert worker.select() == [(0,), (1,), (3,), (5,)]
     assert worker.pipelines == 2
     assert set(worker.requests.values()) == {1}
 
@@ -211,10 +233,25 @@ async def test_an_interrupted_member_commits_its_first_pages(worker: Worker, rea
     assert (report.state, report.counts.written) == ("stopped" if reason is StopReason.DRAIN else "failed", 2)
 
     worker.pages[last_page] = list_rows(3)
-    [report] = await worker.run_bundle([msgspec.structs.replace(job, attempt=2, resume=report.position)])
+    [report] = await worker.run_bundle([replace(job, attempt=2, resume=report.position)])
     assert report.state == "done"
     assert worker.select() == [(1,), (2,), (3,)]
     assert list(worker.requests.values()) == [1, 1, 2]
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+async def test_only_a_run_without_stored_rows_follows_a_moved_connection(worker: Worker, *, is_reported: bool) -> None:
+    worker.set_connection(moved_ms=0)
+    begun, waiting = worker.build_job(list_rows(1), 500), worker.build_job(500)
+    report, _ = await worker.run_bundle([begun, waiting])
+
+    worker.set_connection(moved_ms=begun.load_ms + 1)
+    worker.pages |= {f"/{begun.key.task}/1": list_rows(2), f"/{waiting.key.task}/0": list_rows(3)}
+    [refused] = await worker.run_bundle([replace(begun, resume=report.position if is_reported else None)])
+    [followed] = await worker.run_bundle([replace(waiting, attempt=2)])
+    assert "was changed during this run" in refused.error
+    assert followed.state == "done"
+    assert worker.select() == [(3,)]
 
 
 async def test_a_member_that_runs_twice_is_stored_once(worker: Worker) -> None:
