@@ -54,6 +54,8 @@ class Call(msgspec.Struct, Generic[R_co], metaclass=_CallMeta):
 
     wire_name: ClassVar[str]
     answer_type: ClassVar[Any]
+    is_cancellable: ClassVar[bool] = False
+    """Whether the handler is cancelled when the caller no longer waits. It must change nothing."""
 
 
 class Ask(Protocol):
@@ -159,6 +161,8 @@ class SortedTasks(msgspec.Struct):
 
 class TaskSearch(Call[R], kw_only=True):
     """Selects tasks in some slots of a node. The answer has up to `limit` + 1, which shows whether more follow."""
+
+    is_cancellable: ClassVar[bool] = True
 
     slots: list[int]
     limit: int

@@ -689,7 +689,7 @@ class FailureGroup(msgspec.Struct, kw_only=True):
 
 
 class FailureSummary(msgspec.Struct, kw_only=True):
-    """The causes of failures, the most common first. `more` is true if a part of the mesh has not answered."""
+    """The causes of failures, the most common first. `more`: the oldest ones, or some nodes, are not counted."""
 
     groups: list[FailureGroup]
     more: bool = False

@@ -1,7 +1,9 @@
 """Writes responses: JSON, or one JSON value per line (NDJSON) if the client asks for it."""
 
+import asyncio
+import contextlib
 import logging
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
@@ -22,6 +24,7 @@ BYTES = "application/octet-stream"
 PROBLEM = "application/problem+json"
 
 ENCODER = msgspec.json.Encoder()
+DISCONNECT_CHECK_INTERVAL = 0.1
 
 
 class Reply(NamedTuple, Generic[T]):
@@ -70,3 +73,24 @@ async def respond_stream(request: web.Request, chunks: AsyncIterator[bytes], med
             log.exception("request %s broke off", get_request_id(request))
             request.transport.abort()
     return response
+
+
+@contextlib.contextmanager
+def cancel_on_disconnect(request: web.Request) -> Iterator[None]:
+    """Cancel the handler if its client leaves during the block. aiohttp can do that only for all handlers at once."""
+    loop = asyncio.get_running_loop()
+    handler = asyncio.current_task()
+    assert handler is not None
+
+    def check_client() -> None:
+        nonlocal timer
+        if request.transport is None:
+            handler.cancel()
+        else:
+            timer = loop.call_later(DISCONNECT_CHECK_INTERVAL, check_client)
+
+    timer = loop.call_later(DISCONNECT_CHECK_INTERVAL, check_client)
+    try:
+        yield
+    finally:
+        timer.cancel()

@@ -47,8 +47,8 @@ class Tally(msgspec.Struct):
     """The sums over some submissions of one batch.
 
     Attributes:
-        submissions: Their number.
-        digest: The `hash_submission_id` of all of them, combined by XOR.
+        submissions: Their number, without those that are older than the retention.
+        digest: The `hash_submission_id` of these, combined by XOR.
         newest_ms: When the last one was created.
         created_ms: When the first one was created that still has tasks.
         ended_ms: When a task has last ended.
@@ -74,6 +74,10 @@ class Tally(msgspec.Struct):
     warnings: dict[str, BatchWarning] = {}
     unread_rows: tuple[tuple[str, int], ...] = ()
     awaited: frozenset[str] = frozenset()
+
+    @property
+    def is_empty(self) -> bool:
+        return not (self.submissions or self.states or self.cancelled_ms)
 
     @property
     def has_ended(self) -> bool:

@@ -1,7 +1,9 @@
 """Counts the batches in all slots that this node stores, whether it stewards them or not.
 
-Nothing of it is stored. The first reading counts everything. A later one counts only the submissions that have changed
-or have leased jobs, and of those only the tasks that have changed. An archived submission is counted by the header of
+Nothing of it is stored. The first reading counts all that is in memory. A later one counts only the submissions that
+have changed or have leased jobs, and of those only the tasks that have changed.
+
+The archive is counted only for the batches that were recently asked for. A submission there is counted by the header of
 its row, and is opened only if its tasks have errors, dead letters or warnings.
 
 Counting yields wherever other work may run. Run only one of these generators at a time.
@@ -9,7 +11,8 @@ Counting yields wherever other work may run. Run only one of these generators at
 
 import heapq
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
@@ -32,6 +35,7 @@ from node.core.machine import Core
 from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
+from node.runtime.storage import ArchivedSubmissions
 from sharding.ids import TaskId
 from state.entries import SubmissionFacts
 from state.envelope import Writer
@@ -41,7 +45,10 @@ from state.ledger import FactChange, Ledger
 from state.merge import TERMINAL
 from state.snapshot import parse_submission_id
 from state.storage.archive import ArchiveRow
+from state.storage.archive_index import RowSearch
 
+MAX_TRACKED_BATCHES = 2000
+"""Batches whose archived rows stay counted. That is twice the longest list."""
 _TASK_FACT_KINDS = frozenset("rpzqdlxs")
 """The kinds of facts that concern one task; see `state.facts`."""
 
@@ -49,12 +56,10 @@ _TASK_FACT_KINDS = frozenset("rpzqdlxs")
 class BatchArchive(Protocol):
     """The archived submissions of this node."""
 
-    on_restore: list[Callable[[int, ArchiveRow], None]]
+    submissions: ArchivedSubmissions
 
     @property
     def retention_ms(self) -> int: ...
-
-    def list_row_headers(self, slot: int, /) -> list[ArchiveRow]: ...
 
     def read_archived(self, slot: int, submission: str, /) -> Ledger | None: ...
 
@@ -90,7 +95,7 @@ class _SlotCounts:
     outdated_causes: dict[str, BatchKey] = field(default_factory=dict)
     """Submissions with new facts. After a discard of dead letters, one is archived again with the same header."""
     oldest_end_ms: float = math.inf
-    """Of the rows that can expire."""
+    """Of the rows that will become overdue; see `_count_row`."""
     changed_batches: set[BatchKey] = field(default_factory=set)
     """Those whose tally of this slot is out of date."""
 
@@ -118,7 +123,10 @@ class BatchIndex:
         self._oldest_end_ms = math.inf
 
         ledgers = core.replicator.ledgers
-        self._stale_archives = set(ledgers)
+        self._tracked: dict[BatchKey, None] = {}
+        """The batches whose archived rows are counted. The one that was asked for last comes last."""
+        self._stale_archives = defaultdict[int, set[BatchKey]](set)
+        """Slot -> the batches whose rows must be counted again. Submissions may also have left its memory."""
         self._changed: dict[int, dict[str, set[int] | None]] = {}
         """Slot -> submission -> its tasks that must be read again; None for all."""
         self._unscanned_slots = set(ledgers)
@@ -127,7 +135,7 @@ class BatchIndex:
         core.removal_listeners.append(self._on_submissions_removed)
         core.pause_listeners.append(self._on_tenants_paused)
         core.scheduler.backlog.listeners.append(self._on_item_changed)
-        archive.on_restore.append(lambda slot, _row: self._stale_archives.add(slot))
+        archive.submissions.on_change.append(self._on_row_changed)
 
     # ---- what has changed
 
@@ -156,8 +164,12 @@ class BatchIndex:
         elif isinstance(item, LiveTask) and item.submission.batch:
             self._mark_changed(item.id.slot, item.id.submission, [item.id.task_index])
 
+    def _on_row_changed(self, slot: int, row: ArchiveRow) -> None:
+        if (row.tenant, row.batch) in self._tracked:
+            self._stale_archives[slot].add((row.tenant, row.batch))
+
     def _on_submissions_removed(self, slot: int, names: list[str]) -> None:
-        self._stale_archives.add(slot)
+        self._stale_archives.setdefault(slot, set())
         counted = self._slots[slot].submissions if slot in self._slots else {}
         for name in names:
             if name not in counted:  # or else the marks would pile up while nobody reads
@@ -182,7 +194,7 @@ class BatchIndex:
 
     def refresh(self) -> Iterator[None]:
         """Count all that has changed before this call. Raises OSError and CorruptData if the archive is unreadable."""
-        self._mark_expired_archives()
+        self._mark_overdue_rows()
         while self._unscanned_slots:
             slot = self._unscanned_slots.pop()
             counted = self._slots[slot].submissions if slot in self._slots else {}
@@ -191,7 +203,7 @@ class BatchIndex:
                     self._mark_changed(slot, name, None)
             yield
 
-        for slot in sorted(self._changed.keys() | self._stale_archives):
+        for slot in sorted(self._changed.keys() | self._stale_archives.keys()):
             yield from self._refresh_slot(slot)
             yield
         while self._changed_batches:
@@ -200,13 +212,32 @@ class BatchIndex:
             self._update_header(key)
             yield
 
-    def _mark_expired_archives(self) -> None:
-        """Each node deletes expired rows at its own time. They stop counting at once, so that the replicas agree."""
+    def _track_batches(self, keys: Sequence[BatchKey]) -> Iterator[None]:
+        """Count the archived rows of these batches from now on."""
+        has_new_rows = False
+        for key in keys:
+            if key not in self._tracked:
+                for slot in self._archive.submissions.archive.find_batch_slots(*key):
+                    self._stale_archives[slot].add(key)
+                    has_new_rows = True
+            self._tracked[key] = self._tracked.pop(key, None)
+            yield
+
+        while len(self._tracked) > MAX_TRACKED_BATCHES:
+            oldest = next(iter(self._tracked))
+            del self._tracked[oldest]
+            for slot in self._tallies.get(oldest, ()):
+                self._stale_archives[slot].add(oldest)
+        if has_new_rows:
+            yield from self.refresh()
+
+    def _mark_overdue_rows(self) -> None:
         if self._oldest_end_ms < (expiry_ms := self._compute_expiry()):
             self._oldest_end_ms = math.inf
             for slot, counts in self._slots.items():
                 if counts.oldest_end_ms < expiry_ms:
-                    self._stale_archives.add(slot)
+                    self._stale_archives[slot].update(counts.archived)
+                    counts.oldest_end_ms = math.inf
                 else:
                     self._oldest_end_ms = min(self._oldest_end_ms, counts.oldest_end_ms)
 
@@ -228,7 +259,7 @@ class BatchIndex:
                 counts.submissions[name] = counted
                 counts.changed_batches.add(counted.key)
                 if before is None and counted.key in counts.archived:  # it may have come back from the archive
-                    self._stale_archives.add(slot)
+                    self._stale_archives[slot].add(counted.key)
             yield
 
         for counted in counts.submissions.values():
@@ -238,7 +269,7 @@ class BatchIndex:
 
         if slot in self._stale_archives:
             counts.changed_batches |= self._count_archive(slot, counts)
-            self._stale_archives.remove(slot)
+            del self._stale_archives[slot]
         counts.forget_outdated_causes()
         self._update_tallies(slot, counts)
         if not self._changed.get(slot):
@@ -316,26 +347,32 @@ class BatchIndex:
         return _TaskResult(state, ended_ms or reader.desired.updated_ms, records, None if causes.is_empty else causes)
 
     def _count_archive(self, slot: int, counts: _SlotCounts) -> set[BatchKey]:
-        """Count the rows of a slot anew, in place of the submissions that have left memory. Returns their batches."""
-        rows = self._list_rows(slot)
+        """Count the stale rows of a slot, in place of the submissions that have left memory. Returns their batches."""
         in_memory = self._core.replicator.ledgers[slot].submissions
-        keys = {counts.submissions.pop(name).key for name in counts.submissions.keys() - in_memory.keys()}
+        keys = self._stale_archives[slot]
+        keys.update(counts.submissions.pop(name).key for name in counts.submissions.keys() - in_memory.keys())
 
-        before = counts.archived
-        counts.archived = {}
-        for row in rows:
-            if row.submission not in counts.submissions:
-                counts.archived.setdefault((row.tenant, row.batch), Tally()).add(_count_row(row))
+        for key in keys:
+            counts.archived.pop(key, None)
+            if key in self._tracked:
+                for tally in self._count_rows(slot, key):
+                    counts.archived.setdefault(key, Tally()).add(tally)
         kept = {row for tally in counts.archived.values() for row in tally.unread_rows}
         counts.causes = {row: causes for row, causes in counts.causes.items() if row in kept}
-        counts.oldest_end_ms = min((row.ended_ms for row in rows if not row.lasting), default=math.inf)
-        self._oldest_end_ms = min(self._oldest_end_ms, counts.oldest_end_ms)
-        return keys | {key for key in (*before, *counts.archived) if before.get(key) != counts.archived.get(key)}
+        return keys
 
-    def _list_rows(self, slot: int) -> list[ArchiveRow]:
+    def _count_rows(self, slot: int, key: BatchKey) -> Iterator[Tally]:
+        """Count each row of a batch in a slot, unless it is counted in memory."""
+        counts = self._slots[slot]
         expiry_ms = self._compute_expiry()
-        rows = self._archive.list_row_headers(slot)
-        return [row for row in rows if row.batch and (row.lasting or row.ended_ms >= expiry_ms)]
+        tenant, batch = key
+        for row in self._archive.submissions.search_slot(slot, RowSearch(tenant=tenant, batch=batch)):
+            is_overdue = not row.lasting and row.ended_ms < expiry_ms
+            if not (is_overdue or row.lasting):
+                counts.oldest_end_ms = min(counts.oldest_end_ms, row.ended_ms)
+                self._oldest_end_ms = min(self._oldest_end_ms, row.ended_ms)
+            if row.submission not in counts.submissions:
+                yield _count_row(row, is_overdue=is_overdue)
 
     def _update_tallies(self, slot: int, counts: _SlotCounts) -> None:
         tallies = {key: Tally() for key in counts.changed_batches}
@@ -348,7 +385,7 @@ class BatchIndex:
         for key, tally in tallies.items():
             if key in counts.archived:
                 tally.add(counts.archived[key])
-            if tally.submissions:
+            if not tally.is_empty:
                 self._tallies.setdefault(key, {})[slot] = tally
             else:
                 self._tallies.get(key, {}).pop(slot, None)
@@ -371,13 +408,18 @@ class BatchIndex:
 
     def list_headers(self, tenant: str | None, limit: int) -> list[BatchHeader]:
         """Return the first batches of the list that have tasks here. `tenant`: None for all tenants."""
-        headers = (header for header in self._headers.values() if tenant in (None, header.tenant))
-        return heapq.nsmallest(limit, headers, key=BatchHeader.rank)
+        headers = {key: header for key, header in self._headers.items() if tenant in (None, header.tenant)}
+        for batch in self._archive.submissions.archive.list_batches(tenant, limit, headers.keys() - self._tracked):
+            key = batch.tenant, batch.name
+            if key not in self._tracked and (key not in headers or batch.created_ms < headers[key].created_ms):
+                headers[key] = BatchHeader(*key, self.has_ended(key), batch.created_ms)
+        return heapq.nsmallest(limit, headers.values(), key=BatchHeader.rank)
 
     def report_batches(
-        self, keys: Iterable[BatchKey], before_ms: int | None, into: list[BatchReport]
+        self, keys: Sequence[BatchKey], before_ms: int | None, into: list[BatchReport]
     ) -> Iterator[None]:
         """Add a report to `into` for each batch that is known here. `before_ms`: leave out later submissions."""
+        yield from self._track_batches(keys)
         copies = self._core.copies
         unsafe = set(copies.list_unsafe_slots() if copies.draining or copies.stopping else ())
         with_jobs = self._core.executor.collect_batches(before_ms)
@@ -413,10 +455,11 @@ class BatchIndex:
             tally = self._tallies[key][slot]
             if before_ms is not None and tally.newest_ms > before_ms:
                 tally = self._count_earlier_submissions(slot, key, before_ms)
-            if not tally.submissions:
+            if tally.is_empty:
                 continue
 
-            marks[slot] = SlotMark(tally.submissions, tally.digest, is_stewarded)
+            if tally.submissions:
+                marks[slot] = SlotMark(tally.submissions, tally.digest, is_stewarded)
             report.has_ended = report.has_ended and tally.has_ended
             report.newest_ms = max(report.newest_ms, tally.newest_ms)
             if is_stewarded:
@@ -432,8 +475,7 @@ class BatchIndex:
         counts = self._slots[slot]
         tallies = [counted.tally for counted in counts.submissions.values() if counted.key == key]
         if key in counts.archived:
-            rows = (row for row in self._list_rows(slot) if (row.tenant, row.batch) == key)
-            tallies += [_count_row(row) for row in rows if row.submission not in counts.submissions]
+            tallies += self._count_rows(slot, key)
 
         earlier = Tally()
         for tally in tallies:
@@ -481,9 +523,14 @@ def _count_bulk_failures(slot: int, name: str, submission: SubmissionFacts, indi
     return tally
 
 
-def _count_row(row: ArchiveRow) -> Tally:
-    tally = Tally(submissions=1, digest=hash_submission_id(row.submission), newest_ms=row.created_ms)
-    tally.cancelled_ms = row.cancelled_ms
+def _count_row(row: ArchiveRow, *, is_overdue: bool) -> Tally:
+    """Count the tasks of a row. It `is_overdue` if it is older than the retention, and stays only for its batch."""
+    tally = Tally(newest_ms=row.created_ms, cancelled_ms=row.cancelled_ms)
+    # Each node deletes overdue rows at its own time, so the replicas could not agree on them.
+    if not is_overdue:
+        tally.submissions = 1
+        tally.digest = hash_submission_id(row.submission)
+
     for state, count in row.states.items():
         tally.add_tasks(state, count)
     if tally.states:

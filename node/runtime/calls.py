@@ -9,6 +9,7 @@ import contextlib
 import itertools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping
 from typing import Any, TypeVar, cast
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -26,6 +27,9 @@ from sharding.slots import get_region, make_slot
 log = get_logger(__name__)
 
 T = TypeVar("T")
+
+CANCEL = "cancel-call"
+"""The operation that cancels the earlier request with the same id. Version 3.3.0 refuses it, which does no harm."""
 
 
 class NoAnswer(Exception):
@@ -45,6 +49,7 @@ class Rpc:
         self._waiting: dict[int, tuple[NodeId, asyncio.Future[Any]]] = {}
         self._call_ids = itertools.count(1)
         self._tasks: set[asyncio.Task[None]] = set()
+        self._cancellable = WeakValueDictionary[tuple[NodeId, int], asyncio.Task[None]]()
 
     def register_operations(self, handlers: Mapping[str, CallHandler]) -> None:
         """Answer these calls from now on. Calls that arrived before are answered now."""
@@ -93,13 +98,13 @@ class Rpc:
             raise NoAnswer(f"node {to} did not answer within {timeout:g} s") from None
         finally:
             self._waiting.pop(number, None)
+            if future.cancelled() and call.is_cancellable:
+                self._send(to, messages.RpcRequest(number, CANCEL, {}))
 
     def handle_message(self, sender: NodeId, message: messages.RpcRequest | RpcResponse) -> None:
         """Start to answer a call, or pass an answer to the caller that waits for it."""
         if isinstance(message, messages.RpcRequest):
-            task = asyncio.get_running_loop().create_task(self._serve_request(sender, message))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            self._handle_request(sender, message)
             return
         waiting = self._waiting.get(message.id)
         if waiting is None:
@@ -111,6 +116,18 @@ class Rpc:
             future.set_result(message.value)
         else:
             future.set_exception(Refused.from_wire(message.value))
+
+    def _handle_request(self, sender: NodeId, request: messages.RpcRequest) -> None:
+        if request.operation == CANCEL:
+            if task := self._cancellable.get((sender, request.id)):
+                task.cancel()
+            return
+        task = asyncio.get_running_loop().create_task(self._serve_request(sender, request))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        handler = self._handlers.get(request.operation)
+        if handler is not None and handler.call_type.is_cancellable:
+            self._cancellable[sender, request.id] = task
 
     def _find_handler(self, name: str) -> CallHandler:
         if name not in self._handlers:

@@ -7,12 +7,13 @@ millisecond of the loop. The log's thread then makes the result durable, and onl
 The slot of a frequent task is never quiet. Until it is compacted, its new runs stay decoded, and its pruned runs and
 overwritten values stay in memory. They take several times the bytes of their updates (`make bench ONLY=site-growth`).
 
-A replica that lacks a single compacted envelope needs the whole slot. So slots are compacted later while a region is
+A replica that lacks a single compacted envelope needs the snapshot. So slots are compacted later while a region is
 out of reach, and only what has changed crosses the wide area when it returns. The limits on size still apply.
 """
 
 import asyncio
 import contextlib
+import itertools
 import math
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
@@ -29,7 +30,7 @@ from state import snapshot
 from state.entries import SubmissionFacts
 from state.envelope import Writer
 from state.ledger import Ledger
-from state.storage.archive import REMEDY, ArchiveRow, CorruptData, compress_facts, decompress_facts
+from state.storage.archive import REMEDY, ArchiveRow, CorruptData, Heads, compress_facts, decompress_facts, select_heads
 
 log = get_logger(__name__)
 
@@ -39,11 +40,12 @@ MAX_SLOTS_PER_ROUND = 64
 """Slots compacted in one round; other work runs between them."""
 MIN_PACKABLE_RUNS = 8
 """A busy slot is compacted early if that packs so many runs."""
-MIN_CACHED_ROW_BYTES = 64 << 10
-"""An archived submission of at least this many bytes stays decoded for a while."""
+LARGE_ROW_BYTES = 64 << 10
 MAX_ROW_BYTES = 7 << 20
 """Bytes. A row goes to another replica in one message, so a larger submission stays in the snapshot."""
-EXPIRY_INTERVAL = 600.0
+MAX_EXPIRY_INTERVAL = 600.0
+MAX_EXPIRED_PER_ROUND = 1000
+"""Rows. Deleting more in one transaction would keep the log's thread from its appends."""
 ORPHAN_RETENTION = 600.0
 """How long facts of an unknown submission are kept. The part that names its tasks may still be on its way."""
 PARTITION_RETENTION = 600.0
@@ -72,6 +74,13 @@ class CompactionPolicy(NamedTuple):
     slot_growth: int = 256 << 10
 
 
+class BatchExpiry(NamedTuple):
+    """Tasks of batches may expire if they have ended `before_ms`, except those of the `active` (tenant, batch)."""
+
+    before_ms: int = 0
+    active: frozenset[tuple[str, str]] = frozenset()
+
+
 class Compactor:
     """Compacts ledgers and archives ended submissions. `flush_soon`: schedules the core's effects. `clock`: seconds."""
 
@@ -92,8 +101,13 @@ class Compactor:
         self._clock = clock
 
         self.compactions = 0
+        self.received_rows = 0
         self.on_restore: list[Callable[[int, ArchiveRow], None]] = []
         """Called with each row that comes from another replica."""
+        self.on_expire: list[Callable[[int, ArchiveRow], None]] = []
+        """Called with each row that is about to be deleted. It can still be read."""
+        self.batch_expiry = BatchExpiry()
+        """Only the whole mesh knows whether a batch has ended, so a service sets this."""
 
         self._changed_at: dict[int, float] = {}
         self._outgrown_since: dict[int, float] = {}
@@ -104,9 +118,11 @@ class Compactor:
         """Slots that were compacted before all their submissions had settled, and when to compact them again"""
         self._orphaned_since: dict[tuple[int, str], float] = {}
         self._next_expiry = 0.0
+        self._old_rows: Iterator[tuple[int, str]] = iter(())
+        """Those that the current pass of the expiry has yet to look at."""
         self._partition_seen_at = -math.inf
-        self._cached_row: tuple[tuple[int, bytes], Ledger] | None = None
-        """The large row that was read last. A client reads its shards page by page."""
+        self._opened_rows: dict[bool, tuple[tuple[int, bytes], Ledger]] = {}
+        """The last small and the last large row. A list reads a row twice, and a client reads shards page by page."""
 
     # ---- lifecycle
 
@@ -126,9 +142,9 @@ class Compactor:
         A submission found in both archive and log is made live again. Raises CorruptData.
         """
         for slot, ledger in self.core.replicator.ledgers.items():
-            for row in self.submissions.list_row_headers(slot):
-                if row.submission in ledger.submissions:
-                    self.core.replicator.restore_submission(slot, self.submissions.take_facts(slot, row.submission))
+            for submission in list(ledger.submissions):
+                if facts := self.submissions.take_facts(slot, submission):
+                    self.core.replicator.restore_submission(slot, facts)
         self._next_expiry = now = self._clock()
         self._changed_at = dict.fromkeys(self.core.replicator.ledgers, now)
         self.core.listeners.append(lambda slot, _changes, _author: self.mark_slot_changed(slot))
@@ -152,10 +168,7 @@ class Compactor:
             self.compact_slot(slot)
             yield
         self.commit_staged_rows()
-        if now >= self._next_expiry:
-            self._next_expiry = now + EXPIRY_INTERVAL
-            self._cached_row = None
-            self._delete_expired_submissions()
+        yield from self._delete_expired_rows(now)
 
     def mark_slot_changed(self, slot: int) -> None:
         """Record a change to the slot, so that it does not count as quiet."""
@@ -229,20 +242,13 @@ class Compactor:
             self._recompact_at[slot] = self._clock() + min(max(early) / 1000, MAX_RECHECK_DELAY)
         ended = {name: end for name, end in ended.items() if end.ended_ms <= horizon}
 
-        expired_ms = now_ms - self.retention_ms
-        # A `lasting` submission has a named task, which never expires.
-        expired = [name for name, end in ended.items() if not end.lasting and end.ended_ms < expired_ms]
         submissions = {name: ledger.submissions[name] for name in ended}
-        to_archive = [name for name in ended if name not in expired]
-        facts_by_submission = self.core.replicator.compact_slot(
-            slot, to_archive, [*expired, *self._pop_expired_orphans(slot)]
-        )
-
+        facts_by_submission = self.core.replicator.compact_slot(slot, list(ended), self._pop_expired_orphans(slot))
         for name, facts in facts_by_submission.items():
             row = _build_row(name, submissions[name], ended[name], compress_facts(facts))
             if len(row.data) <= MAX_ROW_BYTES:
-                self.submissions.put(slot, row)
-            else:
+                self.submissions.put(slot, row, select_heads(ledger.heads, facts))
+            elif not self._has_expired(row):
                 ledger.restore_submission(facts)  # too large for one message, so it stays in the snapshot
 
         self.stage_snapshot(slot, ledger)
@@ -288,25 +294,51 @@ class Compactor:
 
         storage.run_on_log_thread(rotate_files, on_rotated)
 
-    def _delete_expired_submissions(self) -> None:
-        """Delete submissions whose retention is over."""
-        before = self.core.scheduler.wall_ms - self.retention_ms
-        if expired := self.submissions.forget_expired_submissions(before):
-            self.storage.run_on_log_thread(
-                lambda: self.submissions.archive.delete_expired_rows(before),
-                lambda: self.submissions.report_change(self.submissions.archive.counts),
-            )
-            log.info("finished tasks were deleted after their retention", batches=expired)
-
-    # ---- archived submissions
+    # ---- expiry
 
     @property
     def retention_ms(self) -> int:
         return int(self.policy.retention * 1000)
 
-    def list_row_headers(self, slot: int) -> list[ArchiveRow]:
-        """Return the slot's rows without their data, even those that are live again. Raises CorruptData, OSError."""
-        return self.submissions.list_row_headers(slot) if slot in self.submissions.archive.counts else []
+    @property
+    def expiry_interval(self) -> float:
+        """Seconds between two passes over the old rows."""
+        return max(ROUND_INTERVAL, min(MAX_EXPIRY_INTERVAL, self.policy.retention / 4))
+
+    def _has_expired(self, row: ArchiveRow) -> bool:
+        if row.lasting or row.ended_ms >= self.core.scheduler.wall_ms - self.retention_ms:
+            return False
+        if not row.batch:
+            return True
+        return row.ended_ms < self.batch_expiry.before_ms and (row.tenant, row.batch) not in self.batch_expiry.active
+
+    def _delete_expired_rows(self, now: float) -> Iterator[None]:
+        """Go on with the pass over the old rows, or begin the next one if it is due."""
+        if now >= self._next_expiry:
+            self._opened_rows.clear()
+            self._old_rows = self.submissions.archive.iter_old_rows(self.core.scheduler.wall_ms - self.retention_ms)
+            self._next_expiry = now + self.expiry_interval
+
+        deleted = 0
+        for slot, submission in itertools.islice(self._old_rows, MAX_EXPIRED_PER_ROUND):
+            self._next_expiry = now + self.expiry_interval  # a long pass must come to its end
+            with contextlib.suppress(CorruptData):  # the row is repaired first
+                deleted += self._delete_if_expired(slot, submission)
+            yield
+        if deleted:
+            self.commit_staged_rows()
+            log.info("finished tasks were deleted after their retention", submissions=deleted)
+
+    def _delete_if_expired(self, slot: int, submission: str) -> bool:
+        row = self.find_archived_row(slot, submission)
+        if row is None or not self._has_expired(row):
+            return False
+        for listener in self.on_expire:
+            listener(slot, row)
+        self.submissions.delete_row(slot, row)
+        return True
+
+    # ---- archived submissions
 
     def find_archived_row(self, slot: int, submission_id: str) -> ArchiveRow | None:
         """Return the row of an archived submission; None if the submission is alive or unknown. Raises CorruptData."""
@@ -320,13 +352,14 @@ class Compactor:
             row = self.find_archived_row(slot, submission)
             if row is None:
                 return None
-            if len(row.data) < MIN_CACHED_ROW_BYTES:
-                return row_to_ledger(slot, row)
-            if self._cached_row is None or self._cached_row[0] != (slot, row.data):
-                self._cached_row = (slot, row.data), row_to_ledger(slot, row)
-            return self._cached_row[1]
+            is_large = len(row.data) >= LARGE_ROW_BYTES
+            content, ledger = self._opened_rows.get(is_large, (None, None))
+            if ledger is None or content != (slot, row.data):
+                ledger = row_to_ledger(slot, row)
+                self._opened_rows[is_large] = (slot, row.data), ledger
         except CorruptData:
             raise build_damage_error(self.submissions.archive.path, submission) from None
+        return ledger
 
     def restore_submission(self, slot: int, submission: str) -> None:
         """Put an archived submission back into its ledger, before a write about it. Raises Refused if it is damaged."""
@@ -339,15 +372,19 @@ class Compactor:
         self.mark_slot_changed(slot)
         self._flush_soon()
 
-    def import_row(self, slot: int, row: ArchiveRow) -> None:
-        """Store a row from another replica. If part of its submission is live here, all of it becomes live again."""
-        self.submissions.put(slot, row)
+    def import_row(self, slot: int, row: ArchiveRow, heads: Heads | None = None) -> None:
+        """Store a row from another replica. If part of its submission is live here, all of it becomes live again.
+
+        `heads`: those that the slot has with this row, if they are known.
+        """
+        facts = decompress_facts(row.data)
+        self.submissions.put(slot, row, None if heads is None else select_heads(heads, facts))
         for listener in self.on_restore:
             listener(slot, row)
         ledger = self.core.replicator.ledgers.get(slot)
         if ledger is not None and row.submission in ledger.submissions:
             self.submissions.mark_submission_live(slot, row)
-            self.core.replicator.restore_submission(slot, decompress_facts(row.data))
+            self.core.replicator.restore_submission(slot, facts)
 
     def _track_orphan_submissions(self, now: float) -> None:
         """Record when each unknown submission was first seen, and find the submissions whose facts changed after
@@ -409,3 +446,12 @@ def build_damage_error(path: Path, submission: str) -> Refused:
         f"{path} is damaged at {submission}; "
         f"`collect cluster verify --repair` takes the batch from another node, or {REMEDY}",
     )
+
+
+@contextlib.contextmanager
+def refuse_unreadable_archive() -> Iterator[None]:
+    """Turn the errors of a query into a Refused."""
+    try:
+        yield
+    except (OSError, CorruptData) as error:
+        raise build_refusal(503, "archive", f"the archive cannot be read: {error}") from None

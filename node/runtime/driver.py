@@ -235,8 +235,9 @@ class CoreDriver:
                     future.set_result(level)
             case Resend(to, ranges):
                 self.spawn_task(self._resend_envelopes(to, ranges))
-            case SendSnapshot(to, slot):
-                self._transfer.queue_slot(to, slot)
+            case SendSnapshot(to, slot, heads):
+                # A node of version 3.3.0 waits for all archived rows, as if it had none.
+                self._transfer.queue_slot(to, slot, heads if self.core.scheduler.is_mesh_upgraded else {})
             case SavePromises(serial, items):
                 self._save_promises(serial, items)
             case Notice():

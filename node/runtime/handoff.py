@@ -1,8 +1,11 @@
 """Sends whole slots to other replicas, and receives them.
 
-A replica may lack envelopes that were compacted here. It gets the slot instead: the archived submissions, then the
-snapshot. The receiver adopts the snapshot once all submissions that it names have arrived. If a piece is lost, the
-sender offers the slot again.
+A replica may lack envelopes that were compacted here. It gets the slot instead: the archived submissions that it has
+missed, then the snapshot. The receiver adopts them together once all have arrived. If a piece is lost, the sender
+offers the slot again.
+
+The snapshot still names every archived submission. By that, the receiver knows which of those in its memory have
+expired.
 """
 
 import asyncio
@@ -18,9 +21,9 @@ from node.core.protocol import messages
 from node.logs import get_logger
 from node.runtime.compaction import Compactor
 from sharding.slots import is_valid_slot
-from state.envelope import chunk_by_size
+from state.envelope import Writer, chunk_by_size
 from state.snapshot import BadSnapshot, Snapshot, decode_snapshot
-from state.storage.archive import ArchiveRow, CorruptData, decompress_facts, merge_rows
+from state.storage.archive import ArchiveRow, CorruptData, Heads, decompress_facts, has_reached_heads, merge_rows
 
 log = get_logger(__name__)
 
@@ -43,11 +46,11 @@ def decode_row(data: bytes) -> ArchiveRow:
 
 
 class _IncomingTransfer(NamedTuple):
-    """A transfer in progress. `names`: the submissions that have arrived."""
+    """A transfer in progress. `rows`: the submissions that have arrived."""
 
     serial: int
     data: bytearray
-    names: set[str]
+    rows: dict[str, ArchiveRow]
 
 
 class SlotTransfer:
@@ -70,34 +73,34 @@ class SlotTransfer:
         self._flush_soon = flush_soon
         self._incoming: dict[tuple[NodeId, int], _IncomingTransfer] = {}
         self._offers: asyncio.Queue[tuple[NodeId, int]] = asyncio.Queue()
-        self._offered: set[tuple[NodeId, int]] = set()
+        self._offered: dict[tuple[NodeId, int], Heads] = {}
         self._serials = itertools.count(1)
 
-    def queue_slot(self, to: NodeId, slot: int) -> None:
-        """Send the slot to this node, after the slots already queued."""
+    def queue_slot(self, to: NodeId, slot: int, heads: Heads) -> None:
+        """Send the slot to a node with these heads, after the slots already queued."""
         if (to, slot) not in self._offered:
-            self._offered.add((to, slot))
             self._offers.put_nowait((to, slot))
+        self._offered[to, slot] = heads
 
     async def run(self) -> None:
         while True:
             to, slot = await self._offers.get()
-            self._offered.discard((to, slot))
+            heads = self._offered.pop((to, slot))
             try:
-                await self._send_slot(to, slot)
+                await self._send_slot(to, slot, heads)
             except (CorruptData, OSError) as error:  # the slot is asked for again
                 log.error("a slot could not be handed over", to=to, slot=slot, error=str(error))
 
-    async def _send_slot(self, to: NodeId, slot: int) -> None:
-        for message in self.build_messages(slot):
+    async def _send_slot(self, to: NodeId, slot: int, heads: Heads) -> None:
+        for message in self.build_messages(slot, heads):
             for _ in range(50):
                 if self._send_message(to, message) or to not in self._core.ownership.get_live_nodes():
                     break
                 await asyncio.sleep(0.1)
             await asyncio.sleep(0)
 
-    def build_messages(self, slot: int) -> Iterable[messages.ReplicaMessage]:
-        """Compact the slot, then yield its archived submissions and its snapshot in chunks.
+    def build_messages(self, slot: int, heads: Heads) -> Iterable[messages.ReplicaMessage]:
+        """Compact the slot, then yield the rows that a node with these heads lacks, and the snapshot in chunks.
 
         Raises CorruptData, OSError.
         """
@@ -106,17 +109,22 @@ class SlotTransfer:
             return
 
         self._compactor.compact_slot(slot)
-        names = self._submissions.archive.list_submission_ids(slot)
-        data = ledger.encode_snapshot([name for name in names if name not in ledger.submissions])
+        archive = self._submissions.archive
+        archived = [name for name in archive.list_submission_ids(slot) if name not in ledger.submissions]
+        data = ledger.encode_snapshot(archived)
         self._compactor.commit_staged_rows()
 
+        # The rows are read before the first yield, so that none has facts beyond the heads of the snapshot.
+        missed = archive.list_missed_rows(slot, heads) if heads else archive.list_submission_ids(slot)
+        rows = [(name, encode_row(row)) for name in missed if (row := self._submissions.get(slot, name))]
+        omitted = len(set(archived).difference(missed))
+
         serial = next(self._serials)
-        rows = ((name, self._submissions.get(slot, name)) for name in names)
-        intact = ((name, encode_row(row)) for name, row in rows if row is not None)  # a damaged row is being repaired
-        for chunk in chunk_by_size(intact, lambda row: len(row[1]), MAX_CHUNK_BYTES):
+        for chunk in chunk_by_size(rows, lambda row: len(row[1]), MAX_CHUNK_BYTES):
             yield messages.ArchivedRows(slot, serial, chunk)
         for offset in range(0, len(data), MAX_CHUNK_BYTES):
-            yield messages.SnapshotChunk(slot, serial, offset, len(data), data[offset : offset + MAX_CHUNK_BYTES])
+            piece = data[offset : offset + MAX_CHUNK_BYTES]
+            yield messages.SnapshotChunk(slot, serial, offset, len(data), piece, dict(heads), omitted)
 
     def handle_message(self, sender: NodeId, message: messages.ArchivedRows | messages.SnapshotChunk) -> None:
         try:
@@ -137,7 +145,7 @@ class SlotTransfer:
         """Return the transfer that the message belongs to. A later transfer replaces an earlier one."""
         transfer = self._incoming.get((sender, message.slot))
         if transfer is None or transfer.serial != message.serial:
-            transfer = self._incoming[sender, message.slot] = _IncomingTransfer(message.serial, bytearray(), set())
+            transfer = self._incoming[sender, message.slot] = _IncomingTransfer(message.serial, bytearray(), {})
         return transfer
 
     def _apply_rows(self, message: messages.ArchivedRows, transfer: _IncomingTransfer) -> None:
@@ -145,13 +153,8 @@ class SlotTransfer:
             row = decode_row(data)
             if row.submission != name or not is_valid_slot(message.slot, self._core.config.slots):
                 raise ValueError(f"row of {row.submission!r} under the name {name!r}")
-
-            transfer.names.add(name)
-            with contextlib.suppress(CorruptData):  # then only the other replica's row counts
-                local_row = self._submissions.archive.get(message.slot, name)
-                if local_row is not None:
-                    row = merge_rows(local_row, row)
-            self._compactor.import_row(message.slot, row)
+            transfer.rows[name] = row
+        self._compactor.received_rows += len(message.rows)
 
     def _apply_chunk(self, sender: NodeId, chunk: messages.SnapshotChunk) -> None:
         transfer = self._ensure_transfer(sender, chunk)
@@ -163,13 +166,31 @@ class SlotTransfer:
         if len(transfer.data) == chunk.size:
             del self._incoming[sender, chunk.slot]
             snapshot = decode_snapshot(bytes(transfer.data))
-            if transfer.names.issuperset(snapshot.archived):
-                self._merge_snapshot(snapshot, chunk.slot)
+            if snapshot.slot != chunk.slot or not is_valid_slot(chunk.slot, self._core.config.slots):
+                raise BadSnapshot(f"base of slot {snapshot.slot} under {chunk.slot}")
 
-    def _merge_snapshot(self, snapshot: Snapshot, slot: int) -> None:
+            # This node may have restarted with less than it had reported.
+            has_omitted_rows = has_reached_heads(self._core.replicator.ensure_ledger(chunk.slot).heads, chunk.since)
+            if has_omitted_rows and len(set(snapshot.archived) - transfer.rows.keys()) == chunk.omitted:
+                self._import_rows(snapshot, transfer.rows.values())
+                self._merge_snapshot(snapshot)
+
+    def _import_rows(self, snapshot: Snapshot, rows: Iterable[ArchiveRow]) -> None:
+        own = self._core.replicator.ensure_ledger(snapshot.slot).heads
+        ahead = {Writer(author): head for author, head in snapshot.heads.items() if head > own.get(Writer(author), 0)}
+        if not ahead:  # another replica was faster
+            return
+
+        heads = own | ahead
+        for row in rows:
+            local_row = None
+            with contextlib.suppress(CorruptData):  # then only the other replica's row counts
+                local_row = self._submissions.archive.get(snapshot.slot, row.submission)
+            self._compactor.import_row(snapshot.slot, row if local_row is None else merge_rows(local_row, row), heads)
+
+    def _merge_snapshot(self, snapshot: Snapshot) -> None:
         """Take the snapshot. It is durable before anything that builds on it is acknowledged."""
-        if snapshot.slot != slot or not is_valid_slot(slot, self._core.config.slots):
-            raise BadSnapshot(f"base of slot {snapshot.slot} under {slot}")
+        slot = snapshot.slot
         ledger = self._core.replicator.ensure_ledger(slot)
         alive = [name for name in snapshot.archived if name in ledger.submissions]
         rows = {

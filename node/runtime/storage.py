@@ -7,7 +7,7 @@ ended submissions. One thread writes both, in order: nothing is removed from the
 import asyncio
 import contextlib
 from array import array
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from collect_node.platform.files import path_exists
@@ -15,7 +15,8 @@ from node.logs import get_logger
 from state.envelope import BadEnvelope, Writer
 from state.replay import EnvelopeId, LogGap, LogReplayer
 from state.snapshot import StoredFact
-from state.storage.archive import REMEDY, Archive, ArchiveRow, CorruptData, decompress_facts
+from state.storage.archive import REMEDY, Archive, ArchiveRow, CorruptData, Heads, decompress_facts
+from state.storage.archive_index import RowSearch
 from state.storage.check import salvage_archive
 from state.storage.cipher import PLAIN, Cipher
 from state.storage.log import Log, LogLocation, UnreadableStorage, rewrite_log
@@ -145,13 +146,13 @@ class ArchivedSubmissions:
     """The archive, and which of its submissions are alive again. A live submission is counted in its ledger, not here.
 
     `on_damage`: called with the slot and the name of a submission whose row is damaged.
-    `on_change`: called with a slot whose rows have changed.
+    `on_change`: called with the slot and each row that is added or removed.
     """
 
     def __init__(self, archive: Archive) -> None:
         self.archive = archive
         self.on_damage: list[Callable[[int, str], None]] = []
-        self.on_change: list[Callable[[int], None]] = []
+        self.on_change: list[Callable[[int, ArchiveRow], None]] = []
         self._live_rows: dict[tuple[int, str], ArchiveRow] = {}
 
     def get(self, slot: int, submission: str) -> ArchiveRow | None:
@@ -166,20 +167,41 @@ class ArchivedSubmissions:
         """Return the slot's rows by name, without their data. Damaged rows are left out."""
         return self.archive.list_row_headers(slot, lambda submission: self._report_damage(slot, submission))
 
+    def search_rows(self, search: RowSearch) -> Iterator[tuple[int, ArchiveRow]]:
+        """See `Archive.search_rows`. It also finds the rows that are alive again."""
+        return self.archive.search_rows(search, self._report_damage)
+
+    def search_slot(self, slot: int, search: RowSearch) -> list[ArchiveRow]:
+        """Return the headers of the matching rows of one slot."""
+        # Each state costs a query, and most slots have only one or two.
+        states = {state for _, state in self.archive.counts.get(slot, ())}.intersection(search.states)
+        if not states:
+            return []
+        return [row for _, row in self.search_rows(search._replace(slots=range(slot, slot + 1), states=states))]
+
     def _report_damage(self, slot: int, submission: str) -> None:
         for listener in self.on_damage:
             listener(slot, submission)
 
-    def put(self, slot: int, row: ArchiveRow) -> None:
-        if (before := self._live_rows.pop((slot, row.submission), None)) is not None:
-            self.archive.adjust_counts(slot, before, 1)
-        self.archive.stage_row(slot, row)
-        self.report_change([slot])
+    def put(self, slot: int, row: ArchiveRow, heads: Heads | None = None) -> None:
+        """Add or replace a row. `heads`: see `Archive.stage_row`."""
+        self._forget_live_row(slot, row.submission)
+        self.archive.stage_row(slot, row, heads)
+        self._report_change(slot, row)
 
-    def report_change(self, slots: Iterable[int]) -> None:
-        for slot in slots:
-            for listener in self.on_change:
-                listener(slot)
+    def delete_row(self, slot: int, row: ArchiveRow) -> None:
+        self._forget_live_row(slot, row.submission)
+        self.archive.stage_deletion(slot, row)
+        self._report_change(slot, row)
+
+    def _forget_live_row(self, slot: int, submission: str) -> None:
+        if (before := self._live_rows.pop((slot, submission), None)) is not None:
+            self.archive.adjust_counts(slot, before, 1)
+            self._report_change(slot, before)  # the next row may have another batch
+
+    def _report_change(self, slot: int, row: ArchiveRow) -> None:
+        for listener in self.on_change:
+            listener(slot, row)
 
     def mark_submission_live(self, slot: int, row: ArchiveRow) -> None:
         """Mark the row's submission as live: its ledger counts it from now on."""
@@ -202,14 +224,6 @@ class ArchivedSubmissions:
             return self.take_facts(slot, submission)
         except CorruptData:
             return []
-
-    def forget_expired_submissions(self, before_ms: int) -> int:
-        """Forget the submissions that ended before this. Returns how many; their rows are still to be deleted."""
-        expired = self.archive.list_expired(before_ms)
-        for slot, row in expired:
-            alive = self._live_rows.pop((slot, row.submission), None)
-            self.archive.adjust_counts(slot, row, 0 if alive else -1)
-        return len(expired)
 
 
 class LogIndex:

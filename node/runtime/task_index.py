@@ -1,4 +1,4 @@
-"""An index of the tasks that this node holds, for lists and counts. Nothing of it is stored.
+"""An index of the tasks that this node holds, for lists and counts. SQLite finds those in the archive.
 
 Events only mark what may have changed. The next search reads those tasks again, so a node that nobody watches does
 next to no work. Searches are generators that yield None wherever other work may run; see `run_paced`.
@@ -7,19 +7,17 @@ next to no work. Searches are generators that yield None wherever other work may
 import asyncio
 import math
 import time
-from collections import Counter
-from collections.abc import Generator, Iterable, Iterator
+from collections import Counter, OrderedDict
+from collections.abc import Container, Generator, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TypeVar
-
-from msgspec.structs import replace
 
 from collect_node.grouping import sum_pairs
 from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask
 from node.core.task_rows import Ranking, SubmissionRows
 from node.core.task_view import FAILING
-from node.runtime.compaction import Compactor
+from node.runtime.compaction import Compactor, refuse_unreadable_archive
 from node.spec.companions import is_companion_name
 from sharding.slots import get_region, make_slot
 from state.envelope import Writer
@@ -27,27 +25,27 @@ from state.facts import SubmitPart
 from state.index import list_affected_indexes
 from state.ledger import FactChange, Ledger
 from state.snapshot import parse_submission_id
-from state.storage.archive import ArchiveRow
+from state.storage.archive_index import RowSearch
 
 T = TypeVar("T")
 
 YIELD_AFTER = 0.004
 """Seconds after which a search lets other work run."""
 MAX_CACHED_ARCHIVE_ITEMS = 100_000
-"""Headers and rows of archived submissions that stay in memory, some 500 bytes each. Others are read at each search."""
+"""Rows of archived tasks that stay decoded, some 500 bytes each. A screen asks for the same ones again and again."""
 ITEMS_PER_SUBMISSION = 4
 """The bitmaps of a submission take about as much memory as this many rows."""
 
 
 @dataclass(slots=True, eq=False)
 class IndexEntry:
-    """A submission. `header`: set if it is archived. `rows`: None until `TaskIndex.read_rows` has kept them."""
+    """A submission. `ended_ms`: set if it is archived. `rows`: None until `TaskIndex.read_rows` has kept them."""
 
     slot: int
     submission: str
     tenant: str
     name: str | None
-    header: ArchiveRow | None = None
+    ended_ms: int | None = None
     rows: SubmissionRows | None = None
 
 
@@ -74,16 +72,15 @@ class TaskIndex:
         """Slot -> its submissions in memory."""
         self._sorted: dict[int, list[IndexEntry]] = {}
         """The same, sorted by id. A slot is absent if a submission has come or gone since."""
-        self._archived: dict[int, list[IndexEntry]] = {}
-        self._archived_items = Counter[int]()
-        """Slot -> what it counts towards `MAX_CACHED_ARCHIVE_ITEMS`."""
-        self._free_items = MAX_CACHED_ARCHIVE_ITEMS
+        self._archived: OrderedDict[tuple[int, str], tuple[SubmissionRows, int]] = OrderedDict()
+        """The rows that were last read from the archive, with what each counts towards `MAX_CACHED_ARCHIVE_ITEMS`."""
+        self._cached_items = 0
 
         core.listeners.append(self._on_facts_changed)
         core.removal_listeners.append(self._forget_submissions)
         core.pause_listeners.append(self._on_pauses_changed)
         core.scheduler.backlog.listeners.append(self._on_item_changed)
-        compactor.submissions.on_change.append(self._forget_archived)
+        compactor.submissions.on_change.append(lambda slot, row: self._forget_archived(slot, row.submission))
 
     # ---- events
 
@@ -122,27 +119,17 @@ class TaskIndex:
                 if entry.rows and entry.tenant in tenants:
                     entry.rows.mark_changed(entry.rows.rows)
 
-    def _forget_archived(self, slot: int) -> None:
-        self._archived.pop(slot, None)
-        self._free_items += self._archived_items.pop(slot, 0)
+    def _forget_archived(self, slot: int, submission: str) -> None:
+        _, items = self._archived.pop((slot, submission), (None, 0))
+        self._cached_items -= items
 
     # ---- submissions
 
-    def list_entries(self, slot: int, *, with_archive: bool) -> list[IndexEntry]:
-        """List the submissions of a slot by id. Do not change the list."""
-        in_memory = self._sorted.get(slot)
-        if in_memory is None:
-            in_memory = self._list_in_memory(slot)
-        if not with_archive or slot not in self.compactor.submissions.archive.counts:
-            return in_memory
+    def list_entries(self, slot: int) -> list[IndexEntry]:
+        """List the submissions of a slot that are in memory, by id. Do not change the list."""
+        if slot in self._sorted:
+            return self._sorted[slot]
 
-        archived = self._list_archived(slot)
-        if not in_memory:
-            return archived
-        by_id = {entry.submission: entry for entry in (*archived, *in_memory)}  # a restored submission is in both
-        return [by_id[submission] for submission in sorted(by_id)]
-
-    def _list_in_memory(self, slot: int) -> list[IndexEntry]:
         ledger = self.core.replicator.ledgers.get(slot)
         known = self._entries.get(slot, {})
         submissions = ledger.submissions if ledger else {}
@@ -154,25 +141,18 @@ class TaskIndex:
         self._sorted[slot] = list(entries.values())
         return self._sorted[slot]
 
-    def _list_archived(self, slot: int) -> list[IndexEntry]:
-        entries = self._archived.get(slot)
-        if entries is None:
-            entries = [
-                IndexEntry(slot, row.submission, row.tenant, row.name, replace(row, data=b""))
-                for row in self.compactor.submissions.list_row_headers(slot)
-                if not is_companion_name(row.name)
-            ]
-            if self._reserve_items(slot, len(entries)):
-                self._archived[slot] = entries
-        return entries
-
-    def _reserve_items(self, slot: int, count: int) -> bool:
-        """Make room in the cache, if there is any. Nothing is evicted: a scan would evict what it needs next time."""
-        if count > self._free_items:
-            return False
-        self._free_items -= count
-        self._archived_items[slot] += count
-        return True
+    def search_archive(self, search: RowSearch, slots: Container[int]) -> Iterator[IndexEntry | None]:
+        """Yield the matching archived submissions of these slots, and None for each other row. Raises Refused."""
+        with refuse_unreadable_archive():
+            for slot, row in self.compactor.submissions.search_rows(search):
+                if slot not in slots or is_companion_name(row.name):
+                    yield None
+                    continue
+                entry = IndexEntry(slot, row.submission, row.tenant, row.name, row.ended_ms)
+                if (slot, row.submission) in self._archived:
+                    self._archived.move_to_end((slot, row.submission))
+                    entry.rows, _ = self._archived[slot, row.submission]
+                yield entry
 
     def open_ledger(self, slot: int, submission: str) -> Ledger | None:
         """Return the ledger with the submission's facts; None if it has expired. Raises Refused if it is damaged."""
@@ -197,20 +177,25 @@ class TaskIndex:
         return entry.rows
 
     def _create_rows(self, entry: IndexEntry, ledger: Ledger) -> SubmissionRows:
-        """Create unread rows. The entry keeps them if it learns of their changes, and there is room."""
+        """Create unread rows. They are kept if the index learns of their changes."""
         slot = entry.slot
         facts = ledger.submissions[entry.submission]
         live = [key[2] for key in self.core.scheduler.tasks.list_slot_keys(slot) if key[1] == entry.submission]
         rows = SubmissionRows(slot, entry.submission, facts, live)
 
-        if entry.header is None:
-            keeps_rows = self._entries[slot].get(entry.submission) is entry
-        else:
-            is_cached = slot in self._archived and ledger is not self.core.replicator.ledgers.get(slot)
-            keeps_rows = is_cached and self._reserve_items(slot, ITEMS_PER_SUBMISSION + len(facts.tasks))
-        if keeps_rows:
-            entry.rows = rows
+        if entry.ended_ms is None:
+            if self._entries[slot].get(entry.submission) is entry:
+                entry.rows = rows
+        elif ledger is not self.core.replicator.ledgers.get(slot):
+            self._cache_archived_rows(rows, ITEMS_PER_SUBMISSION + len(facts.tasks))
         return rows
+
+    def _cache_archived_rows(self, rows: SubmissionRows, items: int) -> None:
+        self._forget_archived(rows.slot, rows.submission)
+        self._archived[rows.slot, rows.submission] = rows, items
+        self._cached_items += items
+        while self._cached_items > MAX_CACHED_ARCHIVE_ITEMS:
+            self._forget_archived(*next(iter(self._archived)))
 
     def rank_tasks(self, rows: SubmissionRows, key: str) -> Generator[None, None, Ranking]:
         """Group the tasks of a submission by their value for a sort key."""
@@ -233,7 +218,7 @@ class TaskIndex:
         archived = self.compactor.submissions.archive.counts
         for slot in self._list_stewarded_slots():
             # The entries are listed together with the archive's counts, so one that is archived meanwhile counts once.
-            entries = self.list_entries(slot, with_archive=False)
+            entries = self.list_entries(slot)
             if slot in archived:
                 into.update(archived[slot])
             for entry in entries:

@@ -6,6 +6,7 @@ import msgspec
 
 from gossip.identity import NodeId
 from gossip.versions import OLDEST_PROTOCOL
+from state.envelope import Writer
 
 
 class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
@@ -75,6 +76,8 @@ class SnapshotChunk(ReplicaMessage, frozen=True, array_like=True, tag="BasePiece
     """A part of an encoded snapshot: the bytes from `offset` on, of `size` in total. A replica sends this to
     another that needs envelopes which are no longer in the log. The receiver answers Heads, to get what the
     snapshot does not cover.
+
+    omitted: how many of the snapshot's archived submissions were not sent, because the receiver had the heads `since`.
     """
 
     slot: int
@@ -82,6 +85,8 @@ class SnapshotChunk(ReplicaMessage, frozen=True, array_like=True, tag="BasePiece
     offset: int
     size: int
     data: bytes
+    since: dict[Writer, int] = {}
+    omitted: int = 0
 
 
 class CopyQuery(ReplicaMessage, frozen=True, array_like=True, tag="Hold"):
@@ -126,11 +131,12 @@ class Resend(msgspec.Struct, frozen=True):
 
 class SendSnapshot(msgspec.Struct, frozen=True):
     """Compact the slot and send its archived submissions and its snapshot. The receiver lacks envelopes that are no
-    longer in the log.
+    longer in the log. heads: those that it has.
     """
 
     to: NodeId
     slot: int
+    heads: dict[Writer, int] = {}
 
 
 class WriteSettled(msgspec.Struct, frozen=True):

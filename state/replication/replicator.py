@@ -509,7 +509,7 @@ class Replicator:
 
             lacking = antientropy.find_missing_ranges(local_heads, peer_heads)
             if any(first <= ledger.floors.get(author, 0) for author, first, _ in lacking):
-                self._offer_snapshot(sender, slot)  # some of these envelopes were compacted away
+                self._offer_snapshot(sender, slot, peer_heads)  # some of these envelopes were compacted away
             else:
                 ranges.extend((slot, str(a), first, last) for a, first, last in lacking)
             if answer and antientropy.is_behind_peer(local_heads, peer_heads):
@@ -525,11 +525,11 @@ class Replicator:
         if wanted:
             self._effects.append(Send(sender, messages.Heads(wanted, answer=False)))
 
-    def _offer_snapshot(self, to: NodeId, slot: int) -> None:
+    def _offer_snapshot(self, to: NodeId, slot: int, heads: Mapping[Writer, int]) -> None:
         interval = self.sync_schedule.get_snapshot_interval(to)
         if self._snapshot_offered_at.get((to, slot), -interval) + interval <= self._now:
             self._snapshot_offered_at[to, slot] = self._now
-            self._effects.append(SendSnapshot(to, slot))
+            self._effects.append(SendSnapshot(to, slot, dict(heads)))
 
 
 def _copy_heads(heads: Mapping[Writer, int]) -> dict[str, int]:

@@ -4,6 +4,7 @@
     log_files  the manifest: which files belong to the log
     writer     a thread that appends to the log and syncs once for many records
     archive    snapshots and finished submissions, in SQLite
+    archive_index  the tables by which SQLite finds and counts these submissions
     durable    replaces small files atomically
     cipher     encrypts records and rows
     check      finds damage in the log and the archive, and repairs the archive

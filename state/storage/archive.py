@@ -3,25 +3,32 @@
 The archive is one SQLite file per node. `stage_row` and `stage_snapshot` collect writes, and `commit` makes them
 durable. `commit` runs on the log's thread, in order with the log. So no envelope that builds on a snapshot is
 acknowledged before the snapshot is durable. Reads include staged writes. A row is deleted when its retention
-ends; rows of named tasks stay.
+ends; rows of named tasks stay. `archive_index` has the tables by which rows are found.
 
 SQLite does not notice a flipped bit, so each snapshot and each row has a checksum.
 """
+# ruff: noqa: S608 -- the statements are built from constants
 
 import contextlib
+import functools
+import heapq
+import itertools
 import sqlite3
 import threading
 import zlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_digest
 
 from collect_node.platform.files import configure_sqlite
-from state.snapshot import StoredFact
+from state.envelope import Writer
+from state.facts import parse_author
+from state.snapshot import BadSnapshot, StoredFact, decode_snapshot
+from state.storage.archive_index import ALL_SLOTS, NO_TASKS, RowSearch, ensure_index, index_row
 from state.storage.cipher import PLAIN, Cipher, Undecryptable
 from state.storage.log import UnreadableStorage
 
@@ -42,6 +49,14 @@ create index if not exists archived_age on archived (lasting, ended_ms);
 
 SNAPSHOT_COLUMNS = "slot, data, sum from base"
 ROW_COLUMNS = "batch, ended_ms, lasting, tenant, name, states, data, sum from archived"
+_HEADER_COLUMNS = "a.batch, a.ended_ms, a.lasting, a.tenant, a.name, a.states, x''"
+MIN_PAGE_ROWS = 32
+MAX_PAGE_ROWS = 512
+"""A search reads pages that grow between these sizes, because most callers need only the first rows."""
+_OTHER_ROWS = ""
+"""In the place of a submission in `row_heads`: the heads for those rows of the slot that have none of their own."""
+
+Heads = Mapping[Writer, int]
 
 
 class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
@@ -82,11 +97,27 @@ class _BatchedStates(msgspec.Struct, array_like=True):
     cancelled_ms: int = 0
 
 
+class ArchivedBatch(NamedTuple):
+    """A batch with archived tasks, and when the first of them was submitted."""
+
+    tenant: str
+    name: str
+    created_ms: int
+
+
+class _StagedRow(NamedTuple):
+    """`row`: None to delete it."""
+
+    row: ArchiveRow | None
+    heads: Heads | None = None
+
+
 class CorruptData(ValueError):
     """The stored data is not what was written."""
 
 
 _facts_decoder = msgspec.msgpack.Decoder(list[StoredFact])
+_heads_decoder = msgspec.msgpack.Decoder(dict[Writer, int])
 _states_decoder = msgspec.msgpack.Decoder(dict[str, int] | _BatchedStates)
 
 
@@ -138,20 +169,30 @@ def merge_rows(local: ArchiveRow, remote: ArchiveRow) -> ArchiveRow:
     return msgspec.structs.replace(later, data=compress_facts([facts[key] for key in sorted(facts)]))
 
 
+def select_heads(heads: Heads, facts: Iterable[StoredFact]) -> dict[Writer, int]:
+    """Return the heads of the authors of these facts."""
+    authors = {parse_author(fact.key) for fact in facts}
+    return {author: heads.get(author, 0) for author in authors if author is not None}
+
+
+def has_reached_heads(own: Heads, wanted: Heads) -> bool:
+    return all(own.get(author, 0) >= head for author, head in wanted.items())
+
+
 class Archive:
     """The SQLite file with the snapshots and the finished submissions of this node.
 
-    Two threads use it: `commit` and `delete_expired_rows` run on the log's thread, everything else on the event loop's.
+    Two threads use it: `commit` runs on the log's thread, everything else on the event loop's.
     The constructor raises UnreadableStorage if the file cannot be opened.
 
-    counts: slot -> (tenant, state) -> number of tasks.
+    counts: slot -> (tenant, state) -> number of tasks. It has a key for each state of each row, even with 0.
     """
 
     def __init__(self, path: Path, cipher: Cipher = PLAIN) -> None:
         self.path = path
         self._cipher = cipher
         self.counts: dict[int, Counter[tuple[str, str]]] = {}
-        self._staged: dict[tuple[int, str], ArchiveRow] = {}
+        self._staged: dict[tuple[int, str], _StagedRow] = {}
         self._staged_snapshots: dict[int, bytes] = {}
         self._lock = threading.Lock()
         try:
@@ -160,12 +201,13 @@ class Archive:
                 self._reader = self._connect(on_error)
                 self._writer = self._connect(on_error)
                 self._init_schema()
-                for slot, tenant, states in self._reader.execute("select slot, tenant, states from archived"):
-                    self._add_counts(slot, tenant, _decode_states(states).states, 1)
+                self._update_index()
+                for slot, tenant, state, tasks in self._run_query("select slot, tenant, state, tasks from task_counts"):
+                    self._add_counts(slot, tenant, {state: tasks}, 1)
                 on_error.pop_all()
         except sqlite3.OperationalError as error:
             raise UnreadableStorage(f"{path}: {error}") from None
-        except (sqlite3.DatabaseError, msgspec.DecodeError, UnicodeDecodeError, TypeError) as error:
+        except (sqlite3.DatabaseError, CorruptData, UnicodeDecodeError, TypeError) as error:
             raise UnreadableStorage(f"{path} is damaged ({error}); {REMEDY}") from None
 
     def _connect(self, on_error: contextlib.ExitStack) -> sqlite3.Connection:
@@ -189,10 +231,38 @@ class Archive:
             self._writer.executescript(SCHEMA)
             self._writer.execute(f"pragma user_version={VERSION if self._cipher.plain else ENCRYPTED_VERSION}")
 
+    def _update_index(self) -> None:
+        """Index what another program has changed, such as an earlier version. Raises CorruptData."""
+        db = self._writer
+        ensure_index(db)
+        slots = [slot for (slot,) in db.execute("select distinct slot from unindexed")]
+        if not slots:
+            return
+
+        db.execute("begin immediate")
+        for slot in slots:
+            changed = db.execute(
+                f"select u.submission, {_HEADER_COLUMNS} from unindexed u"
+                " left join archived a on a.slot = u.slot and a.batch = u.submission where u.slot = ?",
+                (slot,),
+            )
+            for submission, *columns in changed.fetchall():
+                index_row(db, slot, submission, None if columns[0] is None else columns_to_row(columns))
+            self._put_heads(slot, _OTHER_ROWS, self._read_snapshot_heads(slot))
+        db.execute("commit")
+        self.truncate_wal()
+
+    def _read_snapshot_heads(self, slot: int) -> Heads | None:
+        """Return None if the snapshot is missing or unreadable. Loading it reports the error."""
+        with contextlib.suppress(BadSnapshot, CorruptData, Undecryptable):
+            for data in self._read_snapshots(slot):
+                return {Writer(author): head for author, head in decode_snapshot(data).heads.items()}
+        return None
+
     # ---- writing
 
-    def stage_row(self, slot: int, row: ArchiveRow) -> None:
-        """Add or replace a row."""
+    def stage_row(self, slot: int, row: ArchiveRow, heads: Heads | None = None) -> None:
+        """Add or replace a row. `heads`: a replica that has reached them has all its facts; None if that is unknown."""
         try:
             before = self.get(slot, row.submission)
         except CorruptData:
@@ -201,7 +271,12 @@ class Archive:
             self._add_counts(slot, before.tenant, before.states, -1)
         self._add_counts(slot, row.tenant, row.states, 1)
         with self._lock:
-            self._staged[slot, row.submission] = row
+            self._staged[slot, row.submission] = _StagedRow(row, heads)
+
+    def stage_deletion(self, slot: int, header: ArchiveRow) -> None:
+        self._add_counts(slot, header.tenant, header.states, -1)
+        with self._lock:
+            self._staged[slot, header.submission] = _StagedRow(None)
 
     def stage_snapshot(self, slot: int, data: bytes) -> None:
         with self._lock:
@@ -213,13 +288,12 @@ class Archive:
             rows = dict(self._staged)
             snapshots = dict(self._staged_snapshots)
 
-        encrypt = self._cipher.encrypt
         try:
             self._writer.execute("begin immediate")
             for slot, data in snapshots.items():
-                self._put_snapshot(slot, encrypt(data))
-            for (slot, _), row in rows.items():
-                self._put_row(slot, msgspec.structs.replace(row, data=encrypt(row.data)))
+                self._put_snapshot(slot, self._cipher.encrypt(data))
+            for (slot, submission), staged in rows.items():
+                self._write_staged_row(slot, submission, staged)
             self._writer.execute("commit")
         except sqlite3.Error as error:
             if self._writer.in_transaction:
@@ -233,6 +307,21 @@ class Archive:
             self._staged_snapshots = {
                 slot: data for slot, data in self._staged_snapshots.items() if snapshots.get(slot) is not data
             }
+
+    def _write_staged_row(self, slot: int, submission: str, staged: _StagedRow) -> None:
+        row = staged.row
+        if row is None:
+            self._writer.execute("delete from archived where slot = ? and batch = ?", (slot, submission))
+            index_row(self._writer, slot, submission, None)
+        else:
+            self._put_row(slot, msgspec.structs.replace(row, data=self._cipher.encrypt(row.data)))
+            index_row(self._writer, slot, submission, row)
+            self._put_heads(slot, submission, staged.heads)
+
+    def _put_heads(self, slot: int, submission: str, heads: Heads | None) -> None:
+        self._writer.execute(
+            "insert or replace into row_heads values (?, ?, ?)", (slot, submission, msgspec.msgpack.encode(heads))
+        )
 
     def _put_snapshot(self, slot: int, data: bytes) -> None:
         self._writer.execute(
@@ -259,6 +348,7 @@ class Archive:
                 with contextlib.suppress(CorruptData):
                     verify_checksum(checksum, checksum_row(slot, row := columns_to_row(columns)))
                     self._put_row(slot, msgspec.structs.replace(row, data=reencrypt(row.data)))
+            self._writer.execute("delete from unindexed")  # the headers and facts are the same
             self._writer.execute(f"pragma user_version={VERSION if self._cipher.plain else ENCRYPTED_VERSION}")
             for statement in ("commit", "vacuum", "pragma wal_checkpoint(truncate)"):
                 self._writer.execute(statement).fetchall()
@@ -269,28 +359,6 @@ class Archive:
     def has_staged_writes(self) -> bool:
         """Whether staged writes are not durable yet."""
         return bool(self._staged or self._staged_snapshots)
-
-    def list_expired(self, before_ms: int) -> list[tuple[int, ArchiveRow]]:
-        """Return `(slot, row without data)` of the rows that ended before this time and are not lasting. Skips damaged
-        rows.
-        """
-        results = self._run_query(
-            "select slot, batch, ended_ms, lasting, tenant, name, states, x'' from archived"
-            " where lasting = 0 and ended_ms < ?",
-            before_ms,
-        )
-        rows = list[tuple[int, ArchiveRow]]()
-        for slot, *columns in results:
-            with contextlib.suppress(CorruptData):
-                rows.append((slot, columns_to_row(columns)))
-        return rows
-
-    def delete_expired_rows(self, before_ms: int) -> None:
-        """Delete the rows that `list_expired` returns. Call it on the log's thread. Raises OSError."""
-        try:
-            self._writer.execute("delete from archived where lasting = 0 and ended_ms < ?", (before_ms,))
-        except sqlite3.Error as error:
-            raise OSError(f"{self.path}: {error}") from None
 
     def truncate_wal(self) -> None:
         """Empty SQLite's journal, which holds old pages. Call it on the log's thread."""
@@ -305,7 +373,7 @@ class Archive:
 
     def _add_counts(self, slot: int, tenant: str, states: dict[str, int], sign: int) -> None:
         counts = self.counts.setdefault(slot, Counter())
-        for state, number in states.items():
+        for state, number in (states or {NO_TASKS: 0}).items():
             counts[tenant, state] += sign * number
 
     # ---- reading
@@ -313,16 +381,20 @@ class Archive:
     def iter_snapshots(self) -> Iterator[bytes]:
         """Yield the stored snapshots, by slot. Raises CorruptData, Undecryptable."""
         for (slot,) in self._run_query("select slot from base order by slot"):
-            for _, data, checksum in self._run_query(f"select {SNAPSHOT_COLUMNS} where slot = ?", slot):
-                verify_checksum(checksum, checksum_snapshot(slot, data))
-                yield self._cipher.decrypt(data)
+            yield from self._read_snapshots(slot)
+
+    def _read_snapshots(self, slot: int) -> Iterator[bytes]:
+        """Yield the snapshot of a slot, if it has one."""
+        for _, data, checksum in self._run_query(f"select {SNAPSHOT_COLUMNS} where slot = ?", slot):
+            verify_checksum(checksum, checksum_snapshot(slot, data))
+            yield self._cipher.decrypt(data)
 
     def get(self, slot: int, submission: str) -> ArchiveRow | None:
         """Return the row of a submission. Raises CorruptData."""
         with self._lock:
             staged = self._staged.get((slot, submission))
         if staged is not None:
-            return staged
+            return staged.row
         results = self._run_query(f"select {ROW_COLUMNS} where slot = ? and batch = ?", slot, submission)
         if not results:
             return None
@@ -343,26 +415,149 @@ class Archive:
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
             raise CorruptData(str(error)) from None
 
+    def _copy_staged_rows(self, slots: Container[int]) -> dict[tuple[int, str], _StagedRow]:
+        """Call it before a query. A row that is committed in between is then found twice instead of never."""
+        with self._lock:
+            return {key: staged for key, staged in self._staged.items() if key[0] in slots}
+
     def list_row_headers(self, slot: int, on_corrupt: Callable[[str], None] = lambda _: None) -> list[ArchiveRow]:
-        """Return the slot's rows without their data, by name. on_corrupt: called with the name of each damaged row."""
-        results = self._run_query(
-            "select batch, ended_ms, lasting, tenant, name, states, x'' from archived where slot = ?", slot
-        )
-        rows: dict[str, ArchiveRow] = {}
-        for columns in results:
+        """Return all rows of the slot without their data, by id. on_corrupt: called with the id of each damaged row."""
+        staged = self._copy_staged_rows([slot])
+        rows: dict[str, ArchiveRow | None] = {}
+        for columns in self._run_query(f"select {_HEADER_COLUMNS} from archived a where slot = ?", slot):
             try:
                 rows[columns[0]] = columns_to_row(columns)
             except CorruptData:
                 on_corrupt(columns[0])
-        with self._lock:
-            rows |= {submission: row for (row_slot, submission), row in self._staged.items() if row_slot == slot}
-        return [rows[submission] for submission in sorted(rows)]
+        rows |= {submission: each.row for (_, submission), each in staged.items()}
+        return [row for _, row in sorted(rows.items()) if row is not None]
 
     def list_submission_ids(self, slot: int) -> list[str]:
-        names = {submission for (submission,) in self._run_query("select batch from archived where slot = ?", slot)}
-        with self._lock:
-            names |= {submission for row_slot, submission in self._staged if row_slot == slot}
-        return sorted(names)
+        staged = self._copy_staged_rows([slot])
+        exists = {name: True for (name,) in self._run_query("select batch from archived where slot = ?", slot)}
+        exists |= {name: each.row is not None for (_, name), each in staged.items()}
+        return sorted(filter(exists.get, exists))
+
+    def list_missed_rows(self, slot: int, heads: Heads) -> list[str]:
+        """Return the ids of the rows of which a replica with these heads may lack a fact.
+
+        A fact about an archived submission brings it back into memory, and it is archived again with later heads.
+        """
+
+        @functools.cache
+        def is_reached(encoded: bytes) -> bool:
+            try:
+                return has_reached_heads(heads, _heads_decoder.decode(encoded))
+            except (msgspec.DecodeError, UnicodeDecodeError, TypeError):  # they are unknown or damaged
+                return False
+
+        staged = self._copy_staged_rows([slot])
+        needed = dict(self._run_query("select submission, heads from row_heads where slot = ?", slot))
+        needed |= {name: msgspec.msgpack.encode(each.heads) for (_, name), each in staged.items()}
+        default = needed.get(_OTHER_ROWS, b"")
+        return [name for name in self.list_submission_ids(slot) if not is_reached(needed.get(name, default))]
+
+    # ---- searching
+
+    def search_rows(
+        self, search: RowSearch, on_corrupt: Callable[[int, str], None] = lambda _slot, _id: None
+    ) -> Iterator[tuple[int, ArchiveRow]]:
+        """Yield the slot and the header of each matching row. Raises CorruptData, OSError.
+
+        Rows are read as they are needed, and the archive may change meanwhile. Each row that it has from the first to
+        the last step is found.
+        """
+
+        def get_rank(found: tuple[int, ArchiveRow]) -> tuple[int, int, str]:
+            slot, row = found
+            return row.ended_ms if search.by_end else 0, slot, row.submission
+
+        staged = self._copy_staged_rows(search.slots)
+        unstored = [(slot, row) for (slot, _), (row, _) in staged.items() if row and search.matches_row(slot, row)]
+        runs: list[Iterable[tuple[int, ArchiveRow]]] = [sorted(unstored, key=get_rank, reverse=search.is_descending)]
+
+        tenants = [search.tenant]
+        if search.batch is not None and search.tenant is None:
+            tenants = [
+                row[0] for row in self._run_query("select tenant from task_batches where batch = ?", search.batch)
+            ]
+        for tenant, state in itertools.product(tenants, search.states):
+            stored = self._iter_stored_rows(search._replace(tenant=tenant), state, on_corrupt)
+            runs.append((slot, row) for slot, row in stored if (slot, row.submission) not in staged)
+
+        merged = heapq.merge(*runs, key=get_rank, reverse=search.is_descending)
+        for _, of_each_state in itertools.groupby(merged, get_rank):
+            yield next(of_each_state)
+
+    def _iter_stored_rows(
+        self, search: RowSearch, state: str, on_corrupt: Callable[[int, str], None]
+    ) -> Iterator[tuple[int, ArchiveRow]]:
+        after: tuple[Any, ...] = ()
+        limit = MIN_PAGE_ROWS
+        while True:
+            query, values = search.build_query(state, _HEADER_COLUMNS, after, limit)
+            page = self._run_query(query, *values)
+            for _, slot, submission, *columns in page:
+                try:
+                    yield slot, columns_to_row(columns)
+                except CorruptData:
+                    on_corrupt(slot, submission)
+            if len(page) < limit:
+                return
+            after = page[-1][:3]
+            limit = min(2 * limit, MAX_PAGE_ROWS)
+
+    def iter_old_rows(self, before_ms: int) -> Iterator[tuple[int, str]]:
+        """Yield the slot and id of each stored row that has ended before this time and is not lasting, oldest first."""
+        query = (
+            "select ended_ms, rowid, slot, batch from archived where lasting = 0 and ended_ms < ?"
+            " and (ended_ms, rowid) > (?, ?) order by ended_ms, rowid limit ?"
+        )
+        after: tuple[Any, ...] = (-1, 0)
+        while page := self._run_query(query, before_ms, *after, MAX_PAGE_ROWS):
+            yield from ((slot, submission) for _, _, slot, submission in page)
+            after = page[-1][:2]
+
+    # ---- batches
+
+    def _list_staged_batch_rows(self) -> list[tuple[int, ArchiveRow]]:
+        return [(slot, row) for (slot, _), (row, _) in self._copy_staged_rows(ALL_SLOTS).items() if row and row.batch]
+
+    def list_batches(self, tenant: str | None, limit: int, also: Iterable[tuple[str, str]]) -> list[ArchivedBatch]:
+        """Return at least the `limit` newest batches, and those of `also` that have rows. It names (tenant, batch)."""
+        staged = [row for _, row in self._list_staged_batch_rows() if tenant in (None, row.tenant) and row.states]
+        found: list[tuple[Any, ...]] = [(row.tenant, row.batch, row.created_ms) for row in staged]
+
+        select = "select tenant, batch, created_ms from task_batches"
+        for key in {*also, *((row.tenant, row.batch) for row in staged)}:
+            found += self._run_query(f"{select} where tenant = ? and batch = ?", *key)
+        if tenant is None:
+            found += self._run_query(f"{select} order by created_ms desc limit ?", limit)
+        else:
+            found += self._run_query(f"{select} where tenant = ? order by created_ms desc limit ?", tenant, limit)
+
+        earliest = {batch[:2]: ArchivedBatch(*batch) for batch in sorted(found, reverse=True)}
+        return list(earliest.values())
+
+    def find_batch_slots(self, tenant: str, batch: str) -> set[int]:
+        """Return the slots in which a batch may have rows."""
+        staged = {slot for slot, row in self._list_staged_batch_rows() if (row.tenant, row.batch) == (tenant, batch)}
+        query = (
+            "select distinct slot from row_states indexed by batch_by_id where batch = ? and tenant = ? and batch <> ''"
+        )
+        return staged | {slot for (slot,) in self._run_query(query, batch, tenant)}
+
+    def find_active_batches(self, at_ms: int, since_ms: int) -> set[tuple[str, str]]:
+        """Return (tenant, batch) of those with a row that was open at `at_ms`, or has ended after `since_ms`."""
+        staged = {(row.tenant, row.batch) for _, row in self._list_staged_batch_rows() if row.ended_ms >= at_ms}
+        query = """
+            select tenant, batch from task_batches b
+            where ended_ms > ? or (created_ms <= ? and ended_ms >= ? and exists (
+                select 1 from row_states s indexed by batch_by_submit
+                where s.batch = b.batch and s.tenant = b.tenant and s.batch <> '' and s.tasks > 0
+                and s.created_ms <= ? and s.ended_ms >= ?
+            ))"""
+        return staged.union(self._run_query(query, since_ms, *[at_ms] * 4))
 
     def close(self) -> None:
         self._reader.close()

@@ -24,6 +24,7 @@ from state.storage.archive import (
     decompress_facts,
     verify_checksum,
 )
+from state.storage.archive_index import drop_index
 from state.storage.cipher import is_encrypted
 from state.storage.log import EMPTY_FILE_BYTES, HEADER_SIZE, Log
 from state.storage.log_files import find_missing_files
@@ -227,8 +228,10 @@ def _drop_corrupt_slots(path: Path, backup_path: Path) -> list[int]:
         if bad:
             db.execute("pragma wal_checkpoint(truncate)")
             shutil.copyfile(path, backup_path)
-            db.execute("begin immediate")
-            for table in ("base", "archived"):
-                db.executemany(f"delete from {table} where slot = ?", [(slot,) for slot in bad])  # noqa: S608 -- one of two names
-            db.execute("commit")
+
+        db.execute("begin immediate")
+        drop_index(db)  # it has no checksums
+        for table in ("base", "archived"):
+            db.executemany(f"delete from {table} where slot = ?", [(slot,) for slot in bad])  # noqa: S608 -- one of two names
+        db.execute("commit")
         return sorted(bad)

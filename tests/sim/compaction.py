@@ -1,8 +1,6 @@
 """The production compactor on the simulated disk, with an in-memory archive that commits in log order."""
 
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from pathlib import Path
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, cast
 
 from gossip.identity import NodeId
@@ -12,7 +10,8 @@ from node.runtime.handoff import SlotTransfer
 from node.runtime.storage import ArchivedSubmissions, Storage
 from state.envelope import Writer
 from state.ledger import Ledger
-from state.storage.archive import Archive, ArchiveRow
+from state.storage.archive import ArchiveRow, Heads
+from tests.support.memory_archive import MemoryArchive
 
 if TYPE_CHECKING:
     from tests.sim.node import SimNode
@@ -20,63 +19,31 @@ if TYPE_CHECKING:
 PACE = CompactionPolicy(quiet=3.0, settled=1.0, growth=1 << 20, files=0)
 
 
-class SimArchive:
-    """As `state.storage.archive`: what is staged is seen at once, and lost at a crash before its commit."""
-
-    path = Path("archive.sqlite")
+class SimArchive(MemoryArchive):
+    """What is staged is seen at once, and lost at a crash before the simulated disk has it."""
 
     def __init__(self, node: "SimNode") -> None:
-        self._content = node.disk.content
-        self._rows: dict[tuple[int, str], ArchiveRow] = dict(self._content.rows)
-        self._bases: dict[int, bytes] = {}
-        self._staged: set[tuple[int, str]] = set()
-        self.counts: dict[int, Counter[tuple[str, str]]] = {slot: Counter() for slot, _ in self._rows}
-        """Lists look here for the slots that have rows."""
-
-    @property
-    def has_staged_writes(self) -> bool:
-        return bool(self._bases or self._staged)
-
-    def stage_row(self, slot: int, row: ArchiveRow) -> None:
-        self._rows[slot, row.submission] = row
-        self.counts.setdefault(slot, Counter())
-        self._staged.add((slot, row.submission))
-
-    def stage_snapshot(self, slot: int, data: bytes) -> None:
-        self._bases[slot] = data
-
-    def commit(self) -> None:
-        """Given to `SimStorage.run_on_log_thread`, which commits what was staged when it got this."""
-        raise AssertionError("the log's thread calls what `prepare_commit` returned")
+        super().__init__()
+        self._content = content = node.disk.content
+        for slot, data in content.bases.items():
+            self.stage_snapshot(slot, data)
+        for (slot, submission), row in content.rows.items():
+            self.stage_row(slot, row, content.row_heads[slot, submission])
+        self.commit()
 
     def prepare_commit(self) -> Callable[[], None]:
-        """Return a function that commits everything that is staged now."""
-        bases, rows = self._bases, {at: self._rows[at] for at in self._staged}
-        self._bases, self._staged = {}, set()
+        """Return a function that puts everything that is staged now on the disk."""
+        bases, rows = dict(self._staged_snapshots), dict(self._staged)
+        self.commit()
 
-        def commit() -> None:
+        def write_to_disk() -> None:
             self._content.bases.update(bases)
-            self._content.rows.update(rows)
+            for key, (row, heads) in rows.items():
+                assert row is not None, "no simulation lasts for the retention"
+                self._content.rows[key] = row
+                self._content.row_heads[key] = heads
 
-        return commit
-
-    def list_expired(self, before_ms: int) -> list[tuple[int, ArchiveRow]]:
-        return [(slot, row) for (slot, _), row in self._rows.items() if not row.lasting and row.ended_ms < before_ms]
-
-    def adjust_counts(self, slot: int, row: ArchiveRow, sign: int) -> None:
-        """Nobody counts here."""
-
-    def iter_snapshots(self) -> Iterator[bytes]:
-        yield from (data for _, data in sorted(self._content.bases.items()))
-
-    def get(self, slot: int, submission: str) -> ArchiveRow | None:
-        return self._rows.get((slot, submission))
-
-    def list_row_headers(self, slot: int, _rotten: object = None) -> list[ArchiveRow]:
-        return [row for (at, _), row in sorted(self._rows.items()) if at == slot]
-
-    def list_submission_ids(self, slot: int) -> list[str]:
-        return sorted(submission for at, submission in self._rows if at == slot)
+        return write_to_disk
 
 
 class SimStorage:
@@ -85,7 +52,7 @@ class SimStorage:
     def __init__(self, node: "SimNode") -> None:
         self._node = node
         self.archive = SimArchive(node)
-        self.submissions = ArchivedSubmissions(cast("Archive", self.archive))
+        self.submissions = ArchivedSubmissions(self.archive)
         self.log_index = self.log = self
 
     def run_on_log_thread(self, work: Callable[[], None], done: Callable[[], None]) -> None:
@@ -122,12 +89,12 @@ class SimCompactor(Compactor):
         if row is None:
             return None
         opened = self._opened.get((slot, submission))
-        if opened is None or opened[0] is not row:
+        if opened is None or opened[0] != row:
             opened = self._opened[slot, submission] = (row, super().read_archived(slot, submission))
         return opened[1]
 
-    def offer(self, to: NodeId, slot: int) -> None:
-        for message in self._transfer.build_messages(slot):
+    def offer(self, to: NodeId, slot: int, heads: Heads) -> None:
+        for message in self._transfer.build_messages(slot, heads):
             self._node.send(to, message)
 
     def run_once(self) -> None:

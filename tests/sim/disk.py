@@ -13,7 +13,7 @@ from typing import cast
 
 from state.envelope import Writer
 from state.storage import log
-from state.storage.archive import ArchiveRow
+from state.storage.archive import ArchiveRow, Heads
 
 RecordId = tuple[int, str, int]
 Item = tuple[int, str, int, bytes]
@@ -37,11 +37,12 @@ class DiskContent:
     contacts: list[tuple[str, str]] = field(default_factory=list)
     promises: list[bytes] = field(default_factory=list)
     """Of the node as a voter; each is written ahead of its answer, so a crash takes none that was told."""
+    row_heads: dict[tuple[int, str], Heads | None] = field(default_factory=dict)
 
     def copy(self) -> "DiskContent":
         return DiskContent(
             list(self.records), self.tail, dict(self.bases), dict(self.rows), set(self.folded), dict(self.floors),
-            self.boot, list(self.contacts), list(self.promises),
+            self.boot, list(self.contacts), list(self.promises), dict(self.row_heads),
         )  # fmt: skip
 
     def list_record_ids(self) -> set[RecordId]:

@@ -379,8 +379,8 @@ class SimNode:
                 )
             case Resend(to, ranges):
                 self._resend_ranges(to, ranges)
-            case SendSnapshot(to, slot):
-                self.compactor.offer(to, slot)
+            case SendSnapshot(to, slot, heads):
+                self.compactor.offer(to, slot, heads)
             case RunJobs(jobs):
                 self.runner.run_all(jobs)
             case StopJob(key, drain):

@@ -75,6 +75,11 @@ class RecentOutcomes:
             kept.append((tenant, outcome))
         return kept
 
+    def find_oldest_start(self, tenant: str) -> int:
+        """Return the time before which `keep_newest` would drop an outcome."""
+        heap = self._heaps.get(tenant, [])
+        return heap[0].started_ms if len(heap) >= RECENT_TASKS else 0
+
     def finish_scan(self) -> None:
         self._scanned = self._heaps
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import functools
 import heapq
 import shutil
 import time
@@ -42,6 +43,7 @@ from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.entries import TaskFacts
 from state.ledger import Ledger
+from state.storage.archive_index import RowSearch
 
 MAX_TIME_SHARE = 0.02
 """Scans take at most this share of the time. With very many tasks, alerts come later."""
@@ -263,13 +265,20 @@ class SymptomScanner:
         The successes of the others are added to `ended` unopened, so their end stands in for their start.
         """
         compactor = self._host.driver.compactor
-        archived = []
-        for row in compactor.submissions.list_row_headers(ledger.slot):
-            is_recent = row.ended_ms > since_ms and (row.name or "failed" in row.states)
-            if is_recent or "partial" in row.states:  # a task with dead letters counts as partial
-                archived.append(row.submission)
-            elif row.states.get("succeeded") and row.submission not in ledger.submissions:
-                ended.outcomes.append((row.tenant, Outcome(row.ended_ms, row.states["succeeded"])))
+        search_slot = functools.partial(compactor.submissions.search_slot, ledger.slot)
+        stored = compactor.submissions.archive.counts.get(ledger.slot, ())
+        searches = [
+            RowSearch(states=["partial"]),  # a task with dead letters counts as partial
+            RowSearch(states=["failed"], ended_after_ms=since_ms),
+            RowSearch(is_named=True, ended_after_ms=since_ms),
+        ]
+        archived = {row.submission for search in searches for row in search_slot(search)}
+
+        for tenant in {tenant for tenant, _ in stored}:
+            oldest_ms = self.recent.find_oldest_start(tenant)
+            for row in search_slot(RowSearch(states=["succeeded"], tenant=tenant, ended_after_ms=oldest_ms - 1)):
+                if row.states["succeeded"] and not (row.submission in archived or row.submission in ledger.submissions):
+                    ended.outcomes.append((tenant, Outcome(row.ended_ms, row.states["succeeded"])))
 
         for submission in {*ledger.submissions, *archived}:
             with contextlib.suppress(Refused):  # a damaged row; `collect cluster verify` reports it

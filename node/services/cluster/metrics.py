@@ -26,6 +26,8 @@ def collect_node_metrics(host: ServiceHost, health: HealthState) -> Iterator[Met
     yield Metric("collect_replication_rejected_writes_total", "counter", about, host.core.replicator.rejected)
     about = "Times that a part of the task list was compacted."
     yield Metric("collect_compactions_total", "counter", about, host.driver.compactor.compactions)
+    about = "Ended submits that other nodes have sent, after a join or a return."
+    yield Metric("collect_archive_rows_received_total", "counter", about, host.driver.compactor.received_rows)
     for plugin, counts in host.plugin_counts().items():
         for event, count in counts.items():
             labels = {"plugin": plugin, "event": event}

@@ -14,10 +14,12 @@ addresses.py     warns of a host that no node may reach
 node_dependents.py  lists the tasks that cannot run without a node
 code_usage.py    finds the code that tasks still name
 preview.py       says what a submit would do, and reads the first records of a task
+candidates.py    finds the submissions that a list must read
 listing.py       lists tasks, and groups failed ones by cause
 read.py          reads one task, and explains why it does not progress
 waiting.py       answers when a run has ended
 batches.py       reports the progress of batches, and answers when one has ended
+batch_retention.py  keeps the ended tasks of a batch until the batch has ended
 paused_batches.py  warns a submit that its batch is paused
 backlog_age.py   measures for how long the oldest waiting task has been due
 report.py        says where the time of a run went

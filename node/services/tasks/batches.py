@@ -31,14 +31,14 @@ from node.core.batches import (
     merge_reports,
 )
 from node.core.outage_view import iter_batch_outages
-from node.problems import Refused, build_not_found, build_refusal
+from node.problems import Refused, build_not_found
 from node.runtime.batch_index import BatchIndex
 from node.runtime.calls import NoAnswer
+from node.runtime.compaction import refuse_unreadable_archive
 from node.service import ServiceHost
 from node.services.tasks.replicas import CALL_TIMEOUT
 from node.services.tasks.waiting import MAX_TIMEOUT, REREAD_INTERVAL
 from plugins.shared.concurrency import wait_for_event
-from state.storage.archive import CorruptData
 
 T = TypeVar("T")
 
@@ -127,7 +127,7 @@ class BatchReads:
         limit: Annotated[int, Meta(ge=1, le=MAX_LISTED_BATCHES), Param("The maximum number of batches.")] = 50,
     ) -> BatchList:
         """List batches with their progress: the unfinished ones first, and then the newest."""
-        answers, complete = await self._ask_all_nodes(ListBatchHeaders(tenant, limit))
+        answers, complete = await self.ask_all_nodes(ListBatchHeaders(tenant, limit))
         keys = choose_listed_batches((header for headers in answers.values() for header in headers), limit)
 
         items: list[BatchStatus] = []
@@ -184,7 +184,7 @@ class BatchReads:
     async def _read_batches(
         self, keys: list[BatchKey], *, before_ms: int | None = None, nodes: Sequence[NodeId] | None = None
     ) -> list[BatchReading]:
-        answers, has_enough_answers = await self._ask_all_nodes(ReportBatches(keys, before_ms), nodes)
+        answers, has_enough_answers = await self.ask_all_nodes(ReportBatches(keys, before_ms), nodes)
         reports: dict[BatchKey, dict[NodeId, BatchReport]] = {key: {} for key in keys}
         for node, answer in answers.items():
             for report in answer:
@@ -192,7 +192,7 @@ class BatchReads:
 
         return [_build_reading(key, by_node, has_enough_answers=has_enough_answers) for key, by_node in reports.items()]
 
-    async def _ask_all_nodes(
+    async def ask_all_nodes(
         self, call: Call[list[T]], nodes: Sequence[NodeId] | None = None
     ) -> tuple[dict[NodeId, list[T]], bool]:
         """Return the answers of `nodes`, by default all live ones, and whether they are enough for complete counts."""
@@ -231,11 +231,9 @@ class BatchReads:
     async def _open_index(self) -> AsyncIterator[BatchIndex]:
         """Provide the index, with all changes up to now. Raises Refused if the archive cannot be read."""
         async with self._lock:
-            try:
+            with refuse_unreadable_archive():
                 await _run_in_turns(self._index.refresh())
                 yield self._index
-            except (OSError, CorruptData) as error:
-                raise build_refusal(503, "archive", f"the archive cannot be read: {error}") from None
 
     @handles
     async def _list_headers(self, call: ListBatchHeaders) -> list[BatchHeader]:

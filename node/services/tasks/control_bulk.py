@@ -38,8 +38,10 @@ from state.commands import Command, Requeue, SetPriority
 from state.entries import SubmissionFacts
 from state.ledger import Ledger
 from state.storage.archive import ArchiveRow
+from state.storage.archive_index import RowSearch
 
 BULK_ACTIONS = ("pause", "resume", "cancel", "delete", "prioritize", "retry")
+_NAMED_ROWS = RowSearch(is_named=True)
 WORK_SECONDS = 0.5
 """Seconds after which a node answers, and leaves its other slots for the next call."""
 CALL_TIMEOUT = 5.0
@@ -177,8 +179,11 @@ class BulkWriter:
         ledger = self._core.replicator.ensure_ledger(slot)
         owners: dict[str, ArchiveRow | SubmissionFacts] = {}
         # All tasks in the archive have ended, and only these actions apply to such tasks.
-        if call.action in ("delete", "prioritize", "retry") and slot in self._compactor.submissions.archive.counts:
-            owners |= {row.submission: row for row in self._compactor.submissions.list_row_headers(slot)}
+        if call.action in ("delete", "prioritize", "retry"):
+            search = RowSearch(states=_list_archived_states(call), tenant=call.tenant, batch=call.batch)
+            owners |= {row.submission: row for row in self._compactor.submissions.search_slot(slot, search)}
+        if call.action == "delete":  # companions have names
+            owners |= {row.submission: row for row in self._compactor.submissions.search_slot(slot, _NAMED_ROWS)}
         owners |= {name: entry for name, entry in ledger.submissions.items() if entry.parts}
 
         # A deletion must reach the companions of a task too.
@@ -293,8 +298,12 @@ def _may_match(owner: ArchiveRow | SubmissionFacts, call: ControlSubmissions) ->
         return False
     if isinstance(owner, SubmissionFacts):
         return True
-    states = [state for state in owner.states if state in call.state or not call.state]
-    return any(_applies_to_state(call.action, state) for state in states)
+    return not owner.states.keys().isdisjoint(_list_archived_states(call))
+
+
+def _list_archived_states(call: ControlSubmissions) -> list[str]:
+    """Return the states of the ended tasks that the call changes."""
+    return [state for state in call.state or TERMINAL if state in TERMINAL and _applies_to_state(call.action, state)]
 
 
 def _filter_by_last_run(entry: SubmissionFacts, indices: BitMap, call: ControlSubmissions) -> BitMap:

@@ -3,12 +3,10 @@
 import asyncio
 import contextlib
 import difflib
-import fnmatch
 import heapq
-import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from http import HTTPStatus
-from itertools import islice
+from itertools import chain, islice
 from operator import itemgetter
 from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 
@@ -22,37 +20,40 @@ from collect_node.schema.tasks import TASK_STATES, TERMINAL, FailureGroup, Failu
 from gossip.identity import NodeId
 from node.api.context import Caller
 from node.api.request import FilterText, PageSize, TenantFilter
-from node.api.response import JSON, NDJSON, respond_json, respond_list, wants_ndjson
+from node.api.response import JSON, NDJSON, cancel_on_disconnect, respond_json, respond_list, wants_ndjson
 from node.api.route import get
 from node.api.signature import From, Param
 from node.calls import ListSortedTasks, R, SortedTasks, TaskSearch, handles
 from node.clock import read_wall_ms
-from node.core.counts import WARNED
 from node.core.task_rows import Failure, Ranking, SubmissionRows, TaskRow
 from node.core.task_view import FAILING, TaskReader, format_timestamp
 from node.error_summary import describe_similar_errors, matches_error
 from node.problems import Refused, build_parameter_error, build_refusal
 from node.runtime.calls import NoAnswer
-from node.runtime.task_index import IndexEntry, TaskIndex, run_paced
+from node.runtime.task_index import ITEMS_PER_SUBMISSION, MAX_CACHED_ARCHIVE_ITEMS, IndexEntry, TaskIndex, run_paced
 from node.service import ServiceHost
+from node.services.tasks.candidates import Candidates, expand_states
 from node.services.tasks.replicas import CALL_TIMEOUT, FindIdsByPrefix, FindSimilarNames, ListTasks, Replicas
 from node.services.tasks.site_summaries import add_site_summaries
 from node.spec.endpoints import add_endpoints
 from sharding.ids import TaskId, parse_task_id
-from sharding.slots import format_slot
-from state.storage.archive import ArchiveRow
+from sharding.slots import SLOTS, format_slot, get_region, make_slot
+from state.storage.archive_index import ALL_STATES
 
 MIN_SORTED_GROUPS = 50
 """A sorted search collects this many more groups of tasks than it needs, before it sorts them and drops the rest."""
-ENTRIES_PER_STEP = 32
-"""Slots and submissions that a search passes over before it looks at the clock."""
+RESORT_GROWTH = 1.05
+"""Before it opens an archived submission, it sorts them if they have grown by this factor."""
 MAX_COMPARED_NAMES = 200
 MAX_EXAMINED_NAMES = 5000
 """A node ends its search for a mistyped name after this many similar tasks, or this many tasks in all."""
+MAX_PREFIX_MATCHES = 3
 ITEMS_PER_YIELD = 200
 """Tasks or submissions in one turn of the loop, 8 ms at most."""
 MAX_FAILURE_EXAMPLES = 1000
-"""How many of the tasks that failed last are named for each cause. All are counted."""
+"""How many of the tasks that failed last are named for each cause."""
+MAX_SUMMARIZED_ITEMS = MAX_CACHED_ARCHIVE_ITEMS // 2
+"""Limits the archived failures that a node groups by cause, newest first. So they stay decoded between two calls."""
 MAX_NAME_PATTERN = 256
 """Characters. The time to compile a pattern grows with the square of its length."""
 
@@ -70,6 +71,8 @@ SORT_VALUES: dict[str, Callable[[Task], Any]] = {
 }
 """Sort key -> its value for a task. A minus before the key reverses the order."""
 SORT_ORDERS = [sign + key for key in SORT_VALUES for sign in ("", "-")]
+BEST_ARCHIVED_VALUES = {"next": None, "-next": None, "-progress": 1.0}
+"""Order -> the value that no task surpasses once it has ended."""
 
 _States = Annotated[str, Param(shape=Annotated[str, Meta(pattern="^({0})(,({0}))*$".format("|".join(TASK_STATES)))])]
 _RunEnd = Annotated[str | None, Param(shape=Literal["succeeded", "partial", "failed", "cancelled"])]
@@ -84,6 +87,7 @@ class FailedTasks(msgspec.Struct):
     """The `count` tasks of one node that have failed for one `cause`, on these `hosts`.
 
     `errors`: the first and the last of their errors by alphabet. `latest`: (time, id, name) of those that failed last.
+    `has_older`: the node has not looked at its oldest failures.
     """
 
     cause: str
@@ -92,6 +96,7 @@ class FailedTasks(msgspec.Struct):
     hosts: list[str]
     first_at: str
     latest: list[tuple[str, str, str]]
+    has_older: bool = False
 
 
 class SummarizeFailures(TaskSearch[list[FailedTasks]], name="failures", kw_only=True):
@@ -181,12 +186,14 @@ class TaskLists:
         sort: _SortOrder = None, limit: PageSize = 100, cursor: PageCursor = None,
     ) -> web.Response:  # fmt: skip
         """List one page of the tasks that match. They are sorted by id, or by `sort`; a leading `-` reverses it."""
-        if sort is None:
-            page = await self.fetch_page(selection, limit=limit, cursor=cursor)
-        elif sort in SORT_ORDERS:
-            page = await self._fetch_sorted_page(selection, sort, limit=limit, cursor=cursor or "0")
-        else:
+        if sort is not None and sort not in SORT_ORDERS:
             raise build_parameter_error("sort", "is not a sort order", value=sort[:64], allowed=SORT_ORDERS)
+        with cancel_on_disconnect(request):
+            if sort is None:
+                page = await self.fetch_page(selection, limit=limit, cursor=cursor)
+            else:
+                page = await self._fetch_sorted_page(selection, sort, limit=limit, cursor=cursor or "0")
+
         for task in page.items:
             add_endpoints(task)
         await add_site_summaries(page.items, self._rpc.call_local)
@@ -198,16 +205,18 @@ class TaskLists:
         return answer
 
     @get("/v1/failures", role="viewer", scope="tenant", problems=(503,))
-    async def read_failures(self, caller: Caller) -> FailureSummary:
+    async def read_failures(self, request: web.Request, caller: Caller) -> FailureSummary:
         """Summarise why tasks failed: one group for each cause, the most common first.
 
         Scheduled tasks whose last run failed count too. Retry all tasks of a group when its cause is removed.
         """
         call = SummarizeFailures(slots=[], limit=0, state=("failed",), tenant=caller.tenant)
-        answers, missing = await self.search_mesh(call)
+        with cancel_on_disconnect(request):
+            answers, missing = await self.search_mesh(call)
         by_cause = group_by((part for answer in answers for part in answer), lambda part: part.cause)
         groups = sorted(map(_merge_failures, by_cause.values()), key=lambda group: (-group.count, group.cause))
-        return FailureSummary(groups=groups, more=bool(missing))
+        has_older = any(part.has_older for answer in answers for part in answer)
+        return FailureSummary(groups=groups, more=bool(missing) or has_older)
 
     async def fetch_page(self, selection: TaskSelector, *, limit: int, cursor: str | None = None) -> TaskPage:
         """Fetch one page, sorted by id. The cursor is the id of the last task before the page."""
@@ -327,19 +336,24 @@ class _FirstTasks:
         self._order = order
         self._limit = limit
         self._groups: list[tuple[Any, str, BitMap, IndexEntry]] = []
+        self._sorted_groups = 0
         self._is_descending = order.startswith("-")
         self._last: tuple[Any, str] | None = None
         """The value and the id prefix of the last group at the last `trim`. None while there are too few tasks."""
 
-    @property
-    def last_value(self) -> Any:
-        return self._last[0] if self._last else None
-
     def is_ahead_of(self, ranking: Ranking, id_prefix: str) -> bool:
-        """Check whether enough tasks come before all those of a submission."""
+        """Check whether enough tasks came before all those of a submission, at the last `trim`."""
+        return self._is_behind(ranking.highest if self._is_descending else ranking.lowest, id_prefix)
+
+    def excludes_value(self, value: Any, id_prefix: str) -> bool:
+        """Check whether enough tasks come before those of a submission that have this value."""
+        if not self._is_behind(value, id_prefix) and len(self._groups) > self._sorted_groups * RESORT_GROWTH:
+            self.trim()
+        return self._is_behind(value, id_prefix)
+
+    def _is_behind(self, best: Any, id_prefix: str) -> bool:
         if self._last is None:
             return False
-        best = ranking.highest if self._is_descending else ranking.lowest
         last_value, last_prefix = self._last
         if best is None and last_value is None:
             return id_prefix < last_prefix if self._is_descending else id_prefix > last_prefix
@@ -358,14 +372,16 @@ class _FirstTasks:
 
     def trim(self) -> None:
         """Sort the groups, and drop those that are too far back."""
-        self._groups = _sort_by_value(self._groups, self._order)
+        distinct = {group[:2]: group for group in self._groups}  # a submission is found once for each of its states
+        self._groups = _sort_by_value(list(distinct.values()), self._order)
         count = 0
         for position, (value, id_prefix, indices, _) in enumerate(self._groups, 1):
             count += len(indices)
             if count >= self._limit:
                 self._last = value, id_prefix
                 del self._groups[position:]
-                return
+                break
+        self._sorted_groups = len(self._groups)
 
     def iter_tasks(self) -> Iterator[tuple[Any, IndexEntry, int]]:
         """Yield the value, the submission and the index of each of the first tasks, in order."""
@@ -420,42 +436,9 @@ class SlotSearch:
 
     # ---- selecting
 
-    def _iter_entries(
-        self,
-        search: TaskSearch[Any],
-        slots: Iterable[int],
-        can_skip: Callable[[SubmissionRows], bool] | None = None,
-    ) -> Iterator[IndexEntry | None]:
-        """Yield the submissions that may have matching tasks, and None wherever other work may run.
-
-        This loop passes over every submission, so it rejects all that it can without reading anything.
-        """
-        states = _expand_states(search.state)
-        with_archive = not states or not TERMINAL.isdisjoint(states)
-        has_name = _compile_name_pattern(search.name) if search.name else None
-        tenant = search.tenant
-        examined = 0
-        for slot in slots:
-            entries = self.index.list_entries(slot, with_archive=with_archive)
-            for entry in entries:
-                if (tenant and entry.tenant != tenant) or (has_name and not has_name(entry.name or "")):
-                    continue
-                rows = entry.rows
-                if rows is not None and not rows.is_stale:
-                    lacks_state = states and states.isdisjoint(rows.states)
-                    if lacks_state or (can_skip and can_skip(rows)):
-                        continue
-                if entry.header is None or _may_have_matches(entry.header, search):
-                    yield entry
-
-            examined += 1 + len(entries)
-            if examined >= ENTRIES_PER_STEP:
-                examined = 0
-                yield None
-
     def _iter_matches(self, entries: Iterable[IndexEntry | None], search: TaskSearch[Any]) -> Iterator[_Match | None]:
         """Yield the matching tasks of each submission, and None wherever other work may run."""
-        states = _expand_states(search.state)
+        states = expand_states(search.state)
         for entry in entries:
             rows = entry.rows if entry else None
             if entry and (rows is None or rows.is_stale):
@@ -489,26 +472,21 @@ class SlotSearch:
         yield from self.iter_unnamed(search)
 
     def iter_named(self, search: TaskSearch[Any]) -> Iterable[TaskReader | None]:
-        return self._iter_matching(search, (-1, "", -1), bool)
+        return self._iter_matching(search, (-1, "", -1), is_named=True)
 
     def iter_unnamed(self, search: TaskSearch[Any]) -> Iterable[TaskReader | None]:
-        return self._iter_matching(search, (-1, "", -1), lambda name: not name)
+        return self._iter_matching(search, (-1, "", -1), is_named=False)
 
     def _iter_matching(
-        self, search: TaskSearch[Any], after: tuple[int, str, int], accepts_name: Callable[[str], bool] | None = None
+        self, search: TaskSearch[Any], after: tuple[int, str, int], *, is_named: bool | None = None
     ) -> Iterable[TaskReader | None]:
         """Yield a reader for each matching task after the id `after`, and None wherever other work may run.
 
         Use each reader before the next await, because its submission may be archived then.
         """
-
-        def is_wanted(entry: IndexEntry) -> bool:
-            if entry.slot == after[0] and entry.submission < after[1]:
-                return False
-            return accepts_name is None or accepts_name(entry.name or "")
-
-        slots = sorted(slot for slot in search.slots if slot >= after[0])
-        entries = (entry if entry and is_wanted(entry) else None for entry in self._iter_entries(search, slots))
+        search = msgspec.structs.replace(search, slots=[slot for slot in search.slots if slot >= after[0]])
+        candidates = Candidates(self.index, search, is_named=is_named).iter_by_id()
+        entries = (entry if entry and (entry.slot, entry.submission) >= after[:2] else None for entry in candidates)
         for match in self._iter_matches(entries, search):
             if match is None:
                 yield None
@@ -541,15 +519,20 @@ class SlotSearch:
         key = call.sort.removeprefix("-")
         wall_ms = self.core.scheduler.wall_ms
 
-        def is_too_far_back(rows: SubmissionRows) -> bool:
+        def is_too_far_back(rows: SubmissionRows | None) -> bool:
+            if rows is None or rows.is_stale:
+                return False
             ranking = rows.rankings.get(key)
             return ranking is not None and ranking.expires_ms > wall_ms and first.is_ahead_of(ranking, rows.id_prefix)
 
-        # Ties are decided by id. In this order of slots, those that come later lose them and are skipped.
-        slots = sorted(call.slots, reverse=call.sort.startswith("-"))
-        entries = self._iter_entries(call, slots, is_too_far_back)
-        if call.sort in ("-created", "-updated"):
-            entries = _skip_old_entries(entries, first)
+        candidates = Candidates(self.index, call)
+        in_memory = yield from candidates.list_in_memory()
+        # Ties are decided by id. In this order, those that come later lose them and are skipped.
+        if call.sort.startswith("-"):
+            in_memory.reverse()
+
+        found = chain(in_memory, _iter_archived_contenders(candidates, call, first))
+        entries = (None if entry is None or is_too_far_back(entry.rows) else entry for entry in found)
         for match in self._iter_matches(entries, call):
             if match is not None:
                 first.add(match, (yield from self.index.rank_tasks(match.rows, key)))
@@ -568,18 +551,29 @@ class SlotSearch:
     @handles
     async def summarize_failures(self, call: SummarizeFailures) -> list[FailedTasks]:
         tallies: dict[str, _FailureTally] = {}
-        await run_paced(self._tally_failures(call, tallies))
-        return [tally.summarize() for tally in tallies.values()]
+        has_older = any(await run_paced(self._tally_failures(call, tallies)))
+        return [msgspec.structs.replace(tally.summarize(), has_older=has_older) for tally in tallies.values()]
 
-    def _tally_failures(self, search: TaskSearch[Any], tallies: dict[str, _FailureTally]) -> Iterator[None]:
-        for match in self._iter_matches(self._iter_entries(search, search.slots), search):
+    def _tally_failures(self, search: TaskSearch[Any], tallies: dict[str, _FailureTally]) -> Iterator[bool | None]:
+        """Yield None wherever other work may run, and at last True if `MAX_SUMMARIZED_ITEMS` has ended the search."""
+        candidates = Candidates(self.index, search)
+        in_memory = yield from candidates.list_in_memory()
+        entries = chain(in_memory, candidates.iter_archived(by_end=True, is_descending=True))
+
+        archived_items = 0
+        for match in self._iter_matches(entries, search):
             if match is not None:
+                if archived_items >= MAX_SUMMARIZED_ITEMS:
+                    yield True
+                    return
                 entry, rows, indices = match
                 for failure, failed in rows.iter_failures(indices):
                     if failure.cause not in tallies:
                         tallies[failure.cause] = _FailureTally(failure.cause)
                     tallies[failure.cause].add(failure, rows.id_prefix, failed, entry.name)
-            yield
+                if entry.ended_ms is not None:
+                    archived_items += ITEMS_PER_SUBMISSION + len(rows.rows)
+            yield None
 
     # ---- names and ids
 
@@ -589,46 +583,30 @@ class SlotSearch:
             return bool(name and difflib.get_close_matches(call.name, [name], cutoff=0.6))
 
         search = ListTasks(slots=call.slots, limit=MAX_COMPARED_NAMES, tenant=call.tenant)
-        named = (entry for entry in self._iter_entries(search, call.slots) if entry is None or entry.name)
-        examined = islice(named, MAX_EXAMINED_NAMES)
+        examined = islice(Candidates(self.index, search, is_named=True).iter_by_id(), MAX_EXAMINED_NAMES)
         similar = (entry if entry and is_similar(entry.name or "") else None for entry in examined)
         matches = await run_paced(self._iter_matches(similar, search))
         return difflib.get_close_matches(call.name, [match.entry.name or "" for match in matches[:MAX_COMPARED_NAMES]])
 
     @handles
     async def _find_ids_by_prefix(self, call: FindIdsByPrefix) -> list[str]:
-        prefix = call.prefix
-        tenant = call.tenant
-        matches = []
-        for slot in call.slots:
-            stem = f"{format_slot(slot)}-"
-            # An id consists of the slot, the submission and the index. The prefix may end within any of them.
-            if not (stem.startswith(prefix) or prefix.startswith(stem)):
-                continue
-            for entry in self.index.list_entries(slot, with_archive=True):
-                submission = entry.submission
-                if (stem + submission).startswith(prefix) or prefix.startswith(stem + submission):
-                    ledger = self.index.open_ledger(slot, submission)
-                    if ledger is None or (tenant and entry.tenant != tenant):
-                        continue
-                    ids = (f"{stem}{submission}{index:03x}" for index in ledger.submissions[submission].present)
-                    matches += [task for task in ids if task.startswith(prefix)][:3]
-        return matches[:3]
+        def may_continue(text: str) -> bool:
+            """An id consists of the slot, the submission and the index. The prefix may end within any of them."""
+            return text.startswith(call.prefix) or call.prefix.startswith(text)
 
+        slots = [slot for slot in call.slots if may_continue(f"{format_slot(slot)}-")]
+        candidates = Candidates(self.index, ListTasks(slots=slots, limit=MAX_PREFIX_MATCHES, tenant=call.tenant))
+        candidates.row_search = candidates.row_search._replace(states=ALL_STATES)  # a deleted task can be restored
 
-def _may_have_matches(row: ArchiveRow, search: TaskSearch[Any]) -> bool:
-    """Check by its header whether an archived submission is worth reading."""
-    if search.state and row.states.keys().isdisjoint(search.state):
-        return False
-    may_have_errors = not row.states.keys() <= {"succeeded", WARNED}
-    if search.error and not may_have_errors:
-        return False
-    return not search.dead_letters or "partial" in row.states  # see `SubmissionEnd`
-
-
-def _expand_states(states: Collection[str]) -> set[str]:
-    """Return the keys of `SubmissionRows.states` that the filter selects."""
-    return {*states, FAILING} if "failed" in states else set(states)
+        matches: list[str] = []
+        for entry in filter(None, candidates.iter_by_id()):
+            stem = _format_id_prefix(entry)
+            if may_continue(stem) and (ledger := self.index.open_ledger(entry.slot, entry.submission)):
+                ids = (f"{stem}{index:03x}" for index in ledger.submissions[entry.submission].present)
+                matches += (task for task in ids if task.startswith(call.prefix))
+            if len(matches) >= MAX_PREFIX_MATCHES:
+                break
+        return matches[:MAX_PREFIX_MATCHES]
 
 
 def _select_tasks(rows: SubmissionRows, search: TaskSearch[Any], states: set[str]) -> BitMap:
@@ -661,21 +639,48 @@ def _matches_row(row: TaskRow, search: TaskSearch[Any]) -> bool:
     return not search.error or (row.failure is not None and matches_error(row.failure.error, search.error))
 
 
-def _skip_old_entries(entries: Iterable[IndexEntry | None], first: _FirstTasks) -> Iterator[IndexEntry | None]:
-    """Yield the archived submissions last, the newest first, and only while they can be among the newest tasks."""
-    archived: list[tuple[int, int, IndexEntry]] = []
-    for entry in entries:
-        if entry is None or entry.header is None:
-            yield entry
-        else:
-            heapq.heappush(archived, (-entry.header.ended_ms, len(archived), entry))
+def _iter_archived_contenders(
+    candidates: Candidates, call: ListSortedTasks, first: _FirstTasks
+) -> Iterator[IndexEntry | None]:
+    """Yield the archived submissions that can be among the `first`. For some orders, only their facts can tell."""
+    key = call.sort.removeprefix("-")
+    is_descending = call.sort.startswith("-")
 
-    while archived:
-        negated_ms, _, entry = heapq.heappop(archived)
-        first.trim()
-        if first.last_value is not None and format_timestamp(-negated_ms) < first.last_value:
+    def iter_by_id(find_best: Callable[[IndexEntry], Any], **changes: Any) -> Iterator[IndexEntry | None]:
+        """Stop at the first that is too far back, even with the best value that its tasks can have."""
+        for region in sorted(set(map(get_region, call.slots))):  # only within a region do ids sort as slots do
+            slots = range(make_slot(region, 0), make_slot(region, 0) + SLOTS)
+            for entry in candidates.iter_archived(slots=slots, is_descending=is_descending, **changes):
+                if entry and first.excludes_value(find_best(entry), _format_id_prefix(entry)):
+                    break
+                yield entry
+
+    if call.sort in ("-created", "-updated"):
+        yield from _iter_newest_contenders(candidates, first)
+    elif key == "name":
+        for entry in candidates.iter_archived(is_named=True):
+            yield None if entry and first.excludes_value(entry.name, _format_id_prefix(entry)) else entry
+        yield from (None if entry and entry.name else entry for entry in iter_by_id(_format_id_prefix))
+    elif key == "state" and not call.dead_letters:
+        for state in sorted(candidates.row_search.states, reverse=is_descending):
+            yield from iter_by_id(lambda _: state, states=[state])  # noqa: B023 -- it is used up here
+    elif call.sort in BEST_ARCHIVED_VALUES:
+        yield from iter_by_id(lambda _: BEST_ARCHIVED_VALUES[call.sort])
+    else:
+        yield from candidates.iter_archived(is_descending=is_descending)
+
+
+def _iter_newest_contenders(candidates: Candidates, first: _FirstTasks) -> Iterator[IndexEntry | None]:
+    """No task of a submission was created or updated after its end."""
+    highest_id = "~"  # the next submission may have ended in the same millisecond
+    for entry in candidates.iter_archived(by_end=True, is_descending=True):
+        if entry and first.excludes_value(format_timestamp(entry.ended_ms or 0), highest_id):
             return
         yield entry
+
+
+def _format_id_prefix(entry: IndexEntry) -> str:
+    return f"{format_slot(entry.slot)}-{entry.submission}"
 
 
 def _build_sort_key(order: str, value: Any, entry: IndexEntry, index: int, wall_ms: int) -> tuple[Any, str]:
@@ -707,9 +712,3 @@ def _has_state(reader: TaskReader, states: Collection[str]) -> bool:
     if not states or reader.get_state()[0] in states:
         return True
     return "failed" in states and reader.get_counted_state() == FAILING
-
-
-def _compile_name_pattern(pattern: str) -> Callable[[str], object]:
-    """Return a function that matches a name. A pattern also finds the tasks NAME.SINK by NAME."""
-    match = re.compile(fnmatch.translate(pattern)).match
-    return lambda name: match(name) or ("." in name and match(name.partition(".")[0]))

@@ -22,6 +22,7 @@ from node.spec.companions import is_companion_name
 from sharding.ids import TaskId
 from state.envelope import Writer
 from state.ledger import Ledger
+from state.storage.archive_index import RowSearch
 
 MAX_INDEXED_TASKS = 64
 """Of unnamed tasks that are submitted together, only the paths of this many are compared with those of others."""
@@ -143,7 +144,7 @@ class PathIndex:
         counts = dict(self._compactor.submissions.archive.counts.get(slot, Counter()).items())
         known_counts, names = self._archived.get(slot, ({}, set()))
         if counts != known_counts:
-            names = {row.submission for row in self._compactor.submissions.list_row_headers(slot) if row.name}
+            names = {row.submission for row in self._compactor.submissions.search_slot(slot, RowSearch(is_named=True))}
             self._archived[slot] = counts, names
         return names
 

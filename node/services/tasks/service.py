@@ -14,6 +14,7 @@ from node.replication_slots import SourceReleases
 from node.service import Metric, Service, ServiceHost
 from node.services.tasks.assigned import AssignedTaskCalls
 from node.services.tasks.backlog_age import measure_backlog_ages
+from node.services.tasks.batch_retention import BatchRetention
 from node.services.tasks.batches import BatchReads
 from node.services.tasks.bulk_routes import BulkSubmits
 from node.services.tasks.code_usage import CodeUsage
@@ -98,6 +99,8 @@ class TaskService(Service):
         search = SlotSearch(host.driver.index)
         diffs = TaskDiffs(replicas, store, host.registry)
         pauses = TenantPauses(host, releases)
+        batches = BatchReads(host)
+        self._batch_retention = BatchRetention(host, batches)
         self._log_expiry = LogExpiry(host, replicas, store)
 
         self.parts = (
@@ -110,7 +113,8 @@ class TaskService(Service):
             self._log_expiry,
             self.lists,
             BulkSubmits(self.submits, host.health.throttle),
-            BatchReads(host),
+            batches,
+            self._batch_retention,
             TaskPreviews(host, replicas, self.submits),
             TaskTexts(),
             RunReports(host.core, replicas),
@@ -175,6 +179,7 @@ class TaskService(Service):
         await asyncio.gather(
             self._nearest.run(),
             self._log_expiry.run(),
+            self._batch_retention.run(),
             self._paths.run(),
             self.submits.upstream.watch_upstream_tasks(),
             self.submits.batches.watch_batches(),

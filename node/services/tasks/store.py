@@ -21,6 +21,7 @@ from sharding.ids import TaskId, parse_task_id
 from state.commands import Command, Delete, StartRun
 from state.entries import SubmissionFacts
 from state.facts import PrunedRunsSummary, make_fact_key, split_into_fragments
+from state.storage.archive_index import RowSearch
 
 
 class TaskStore:
@@ -59,8 +60,11 @@ class TaskStore:
         """Delete the tasks on this node that are older than the epoch of their tenant. Raises Refused."""
         compactor = self.driver.compactor
         for slot, ledger in list(self.core.replicator.ledgers.items()):
+            tenants = epochs.keys() & {tenant for tenant, _ in compactor.submissions.archive.counts.get(slot, ())}
             submissions = {
-                row.submission for row in compactor.submissions.list_row_headers(slot) if row.tenant in epochs
+                row.submission
+                for tenant in tenants
+                for row in compactor.submissions.search_slot(slot, RowSearch(tenant=tenant))
             }
             submissions |= {submission for submission, entry in ledger.submissions.items() if entry.tenant in epochs}
             for submission in submissions:

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Literal, NamedTuple, get_args
 
 import msgspec
+from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
@@ -32,6 +33,7 @@ from collect_node.schema.tasks import (
 )
 from collect_node.site_status import CRITICAL, PROBLEM_RULES
 from node.api.request import PageSize, TenantFilter
+from node.api.response import cancel_on_disconnect
 from node.api.route import get
 from node.calls import ReadTaskScan, TaskSearch, handles
 from node.core.change_view import find_change_position
@@ -165,9 +167,9 @@ class StreamLists:
 
     @get("/v1/streams", role="viewer", scope="tenant", problems=(503,))
     async def list_streams(
-        self, tenant: TenantFilter, *, search: _SearchText = "", task: _SearchText = "", tone: StreamTone | None = None,
-        sort: Literal["status", "name", "age"] = "status", limit: PageSize = 100, cursor: PageCursor = None,
-        status: _SearchText = "",
+        self, request: web.Request, tenant: TenantFilter, *, search: _SearchText = "", task: _SearchText = "",
+        tone: StreamTone | None = None, sort: Literal["status", "name", "age"] = "status", limit: PageSize = 100,
+        cursor: PageCursor = None, status: _SearchText = "",
     ) -> StreamPage:  # fmt: skip
         """List the tables of all tasks with their source, sinks, status and freshness.
 
@@ -192,7 +194,8 @@ class StreamLists:
             sort=sort,
             differing=await self._find_differences(tenant),
         )
-        answers, missing = await self.lists.search_mesh(call)
+        with cancel_on_disconnect(request):
+            answers, missing = await self.lists.search_mesh(call)
 
         streams = sorted((stream for answer in answers for stream in answer.streams), key=SORT_KEYS[sort])
         tones = sum((Counter(answer.tones) for answer in answers), Counter[StreamTone]())

@@ -1,6 +1,5 @@
 """What a reading of a batch costs, and which missing nodes make it incomplete."""
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -14,21 +13,19 @@ from node.core import user_facts
 from node.core.batches import RATE_WINDOW, BatchReport, have_enough_nodes_answered, merge_reports
 from node.runtime import batch_index
 from node.runtime.batch_index import BatchIndex
+from node.runtime.storage import ArchivedSubmissions
 from sharding.ids import parse_task_id
 from state.commands import Cancel
-from state.storage.archive import ArchiveRow
 from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
 from tests.node.core.scheduling.test_cancels import lease_to_remote_executor
+from tests.support.memory_archive import MemoryArchive
 
 
 class EmptyArchive:
     retention_ms = 1 << 40
 
     def __init__(self) -> None:
-        self.on_restore: list[Callable[[int, ArchiveRow], None]] = []
-
-    def list_row_headers(self, _slot: int, /) -> list[ArchiveRow]:
-        return []
+        self.submissions = ArchivedSubmissions(MemoryArchive())
 
     def read_archived(self, _slot: int, _submission: str, /) -> None:
         return None

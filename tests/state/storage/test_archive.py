@@ -82,9 +82,11 @@ def test_expired_rows_are_deleted_and_named_tasks_stay(open_archive: OpenArchive
     ):
         archive.stage_row(3, archived)
     archive.commit()
-    assert [(slot, gone.submission) for slot, gone in archive.list_expired(50)] == [(3, "old")]
-    archive.delete_expired_rows(50)
+    assert list(archive.iter_old_rows(50)) == [(3, "old")]
+    archive.stage_deletion(3, make_row("old"))
     assert archive.list_submission_ids(3) == ["kept", "new"]
+    archive.commit()
+    assert open_archive().list_submission_ids(3) == ["kept", "new"]
 
 
 def test_a_full_disk_loses_nothing_that_is_staged(open_archive: OpenArchive) -> None:

@@ -16,7 +16,6 @@ from node.runtime import task_index
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.storage import Storage
 from node.runtime.task_index import TaskIndex
-from node.services.tasks import listing
 from node.services.tasks.listing import SlotSearch
 from node.services.tasks.read import NO_STEWARD, TaskPlacement, explain_task
 from node.services.tasks.replicas import ListTasks
@@ -99,7 +98,7 @@ async def test_a_long_scan_without_matches_yields_to_the_event_loop(
     harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_index, "YIELD_AFTER", 0)
-    monkeypatch.setattr(listing, "ENTRIES_PER_STEP", 2)
+    monkeypatch.setattr("node.services.tasks.candidates.ENTRIES_PER_STEP", 2)
     for _ in range(8):
         harness.submit(make_spec("solo"))
     listed, turns = await count_loop_turns(list_task_ids(harness, compactor, tenant="nobody"))
@@ -137,7 +136,7 @@ def test_a_scheduled_task_without_a_steward_says_so_first(harness: CoreHarness, 
     assert reasons[-1] == f"it runs next at {task.next_run_at}"
 
 
-@pytest.mark.parametrize("limit", ["MIN_CACHED_ROW_BYTES", "MAX_ROW_BYTES"])
+@pytest.mark.parametrize("limit", ["LARGE_ROW_BYTES", "MAX_ROW_BYTES"])
 async def test_a_large_submission_is_read_after_a_compaction(
     harness: CoreHarness, compactor: Compactor, limit: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ from plugins.registry import Registry
 from state.commands import Pause
 from state.snapshot import StoredFact
 from state.storage.archive import ArchiveRow, CorruptData, compress_facts, decompress_facts
+from state.storage.archive_index import RowSearch
 from tests.node.core.harness import make_member
 from tests.node.host import archive_submission
 from tests.node.runtime.alone import LoneNode
@@ -144,7 +145,7 @@ async def test_a_damaged_row_does_not_hide_the_others(repair: RepairHarness) -> 
     repair.damage_rows("states = x'ff' where batch = 'x'")
     assert [outline.submission for outline in repair.submissions.list_row_headers(3)] == ["y"]
     assert damaged == [(3, "x")]
-    assert [outline.submission for _, outline in repair.submissions.archive.list_expired(2000)] == ["y"]
+    assert [outline.submission for _, outline in repair.submissions.search_rows(RowSearch())] == ["y"]
     repair.core.replicator.ensure_ledger(3)
     (_, rows, known) = (await repair.check.list_submissions(ListSubmissions(3, 4)))[3]
     assert ([name for name, _ in rows], known) == (["y"], ["x"])
@@ -169,9 +170,9 @@ async def test_compaction_and_handoff_go_on_after_damage(
     monkeypatch.setattr("node.runtime.compaction.ROUND_INTERVAL", 0.0)
     before = len(driver._tasks)
     compaction = asyncio.create_task(driver.compactor.run())
-    driver._transfer.queue_slot(B, 3)
+    driver._transfer.queue_slot(B, 3, {})
     await wait_until(lambda: "names" in calls)
-    driver._transfer.queue_slot(B, 3)
+    driver._transfer.queue_slot(B, 3, {})
     await wait_until(lambda: calls["names"] > 1 and calls.get("round", 0) > 3, "both go on after an error")
     compaction.cancel()
     assert calls["names"] == 2
