@@ -2,7 +2,7 @@
 
 A silent connection costs its sender nothing. So the server turns nobody away. When it is full, a new connection
 replaces the oldest idle connection, or else the oldest of all. A TLS connection counts once its handshake is
-complete. Until then it costs one open file, for at most `server.HANDSHAKE_TIMEOUT` seconds.
+complete. Until then it costs one open file, for at most `acceptor.HANDSHAKE_TIMEOUT` seconds.
 """
 
 import asyncio
@@ -30,9 +30,9 @@ class ConnectionLimits:
 
     def admit_connection(self, server: web.Server, limit: int) -> asyncio.Protocol:
         """Return the protocol for a new connection. If `limit` are already open, close one to make room."""
-        transports = {connection: connection.transport for connection in server.connections}
-        if len(transports) < limit:
+        if len(server.connections) < limit:
             return server()
+        transports = {connection: connection.transport for connection in server.connections}
         open_ = {
             client: transport for client, transport in transports.items() if transport and not transport.is_closing()
         }

@@ -1,9 +1,7 @@
 """The HTTP server of a node: where it listens, and with which certificate."""
 
-import asyncio
 import logging
 import ssl
-from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
@@ -11,6 +9,7 @@ from aiohttp import http_exceptions, web
 
 from collect_node.platform.processes import raise_open_file_limit
 from node.address import WILDCARDS, choose_advertised_address, join_address
+from node.api.acceptor import Acceptor
 from node.api.certificate import Certificate
 from node.api.connections import CONNECTIONS
 from node.config.config import HttpConfig
@@ -18,8 +17,6 @@ from node.files import CannotStart
 
 IDLE_TIMEOUT = 60.0
 """Seconds that a connection may stay open without sending complete headers. aiohttp's own default is an hour."""
-HANDSHAKE_TIMEOUT = 5.0
-"""Seconds allowed for the TLS handshake."""
 SHUTDOWN_TIMEOUT = 1.0
 """Seconds that requests get to finish when the server stops."""
 MAX_CONNECTIONS = 4096
@@ -42,12 +39,11 @@ log.addFilter(MalformedRequestFilter())
 class HttpServer:
     """Binds first, so that its address is known. Answers requests once `serve` is called."""
 
-    address: tuple[str, int]
-    _server: asyncio.Server
     _runner: web.AppRunner | None = None
-    _create_protocol: Callable[[], asyncio.Protocol]
 
-    def __init__(self, max_connections: int) -> None:
+    def __init__(self, acceptor: Acceptor, max_connections: int) -> None:
+        self.address = acceptor.address
+        self._acceptor = acceptor
         self._max_connections = max_connections
 
     @classmethod
@@ -55,18 +51,8 @@ class HttpServer:
         cls, host: str, port: int, *, tls: ssl.SSLContext | None = None, max_connections: int | None = None
     ) -> "HttpServer":
         """Bind the address. Raises OSError if it cannot be used."""
-        self = cls(max_connections or min(MAX_CONNECTIONS, (raise_open_file_limit() or 4 * MAX_CONNECTIONS) // 4))
-        self._server = await asyncio.get_running_loop().create_server(
-            lambda: self._create_protocol(),  # noqa: PLW0108 -- `serve` sets it
-            host,
-            port,
-            ssl=tls,
-            ssl_handshake_timeout=HANDSHAKE_TIMEOUT if tls else None,
-            backlog=1024,
-            start_serving=False,
-        )
-        self.address = self._server.sockets[0].getsockname()[:2]
-        return self
+        limit = max_connections or min(MAX_CONNECTIONS, (raise_open_file_limit() or 4 * MAX_CONNECTIONS) // 4)
+        return cls(await Acceptor.bind(host, port, tls), limit)
 
     async def serve(self, app: web.Application) -> None:
         self._runner = web.AppRunner(
@@ -74,12 +60,11 @@ class HttpServer:
         )
         await self._runner.setup()
         assert self._runner.server is not None
-        self._create_protocol = partial(app[CONNECTIONS].admit_connection, self._runner.server, self._max_connections)
-        await self._server.start_serving()
+        self._acceptor.start(partial(app[CONNECTIONS].admit_connection, self._runner.server, self._max_connections))
 
     async def stop(self) -> None:
         """Give requests at most `SHUTDOWN_TIMEOUT` seconds to finish. Stopping twice is harmless."""
-        self._server.close()
+        await self._acceptor.close()
         runner = self._runner
         self._runner = None
         if runner is not None:
