@@ -21,6 +21,7 @@ from node.address import WILDCARDS, choose_advertised_address, get_host, shift_p
 from node.api.access import TokenClients
 from node.api.app import create_app
 from node.api.auth import ApiToken
+from node.api.request_queue import RequestQueue
 from node.api.server import BoundApi, bind_http
 from node.api.sessions import SessionClients
 from node.clock import read_boottime
@@ -254,7 +255,7 @@ class NodeApp(LocalNode):
             routes,
             node_id=self.me,
             version=self.version,
-            guards=[self.api_token.authorize_request, *guards],
+            guards=[self.api_token.authorize_request, RequestQueue().admit_request, *guards],
             response_hooks=response_hooks,
             measure_staleness=self.health.measure_staleness,
         )

@@ -54,9 +54,9 @@ DISK_FULL = 507
 NOT_BEGUN = (":stopping", ":busy", ":no-api")
 """The problem types which mean that the node refused the request before acting on it."""
 OVERLOADED = ":overloaded"
-"""The problem type with which an overloaded node refuses a submit, before acting on it. Its status is 429."""
+"""The problem type with which an overloaded node refuses a request, before acting on it. Its status is 429."""
 OVERLOAD_PATIENCE = 600.0
-"""Seconds for which a submit is repeated while the nodes are overloaded."""
+"""Seconds for which a request is repeated while the nodes are overloaded."""
 TIMED_OUT = "connected, but the request timed out"
 """The reason that a node is given up although it is running."""
 NDJSON = "application/x-ndjson"
@@ -169,7 +169,7 @@ class Connection:
 
     If a node does not answer, or cannot serve the request now, the request goes to the next node. A change carries
     the same Idempotency-Key in every attempt, so it takes effect only once. If several nodes are known, a change is
-    retried for up to 20 seconds, which outlasts a restart of all of them. If the nodes are overloaded, a submit
+    retried for up to 20 seconds, which outlasts a restart of all of them. If the nodes are overloaded, a request
     waits as long as their Retry-After says, and is repeated for up to ten minutes.
 
     Args:
@@ -224,7 +224,7 @@ class Connection:
         self.staleness: int | None = None
         """Seconds for which changes on other nodes may be missing from the last answer. None if that is unknown."""
         self.on_overload: Callable[[ProblemError], None] | None = None
-        """Called with the refusal each time that a submit begins to wait for overloaded nodes."""
+        """Called with the refusal each time that a request begins to wait for overloaded nodes."""
 
     @property
     def _headers(self) -> dict[str, str]:

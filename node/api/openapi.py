@@ -140,6 +140,8 @@ def list_error_statuses(route: Route) -> set[int]:
     if route.open and not route.problems:
         return set()
     statuses = {*route.problems, *COMMON_PROBLEMS, 403}
+    if route.is_queued:
+        statuses.add(429)
     if route.method in METHODS_WITH_BODY:
         statuses.update(BODY_PROBLEMS)
     return statuses

@@ -51,6 +51,7 @@ class RouteOptions(TypedDict, total=False):
         tag: The operation's group in /openapi.json; by default the attribute `tag` of the class.
         strict: False to ignore unknown query parameters.
         long_poll: The method waits for an event on purpose, so its time does not count as latency.
+        submits: The operation creates tasks, so an overloaded node may refuse it.
 
     """
 
@@ -69,6 +70,7 @@ class RouteOptions(TypedDict, total=False):
     tag: str
     strict: bool
     long_poll: bool
+    submits: bool
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
@@ -97,6 +99,13 @@ class Route:
     destroys: bool | None = None
     strict: bool = True
     long_poll: bool = False
+    submits: bool = False
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether requests pass through the `RequestQueue`. Probes, metrics and the files of the page do not."""
+        is_read = self.method == "GET" and self.path.startswith("/v1/") and not self.open
+        return is_read or self.submits
 
     async def answer_request(self, request: web.Request) -> web.StreamResponse:
         """Read the arguments, call the method, and encode its result."""

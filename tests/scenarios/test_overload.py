@@ -1,12 +1,13 @@
 """Real meshes that are short of CPU time, or large. `make stress` runs them.
 
 STRESS_TASKS, STRESS_BURNERS: the tasks and the CPU-burning processes of the busy host. STRESS_NODES: the size of the
-large mesh, at least 5.
+large mesh, at least 5. STRESS_CLIENTS: the clients that overload one node.
 """
 
 import asyncio
 import contextlib
 import itertools
+import math
 import os
 import random
 import signal
@@ -16,7 +17,9 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
+import aiohttp
 import pytest
 
 from collect_node import AsyncClient, ProblemError, Unreachable
@@ -33,6 +36,7 @@ __all__ = ["postgres"]
 TASKS = int(os.environ.get("STRESS_TASKS", "3000"))
 BURNERS = int(os.environ.get("STRESS_BURNERS", "6"))
 NODES = int(os.environ.get("STRESS_NODES", "16"))
+CLIENTS = int(os.environ.get("STRESS_CLIENTS", "600"))
 MAX_PAUSE = 60
 """Seconds without progress from which a mesh has stopped, and is not merely slow."""
 BURN_CPU = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
@@ -93,14 +97,14 @@ async def test_three_nodes_on_a_busy_host_never_pause(postgres: ScratchDatabase,
     assert pause < MAX_PAUSE
 
 
-async def starve_node(node: Node, stopped: float) -> None:
-    """Let the node run for 0.3 s at a time, as a CPU limit would. `stopped`: the seconds in between."""
+async def starve_node(node: Node, stopped: float, running: float = 0.3) -> None:
+    """Let the node run for `running` seconds at a time, as a CPU limit would. `stopped`: the seconds in between."""
     try:
         while True:
             node.send_signal(signal.SIGSTOP)
             await asyncio.sleep(stopped)
             node.send_signal(signal.SIGCONT)
-            await asyncio.sleep(0.3)
+            await asyncio.sleep(running)
     finally:
         node.send_signal(signal.SIGCONT)
 
@@ -121,6 +125,58 @@ async def test_three_starved_nodes_keep_their_slots_and_throttle_submits(tmp_pat
             assert await wait_for_ends(client, 600) == {"succeeded": 600}
             assert count_step_backs(mesh) == 0
     assert refusals
+
+
+def open_session(url: str, client: AsyncClient, *, timeout: float) -> aiohttp.ClientSession:
+    """Open a session with the token of `client`. It uses a new connection for each request."""
+    connector = aiohttp.TCPConnector(limit=0, force_close=True)
+    limit = aiohttp.ClientTimeout(timeout, ceil_threshold=math.inf)
+    return aiohttp.ClientSession(url, connector=connector, headers=client._headers, timeout=limit)
+
+
+async def fetch_status(http: aiohttp.ClientSession, method: str, path: str, **options: Any) -> tuple[int | None, int]:
+    """Return the status and the seconds of Retry-After. The status is None if there is no answer."""
+    try:
+        async with http.request(method, path, **options) as answer:
+            await answer.read()
+    except (aiohttp.ClientError, TimeoutError):
+        return None, 0
+    return answer.status, int(answer.headers.get("Retry-After", 0))
+
+
+async def test_a_starved_node_answers_a_crowd_that_retries(postgres: ScratchDatabase, tmp_path: Path) -> None:
+    mesh = Mesh(tmp_path, ["a"], place=lambda _: LAN_SETUP)
+    numbers = itertools.count()
+    submits = Counter[int | None]()
+    probes = Counter[int | None]()
+    probe_seconds = []
+
+    async def keep_submitting() -> None:
+        await asyncio.sleep(random.uniform(0, 5))
+        for number in numbers:
+            headers = {"Idempotency-Key": f"task-{number}"}
+            status = None
+            while status not in (200, 201):
+                status, pause = await fetch_status(http, "POST", "/v1/tasks", json=make_task(number), headers=headers)
+                submits[status] += 1
+                await asyncio.sleep(pause)
+
+    async with (
+        open_shop(mesh, ShopApi(), postgres, "1000/s") as client,
+        open_session(client.url, client, timeout=5) as http,
+        run_concurrently(starve_node(mesh.nodes[0], 0.08, 0.02), *(keep_submitting() for _ in range(CLIENTS))),
+    ):
+        ends_at = time.monotonic() + 40
+        while (began := time.monotonic()) < ends_at:
+            status, _ = await fetch_status(http, "GET", "/readyz")
+            probes[status] += 1
+            probe_seconds.append(time.monotonic() - began)
+            await asyncio.sleep(0.5)
+
+    print(f"submits by status: {dict(submits)}; /readyz: {dict(probes)}, within {max(probe_seconds):.1f} s")
+    assert set(probes) == {200}
+    assert submits[None] < submits.total() / 10
+    assert submits[429] > 0, "the node has kept up; raise STRESS_CLIENTS"
 
 
 class Traffic:

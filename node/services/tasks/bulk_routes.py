@@ -73,7 +73,7 @@ _BATCH_PARAM = Param(
 )
 _BULK_ROUTE: dict[str, Any] = {
     "role": "operator", "scope": "tenant", "body": str, "media": (NDJSON,), "problems": (415, 429, 503, 507),
-    "destroys": True,
+    "destroys": True, "submits": True,
 }  # fmt: skip
 
 

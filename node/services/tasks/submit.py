@@ -158,6 +158,7 @@ class TaskSubmits:
         answers={201: Task | list[Task], 200: Task | list[Task]},
         problems=(409, 422, 429, 503, 507),
         destroys=True,
+        submits=True,
         **TASK_FILE,
     )
     async def create_task(
