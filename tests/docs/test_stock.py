@@ -60,6 +60,7 @@ FILES = (
     r"data/.*|.*README\.md",
     r"deploy/collect-node\.service",  # make install-test
     r"deploy/(Containerfile|compose\.yaml|kubernetes/(kustomization|network|nodes)\.yaml)",  # make deploy-test
+    r"deploy/haproxy\.cfg",  # test_haproxy.py
     r"monitoring/(dashboard\.json|prometheus\.yml|rules\.yml)",  # test_prometheus.py
     r"(plugin|acme)/.*",  # tests/plugins/test_example_package.py
     r".*(__pycache__/.*|cluster\.key)|deploy/work/.*",  # not in the repository

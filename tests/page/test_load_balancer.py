@@ -1,9 +1,6 @@
 """The page behind HAProxy, which sends each request to the next of three nodes."""
 
 import asyncio
-import shutil
-import socket
-import subprocess
 from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 
@@ -16,9 +13,9 @@ from tests.node.api.test_sessions import fetch_status, sign_in
 from tests.node.provider import serve_provider
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
+from tests.support.haproxy import needs_haproxy, run_haproxy
 from tests.support.waiting import HANG_TIMEOUT
 
-HAPROXY = shutil.which("haproxy") or shutil.which("/usr/sbin/haproxy") or ""
 CONFIG = """\
 global
   maxconn 200
@@ -33,7 +30,7 @@ listen mesh
 """
 VIEWS = ("tasks", "tables", "connections", "dead-letters", "alerts", "sites", "mesh", "settings/audit", "new")
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not HAPROXY, reason="needs HAProxy")]
+pytestmark = [pytest.mark.slow, needs_haproxy]
 
 
 @pytest.fixture(scope="module")
@@ -53,14 +50,8 @@ def balancer(nodes: Sequence[RunningNode], tmp_path_factory: pytest.TempPathFact
     config = tmp_path_factory.mktemp("balancer") / "haproxy.cfg"
     servers = "".join(f"  server {node.name} {URL(node.url).authority}\n" for node in nodes)
     config.write_text(CONFIG + servers)
-
-    # HAProxy refuses a socket with a high descriptor, which it would get after many other tests.
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        proxy = subprocess.Popen([HAPROXY, "-f", config], stdin=listener.fileno())
-    with proxy:
+    with run_haproxy([node.url for node in nodes], config) as url:
         yield url
-        proxy.kill()
 
 
 @pytest.fixture
