@@ -576,6 +576,10 @@ class NodeHealth:
         disk = self._check_disk()
         return None if disk is None else f"{disk[1]} below {self._data.path}"
 
+    def measure_disk_room(self) -> int:
+        """Return the bytes that can be written before the node takes nothing new. Raises OSError."""
+        return max(0, self._data.measure_free_bytes() - self._data.reserve)
+
     def _check_disk(self) -> tuple[str, str] | None:
         """Return what is wrong with the disk, or None: a stable text for the mesh, and a text with the figures."""
         if (stalled := self._driver.storage.stalled) is not None:

@@ -364,6 +364,13 @@ class Archive:
             names |= {submission for row_slot, submission in self._staged if row_slot == slot}
         return sorted(names)
 
+    def measure_space(self) -> tuple[int, int]:
+        """Return the bytes of the file that are in use, and those that SQLite will reuse. It reads only the header."""
+        [(size, pages, free)] = self._run_query(
+            "select * from pragma_page_size, pragma_page_count, pragma_freelist_count"
+        )
+        return (pages - free) * size, free * size
+
     def close(self) -> None:
         self._reader.close()
         self._writer.close()

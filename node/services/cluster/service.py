@@ -1,6 +1,7 @@
 """/v1/cluster: the mesh as this node sees it. /v1/plugins: its sources and sinks. /healthz and /readyz: probes."""
 
 import asyncio
+import contextlib
 from collections.abc import Iterable
 
 from aiohttp import web
@@ -11,8 +12,10 @@ from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
 from node.calls import ReadTaskScan, TaskScan
+from node.clock import read_boottime
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
+from node.services.cluster.history_growth import HistoryGrowth
 from node.services.cluster.metrics import collect_node_metrics
 from node.services.cluster.nodes import NodeControl
 from node.services.cluster.overview import HISTORY_STEP
@@ -22,6 +25,7 @@ from node.services.cluster.verdict import judge_data, merge_scans
 from node.sites.protocol.service_calls import CountSites, ListSiteProblems
 from node.systems import describe_installation, load_systems
 from plugins.registry import PluginInfo
+from state.storage.archive import CorruptData
 
 PROBES = ("/healthz", "/readyz", "/metrics")
 
@@ -33,6 +37,7 @@ class ClusterService(Service):
         super().__init__(host)
         self._nodes = NodeControl(host)
         self._tenants = TenantView(host, self._nodes.overview)
+        self._history = HistoryGrowth(host.config.state.retention)
         self.parts = (self._nodes, self._nodes.overview, self._tenants, PlacementReport(host))
         if "api" not in host.config.node.roles:
             self.guards = (self._refuse_all_but_probes,)
@@ -45,7 +50,7 @@ class ClusterService(Service):
         return collect_node_metrics(self.host, self._nodes.overview.judge_health_locally().state)
 
     def list_warnings(self) -> Iterable[str]:
-        return self.host.notices()
+        return [*self.host.notices(), *self._history.list_warnings()]
 
     def forget_tenant(self, tenant: str) -> None:
         self._tenants.forget_tenant(tenant)
@@ -55,7 +60,13 @@ class ClusterService(Service):
             self.host.health.broadcast_facts()
             self._nodes.run_checks()
             self._tenants.record_sample()
+            self._measure_history()
             await asyncio.sleep(HISTORY_STEP)
+
+    def _measure_history(self) -> None:
+        with contextlib.suppress(OSError, CorruptData):  # the checks of the disk and of the archive report these
+            used, reusable = self.host.driver.compactor.submissions.archive.measure_space()
+            self._history.record_size(read_boottime(), used, room=self.host.health.measure_disk_room() + reusable)
 
     @get("/v1/cluster", role="viewer", scope="tenant")
     async def read_cluster(self, caller: Caller) -> Cluster:
