@@ -300,6 +300,18 @@ class CountsReplicationSlots(Capability):
         """Return None if the task with this `ChangeContext.owner` has its replication slot already."""
 
 
+class DiscardsRuns(Capability):
+    """The sink removes what a task has staged when the task is deleted or expires. It must be `Verifiable` too."""
+
+    @abstractmethod
+    async def discard_staged_run(self, run: SinkContext) -> None:
+        """Remove the unpublished records of all shards of one run. Called without `open`, possibly more than once.
+
+        Unlike with `discard_unpublished`, later runs of the task may be executing. A frozen node may even go on with
+        this run, and must then fail to publish the rest of it.
+        """
+
+
 class KeepsScopes(Capability):
     """A sink that stores two texts for each scope of a task: its listing and its status. Called without `open`."""
 
@@ -552,5 +564,5 @@ INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
-    ChoosesOptions, DisposesState, TransformsManyRuns,
+    ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns,
 )  # fmt: skip

@@ -68,6 +68,7 @@ from collect_node.plugin.types import NULL, Type
 from plugins.capabilities import (
     CommitsGroups,
     DeletesByKey,
+    DiscardsRuns,
     KeptRows,
     ListsCopies,
     ReopensGenerations,
@@ -82,7 +83,14 @@ from plugins.mongodb.group_commit import CollectionGroup
 from plugins.mongodb.incremental import find_present_maximum
 from plugins.mongodb.mirror import ChangeCollections, build_mark, has_own_ids, move_source_id
 from plugins.mongodb.newest_rows import CollectionMarks
-from plugins.mongodb.staging import POSITIONS, StagingCollection, build_position, open_bookmarks, publish_run
+from plugins.mongodb.staging import (
+    POSITIONS,
+    StagingCollection,
+    build_position,
+    discard_run,
+    open_bookmarks,
+    publish_run,
+)
 from plugins.mongodb.types import NATIVE, OBJECT_ID, DocumentEncoder, check_type_name, choose_bson_field
 from plugins.mongodb.upserts import Upsert, UpsertCollection, build_upsert, create_key_index, find_existing
 from plugins.shared.options.kinds import LOGIN
@@ -136,6 +144,7 @@ class MongoSink(
     TracksNewestRows,
     DeletesByKey,
     CommitsGroups,
+    DiscardsRuns,
 ):
     """Documents of a MongoDB collection: upsert by key, append or replace."""
 
@@ -515,6 +524,10 @@ class MongoSink(
             collection = await self._mongo.get_collection()
             await collection.database[runs.KEYS].delete_many({"collection": collection.name, "task": {"$ne": task}})
             await verify.take_over_collection(collection, task)
+
+    async def discard_staged_run(self, run: SinkContext) -> None:
+        with self._mongo.translate_errors():
+            await discard_run(await self._mongo.get_collection(), run.task, run.run)
 
     async def read_history(self, task: str) -> SinkHistory:
         with self._mongo.translate_errors():

@@ -9,7 +9,7 @@ transaction.
     open       nothing is published yet
     begun      publishing has begun; afterwards shards may still be missing
     complete   published; the staging collection is gone
-    dropped    a newer run was published first; the records of this run were discarded
+    dropped    a newer run was published first, or the task is gone; the records of this run were discarded
 
 Publishing is one aggregation, which MongoDB applies atomically. Its last step fails if the run may no longer be
 published, so a node that was paused midway cannot overwrite a newer result.
@@ -312,6 +312,14 @@ async def _drop_old_run(collection: Collection, run: dict[str, Any], *, replaces
         await runs.delete_one(query)
     else:
         await runs.update_one(query, {"$set": {"state": "dropped"}})
+
+
+async def discard_run(collection: Collection, task: str, run: str) -> None:
+    """Drop the staging collection of a run, unless its publish has begun. The new state keeps it from beginning."""
+    unpublished = {"_id": _format_run_id(collection, task, run), "state": {"$nin": PUBLISHED_STATES}}
+    update = await collection.database[RUNS].update_one(unpublished, {"$set": {"state": "dropped"}})
+    if update.matched_count:
+        await get_staging_collection(collection, task, run).drop()
 
 
 def match_run(collection: Collection, task: str, run: Any) -> dict[str, Any]:

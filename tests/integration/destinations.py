@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import shutil
 import sqlite3
 import uuid
@@ -40,6 +41,10 @@ class Destination:
         """Delete records that wait to be published, but leave the sink's own state."""
         raise NotImplementedError
 
+    def count_staged(self) -> int:
+        """Count the staging tables, or the hidden parts."""
+        raise NotImplementedError
+
 
 class FileDestination(Destination):
     def read_ids(self) -> list[int]:
@@ -72,6 +77,9 @@ class FolderDestination(FileDestination):
         for name, data in backup.items():
             (self.path / name).parent.mkdir(parents=True, exist_ok=True)
             (self.path / name).write_bytes(data)
+
+    def count_staged(self) -> int:
+        return len(list(self.path.glob("_commits/@parts/*.tmp")))
 
 
 class BucketDestination(FileDestination):
@@ -120,6 +128,9 @@ class SqlDestination(Destination):
     def delete_staged(self) -> None:
         for name in self._run_statement(f"SELECT staging FROM {name_state_table(self.sink.get('url', ''), 'tables')}"):
             self._run_statement(f"DROP TABLE {name or 'orders'}")
+
+    def count_staged(self) -> int:
+        return sum(bool(re.search("_collect_[0-9a-f]{16}$", name)) for name in self._list_tables())
 
 
 class SqliteDestination(SqlDestination):
@@ -183,6 +194,10 @@ class MongoDestination(Destination):
             for name in db.list_collection_names():
                 if name == "orders" or "staged" in name:
                     db[name].drop()
+
+    def count_staged(self) -> int:
+        with self._open_database() as db:
+            return sum("staged" in name for name in db.list_collection_names())
 
 
 class RedisListDestination(Destination):

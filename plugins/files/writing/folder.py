@@ -69,6 +69,22 @@ class OutputFolder:
                 if is_current_version(self.store, sequence):  # otherwise another node has moved the files
                     raise
 
+    def discard_chains(self, run: str) -> None:
+        """Remove the commit chains of a run, and their hidden parts.
+
+        A version of the log does that, so a node that is publishing the run starts again and notices the loss.
+        """
+        folder = get_run_folder(run)
+
+        def mark_obsolete(log: PublishLog) -> bool:
+            log.obsolete_folders.append(folder)
+            return True
+
+        if folder in list_run_folders(self.store):
+            self.update_log(mark_obsolete)
+            # The work of the last version may be repeated. That would hit a restored task, which uses the folder again.
+            self.update_log(lambda _: True)
+
     def _try_update(self, current: PublishLog, change: LogChange, *, publishes: bool) -> bool:
         """Make one attempt at a change. Returns False if another node got in between, so that it must be repeated."""
         store = self.store

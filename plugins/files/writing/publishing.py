@@ -262,6 +262,10 @@ class RunPublisher:
             if run.complete:
                 _add_empty_shards(run, chains.values())
 
+        # If the run was discarded during an earlier attempt, that attempt has created its chains again, but empty.
+        has_commits = any(end.position is not None for end in run.shards.values())
+        if run.complete and summary.records and not has_commits:
+            raise build_lost_files_error(self.path, "the commit records")
         self._require_hidden_parts(run)
         return columns or announced
 

@@ -66,7 +66,7 @@ from collect_node.plugin.tables import (
     ReplaceBy,
     build_shared_expiry_error,
 )
-from plugins.capabilities import CommitsGroups, KeepsScopes, RunCommit, ScopePart
+from plugins.capabilities import CommitsGroups, DiscardsRuns, KeepsScopes, RunCommit, ScopePart
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.clouds import Azure, Gcs
@@ -184,7 +184,9 @@ Result = TypeVar("Result")
 FileSinkOptionsT = TypeVar("FileSinkOptionsT", bound=FileSinkOptions)
 
 
-class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFiles, KeepsScopes, CommitsGroups):
+class FileSink(
+    FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFiles, KeepsScopes, CommitsGroups, DiscardsRuns
+):
     """Everything a file sink needs except the format. Subclasses set `format` and implement `_encode_records`."""
 
     modes = frozenset({"append", "replace"})
@@ -367,6 +369,13 @@ class FileSink(FolderSink[FileSinkOptionsT], Comparable, RoutesChanges, WritesFi
             guest = context
             context = alias_run(await self.use_store(read_log), guest)
         return await self.use_store(verify_shards, context, guest, shards, discard=discard)
+
+    async def discard_staged_run(self, run: SinkContext) -> None:
+        if not (owner := await self._call_store(self._find_owner, run.task)):
+            return
+        if owner != run.task:
+            run = alias_run(await self.use_store(read_log), run)
+        await self._call_store(self._build_folder(owner).discard_chains, run.run)
 
     async def erase_records(self, erasure: Erasure) -> int:
         return await self._call_store(self._erase_records, erasure)

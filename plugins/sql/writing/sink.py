@@ -66,6 +66,7 @@ from plugins.capabilities import (
     AltersMirrors,
     CommitsGroups,
     DeletesByKey,
+    DiscardsRuns,
     HasReferences,
     InspectedTable,
     KeepsScopes,
@@ -198,6 +199,7 @@ class SqlSink(
     KeepsScopes,
     TracksNewestRows,
     DeletesByKey,
+    DiscardsRuns,
 ):
     """Tables of MySQL, MariaDB, PostgreSQL, SQLite and DuckDB."""
 
@@ -640,9 +642,32 @@ class SqlSink(
             if staging and not await state.select_rows(POSITIONS, "shard", run=run, published=PUBLISHED):
                 await self._ownership.drop_staging_table(name, staging)
                 async with db.transaction():
-                    if run != self._history.run:
-                        for table in (POSITIONS, TABLES):
-                            await state.modify_rows(table, "DELETE FROM {table} WHERE 1 = 1", run=run)
+                    await self._forget_run(run)
+
+    async def discard_staged_run(self, run: SinkContext) -> None:
+        db = await self._ensure_connected(run.task)
+        state = self._state
+        async with db.transaction():
+            await state.read_last_published_run()  # locks the sink table against a publish
+            tables = await state.select_rows(TABLES, "name, staging", run=run.run)
+            staged = {name: staging for name, staging in tables if staging}
+            if not staged:
+                return
+
+            # A late publish fails without the positions. They go first, because MySQL commits before it drops a table.
+            await state.modify_rows(POSITIONS, "DELETE FROM {table} WHERE records > 0", run=run.run, published=STAGED)
+            for name, staging in staged.items():
+                await self._ownership.drop_staging_table(name, staging)
+
+            is_partly_published = bool(await state.select_rows(POSITIONS, "shard", run=run.run, published=PUBLISHED))
+            if not is_partly_published:
+                await self._forget_run(run.run)
+
+    async def _forget_run(self, run: str) -> None:
+        """Delete the state of a run without published shards, unless it counts as the last published run."""
+        if run != self._history.run:
+            for table in (POSITIONS, TABLES):
+                await self._state.modify_rows(table, "DELETE FROM {table} WHERE 1 = 1", run=run)
 
     async def read_history(self, task: str) -> SinkHistory:
         if self._db is None:
