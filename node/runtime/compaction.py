@@ -94,6 +94,8 @@ class Compactor:
         self.compactions = 0
         self.on_restore: list[Callable[[int, ArchiveRow], None]] = []
         """Called with each row that comes from another replica."""
+        self.on_expire: list[Callable[[int, ArchiveRow], None]] = []
+        """Called with the header of each row just before it expires."""
 
         self._changed_at: dict[int, float] = {}
         self._outgrown_since: dict[int, float] = {}
@@ -291,6 +293,9 @@ class Compactor:
     def _delete_expired_submissions(self) -> None:
         """Delete submissions whose retention is over."""
         before = self.core.scheduler.wall_ms - self.retention_ms
+        for slot, row in self.submissions.archive.list_expired(before):
+            for listener in self.on_expire:
+                listener(slot, row)
         if expired := self.submissions.forget_expired_submissions(before):
             self.storage.run_on_log_thread(
                 lambda: self.submissions.archive.delete_expired_rows(before),
