@@ -134,6 +134,15 @@ class ChangeAssignedTask(Call[Task], name="assigned-change"):
     options: dict[str, Any] = {}
 
 
+class AlertTenant(Call[None], name="alert-tenant"):
+    """A service -> its own node: raise or resolve an alert as a plugin does, but about `subject` instead of a task."""
+
+    tenant: str
+    subject: str
+    text: str
+    resolved: bool = False
+
+
 class NoteAssignedAlert(Call[None], name="assigned-alert"):
     """Alerts -> upstream: a plugin has raised an alert about the task with this id."""
 

@@ -52,10 +52,11 @@ class Cancel(Command, frozen=True):
 
 
 class Delete(Command, frozen=True):
-    """Deletes a task. `whole_batch`: as in `Cancel`."""
+    """Deletes a task. `whole_batch`: as in `Cancel`. `moved`: another mesh continues its runs."""
 
     kind = "delete"
     whole_batch: bool = False
+    moved: bool = False
 
 
 class Undelete(Command, frozen=True):

@@ -886,7 +886,7 @@ class AsyncClient(Connection):
     ) -> Task:
         """Delete a task and its history, and return it as it was. Its published rows stay in the sink.
 
-        Its replication slot is dropped, unless you set `keep_slot`. If that fails, the result has a warning.
+        Without `keep_slot`, its staging tables and replication slot are dropped. A remaining slot causes a warning.
         """
         return await self._change(
             "DELETE", Task, "tasks", ref, tenant=tenant, if_match=if_match, query={"keep_slot": keep_slot, "yes": yes}

@@ -54,9 +54,8 @@ def _transfer_task(task: Task, source: Endpoint, destination: Endpoint) -> str:
         paused = call_mesh(source, lambda client: _pause_task_and_wait(client, task))
         _copy_history(task, source, destination, plan=False)
         current = call_mesh(source, lambda client: client.get_task(task.id))
-        keep_slot = current.changes is not None
         has_copy_of_all = current.spec.get("sites") is None  # dead letters have moved; the backlog of a site has not
-        call_mesh(source, lambda client: client.delete_task(task.id, keep_slot=keep_slot, yes=has_copy_of_all))
+        call_mesh(source, lambda client: client.delete_task(task.id, keep_slot=True, yes=has_copy_of_all))
     except CommandError as failure:
         raise CommandError(f"{failure}\n  the task may be paused now; repeat the command", failure.code) from None
 

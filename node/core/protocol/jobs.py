@@ -54,6 +54,7 @@ SOURCE_FAILED_HINT = "source_failed"
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
     "backlog", "list-targets", "erase-target", "target-slots", "inspect-targets", "take-over", "roll-back", "discard",
+    "discard-run",
 )  # fmt: skip
 """The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"

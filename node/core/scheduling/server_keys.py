@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from collect_node.plugin.errors import CONNECTION_CODES
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.eligibility import find_secret_names
@@ -100,6 +101,11 @@ def find_failed_key(keys: Iterable[ServerKey], report: FailedReport) -> ServerKe
     if not (is_refused or is_unavailable):
         return None
     return next((key for key in keys if key.side == fault.side and bool(key.login) == is_refused), None)
+
+
+def is_connection_failure(code: str) -> bool:
+    """Check whether an error code says that a server was unavailable, or has refused the login."""
+    return code.startswith(_UNAVAILABLE_CODES) or code in _LOGIN_CODES or code in CONNECTION_CODES
 
 
 def _list_tables(spec: TaskSpec, side: str) -> list[PluginTable]:

@@ -54,6 +54,17 @@ class EraseJob(JobCall[EraseResult]):
     erasure: Erasure
 
 
+class DiscardRunJob(JobCall[None]):
+    """Remove what a run has staged in the sink with this index. `created_ms`: see `TaskPast`."""
+
+    kind: ClassVar[str] = "discard-run"
+
+    sink: int
+    run: str
+    generation: int
+    created_ms: tuple[int, ...]
+
+
 class ReleaseReplicationSlotJob(JobCall[None]):
     """See `FollowsLog.release`."""
 

@@ -6,6 +6,7 @@ records, "erase" deletes records from a sink, "release" drops a replication slot
 "log-retention" asks how long a server keeps its log, "inspect" describes the destinations, and "omissions" finds what
 they lack. "serve" runs a sink for a job on another node, and "backlog" counts the unread records of a log of messages.
 "take-over", "roll-back" and "discard" change the destinations of a command; see `sink_changes`.
+"discard-run" removes what a deleted or expired task has staged.
 These belong to no run; see `job_calls`. A feature adds a kind as the extension `job:KIND`: a class that takes the
 plugins and the control, names its `step` for errors, and whose `run` returns whether it has finished.
 The extension `call:KIND` is a function that takes the plugins, asks the sink, and returns a result.
@@ -30,6 +31,7 @@ from collect_node.plugin import (
     Retryable,
     RunSummary,
     Sink,
+    SinkContext,
     Verifiable,
 )
 from collect_node.plugin.changes import SlotSize
@@ -56,6 +58,7 @@ from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.fallbacks import locate_error
 from node.execution.host.job_calls import (
+    DiscardRunJob,
     EraseJob,
     EraseResult,
     LogRetentionJob,
@@ -95,12 +98,13 @@ from node.execution.pipeline.sink_check import (
     verify_sink,
 )
 from node.execution.pipeline.sink_conflicts import SinkConflict
+from node.execution.pipeline.task_identity import decode_identity
 from node.execution.stages.assembly import build_pipeline
 from node.extensions import list_extensions, load_extension
 from node.problems import Refused
 from node.spec.companions import is_companion
 from node.spec.streams import needs_source_key
-from plugins.capabilities import BUFFER_SINK, BuffersRecords, HasReferences, require_capability
+from plugins.capabilities import BUFFER_SINK, BuffersRecords, DiscardsRuns, HasReferences, require_capability
 from plugins.http.buffering import BodyRoom
 from plugins.registry import format_plugin_error
 from plugins.shared.network.endpoint_errors import EndpointUnavailable
@@ -230,7 +234,7 @@ class JobRun:
             case _:
                 return await self._dispatch_call()
 
-    async def _dispatch_call(self) -> JobReport:
+    async def _dispatch_call(self) -> JobReport:  # noqa: C901 -- one case for each kind
         """Do the work of a job that belongs to no run, or whose kind a feature has added."""
         match self.job.key.kind:
             case "try" if self.job.key.shard in (CONNECTION_TEST, probe.LIST):
@@ -252,6 +256,8 @@ class JobRun:
                 return await self._serve_sink()
             case EraseJob.kind:
                 return self._describe_result(await self._erase_records(EraseJob.from_job(self.job)))
+            case DiscardRunJob.kind:
+                return await self._discard_run(DiscardRunJob.from_job(self.job))
             case ReleaseReplicationSlotJob.kind | MeasureReplicationSlotJob.kind | LogRetentionJob.kind:
                 return self._describe_result(await self._handle_replication_slot())
             case kind if f"job:{kind}" in list_extensions():
@@ -359,6 +365,17 @@ class JobRun:
             erasable = require_capability(sink, Erasable)
             records = int(await erasable.erase_records(call.erasure))
             return EraseResult(records, await erasable.find_remains(call.erasure) if call.erasure.values else [])
+
+    async def _discard_run(self, call: DiscardRunJob) -> JobReport:
+        self._step = f"sink {self.plugins.facts.spec.sink[call.sink]['plugin']}"
+        run = SinkContext(task=self.job.key.task, run=call.run, shard="", generation=call.generation)
+        async with self.plugins.open_sink(call.sink) as sink:
+            content = await require_capability(sink, Verifiable).read_content(run.task)
+            identity = decode_identity(content.history.identity)
+            # A later task of the same name, or one of another mesh, has the same ids for itself and its first run.
+            if identity is not None and identity.created_ms in call.created_ms:
+                await require_capability(sink, DiscardsRuns).discard_staged_run(run)
+        return DoneReport(**self.job.report_header)
 
     async def _plan_shards(self) -> JobReport:
         describe_error = functools.partial(describe_stream_failure, plugins=self.plugins)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plugin.faults import TABLE_STOPPED, Fault
 from collect_node.schema.alerts import AlertExample
-from node.calls import NoteAssignedAlert, handles
+from node.calls import AlertTenant, NoteAssignedAlert, handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.change_view import CHECKPOINT_SECONDS, find_change_position, is_cancelled
 from node.core.scheduling.bound_names import collect_bound_names
@@ -78,6 +78,12 @@ class PluginAlerts:
             await self._host.rpc.call_node(steward, alert, timeout=1.0)
         except (NoAnswer, Refused):
             await self._keep_alert(alert)
+
+    @handles
+    async def _alert_tenant(self, call: AlertTenant) -> None:
+        end: AlertEnd = "now" if call.resolved else "timeout"
+        text = call.text[:MAX_TEXT_LENGTH]
+        await self._keep_alert(KeepAlert(call.tenant, "", call.subject, text, critical=False, end=end))
 
     @handles
     async def _keep_alert(self, call: KeepAlert) -> None:

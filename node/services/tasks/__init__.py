@@ -26,6 +26,8 @@ targets.py       lists the targets of a task, and erases one
 timeline.py      lists what has happened to a task
 log_reads.py     adds the log lines of all nodes to that
 log_expiry.py    removes the logs of deleted tasks and pruned runs
+staged_runs.py   finds the runs that may have left unpublished rows in a sink
+staging_cleanup.py  removes these rows when their task is deleted or expires
 editing.py       says what a new spec would do
 losses.py        decides what a change would destroy
 backfill.py      finds the gaps between the ranges of a task

@@ -184,11 +184,11 @@ class TaskControls:
         self,
         change: Change,
         *,
-        keep_slot: Annotated[bool, Param("Keep the task's replication slot, because another mesh reads it.")] = False,
+        keep_slot: Annotated[bool, Param("Keep its replication slot and staging tables for another mesh.")] = False,
         confirmed: Confirmed = False,
     ) -> Reply[Task]:
         """Delete the task, and return it as it was."""
-        return await self._apply_change(change, "delete", ControlOptions(confirmed=confirmed), keep_slot=keep_slot)
+        return await self._apply_change(change, "delete", ControlOptions(confirmed=confirmed, moved=keep_slot))
 
     @put("/v1/tasks/{id}/state", **_CHANGE)
     async def set_state(self, change: Change, body: StateBody) -> Reply[Task]:
@@ -245,9 +245,7 @@ class TaskControls:
         """Say that an unusual run was normal. Runs like it raise no alert."""
         return await self._apply_change(change, "unusual" if body.undo else "normal", ControlOptions(run=body.run))
 
-    async def _apply_change(
-        self, change: _Change, action: str, options: ControlOptions, *, keep_slot: bool = False
-    ) -> Reply[Task]:
+    async def _apply_change(self, change: _Change, action: str, options: ControlOptions) -> Reply[Task]:
         """Have a replica change the task, and tell the audit log."""
         task_id = await self._replicas.find_task_id(change.task)
         before = None
@@ -278,7 +276,7 @@ class TaskControls:
         record_change(change.request, _select_audited_fields(before) if before else None, after)
         if action == "delete":
             await self._ask(ExpireMeshLogs(task.id))
-        if not keep_slot:
+        if not options.moved:
             task.warnings += await self._releases.settle_source(action, before or task, task)
 
         headers = {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key}

@@ -61,7 +61,7 @@ from node.spec.leftovers import list_leftover_warnings
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
-from state.commands import Command, CommandSites, ReplaceSpec, ReplayLetters, StartRun
+from state.commands import Command, CommandSites, Delete, ReplaceSpec, ReplayLetters, StartRun
 
 _COMMAND_KINDS = {
     "state": ("replace",),
@@ -266,6 +266,8 @@ class TaskChanger:
             return list_site_commands(reader, call.action, options, run_key, self._registry, self._list_connections())
 
         match call.action:
+            case "delete" if options.moved:
+                return [Delete(moved=True)]
             case "pause" | "resume" | "cancel" | "delete":
                 return list_state_commands(reader, call.action, state, run_key, whole_batch=options.whole_batch)
             case "cancel-run":

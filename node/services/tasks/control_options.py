@@ -51,6 +51,8 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     site: str | None = None
     # cancel, delete: see `Cancel`
     whole_batch: bool = False
+    # delete: see `Delete`
+    moved: bool = False
     # all: the sender accepts the losses
     confirmed: bool = False
     # all: change nothing, but refuse as the change would be refused

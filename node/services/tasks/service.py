@@ -42,6 +42,7 @@ from node.services.tasks.read import TaskReads
 from node.services.tasks.replicas import Replicas
 from node.services.tasks.report import RunReports
 from node.services.tasks.roots import TaskRoots
+from node.services.tasks.staging_cleanup import StagingCleanup
 from node.services.tasks.store import TaskStore
 from node.services.tasks.streams import StreamLists, TaskStreams
 from node.services.tasks.submit import TaskCreator, TaskSubmits
@@ -99,6 +100,7 @@ class TaskService(Service):
         diffs = TaskDiffs(replicas, store, host.registry)
         pauses = TenantPauses(host, releases)
         self._log_expiry = LogExpiry(host, replicas, store)
+        self._staging = StagingCleanup(host, replicas, store)
 
         self.parts = (
             self.submits,
@@ -108,6 +110,7 @@ class TaskService(Service):
             RunWaits(replicas, store, host.rpc, TaskWatches(host.core)),
             LogReads(host, replicas, store, self.reads),
             self._log_expiry,
+            self._staging,
             self.lists,
             BulkSubmits(self.submits, host.health.throttle),
             BatchReads(host),
@@ -175,6 +178,7 @@ class TaskService(Service):
         await asyncio.gather(
             self._nearest.run(),
             self._log_expiry.run(),
+            self._staging.run(),
             self._paths.run(),
             self.submits.upstream.watch_upstream_tasks(),
             self.submits.batches.watch_batches(),
