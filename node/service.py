@@ -242,7 +242,7 @@ class Service:
 
 def make_services(kinds: Iterable[type[Service]], host: ServiceHost) -> None:
     """Add these services to the host, and answer their calls. Raises ValueError if two share the name of a call."""
-    calls = find_handlers(host.locks)
+    calls = find_handlers(host.locks, host.driver.slot_sender)
     for service in host.services:
         calls |= service.calls
     for kind in kinds:

@@ -2,7 +2,7 @@
 
 - `driver`: hands events to the core, and its effects to log, network and runner
 - `storage`, `compaction`, `promises`, `task_log_file`: what this node keeps on disk
-- `calls`, `handoff`, `sharing`: requests to other nodes, slot transfers, shared records
+- `calls`, `handoff`, `slot_sender`, `sharing`: requests to other nodes, slot transfers, shared records
 - `health`: whether this node may own slots, and how fast it takes tasks
 - `stop_conditions`: when it must stop by itself
 - `batch_index`, `events`, `locks`, `quotas`, `settings`, `task_index`, `task_logs`: what several services need

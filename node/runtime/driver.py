@@ -19,6 +19,7 @@ from node.runtime.calls import Rpc
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.handoff import SlotTransfer
 from node.runtime.promises import LeaseFile
+from node.runtime.slot_sender import SlotSender
 from node.runtime.storage import Storage
 from node.runtime.task_index import TaskIndex
 from plugins.shared.concurrency import cancel_and_wait
@@ -69,8 +70,11 @@ class CoreDriver:
         self._on_notice = on_notice
         self.compactor = Compactor(core, storage, policy, flush_soon=self.flush_soon)
         self.index = TaskIndex(self.compactor)
-        self._transfer = SlotTransfer(self.compactor, send=self.send, flush_soon=self.flush_soon)
+        self._transfer = SlotTransfer(self.compactor, flush_soon=self.flush_soon)
         self.rpc = Rpc(core.me, self.send)
+        self.slot_sender = SlotSender(core, self._transfer, self.rpc, send=self.send)
+        self._resending_to: set[NodeId] = set()
+        """The nodes that have yet to apply a large resend."""
         self._promises: LeaseFile
         self._runner: JobRunner
         self._loop: asyncio.AbstractEventLoop
@@ -111,7 +115,7 @@ class CoreDriver:
         self.storage.start()
         self.core.start(read_boottime(), read_wall_ms())
         self.spawn_task(self.compactor.run())
-        self.spawn_task(self._transfer.run())
+        self.spawn_task(self.slot_sender.run())
         self._tick()
 
     def spawn_task(self, coroutine: Coroutine[Any, Any, object]) -> None:
@@ -236,7 +240,7 @@ class CoreDriver:
             case Resend(to, ranges):
                 self.spawn_task(self._resend_envelopes(to, ranges))
             case SendSnapshot(to, slot):
-                self._transfer.queue_slot(to, slot)
+                self.slot_sender.queue_slot(to, slot)
             case SavePromises(serial, items):
                 self._save_promises(serial, items)
             case Notice():
@@ -285,9 +289,17 @@ class CoreDriver:
         """Send the envelopes that the other node lacks, from the log, up to a limit. `more` makes it ask again."""
         locations = [location for wanted in ranges for location in self.storage.log_index.locate_range(*wanted)]
         far = self._should_compress(to)
-        for message in await asyncio.to_thread(self._read_resend_messages, locations):
+        resend = await asyncio.to_thread(self._read_resend_messages, locations)
+        if to in self._resending_to:  # it has asked for envelopes that are on their way, and will ask again
+            return
+        for message in resend:
             compressed = await asyncio.to_thread(messages.encode_message, message, compress=True) if far else None
             self.send(to, message, compressed)
+
+        if len(resend) > 1 and not far:  # a far node waits for the answer before it asks again
+            self._resending_to.add(to)
+            await self.slot_sender.wait_for_receiver(to)
+            self._resending_to.remove(to)
 
     def _read_resend_messages(self, locations: list[LogLocation]) -> list[messages.Envelopes]:
         """Read up to about `MAX_RESEND_BYTES` of envelopes, as messages of at most `MAX_RESEND_MESSAGE_BYTES`."""

@@ -5,7 +5,6 @@ snapshot. The receiver adopts the snapshot once all submissions that it names ha
 sender offers the slot again.
 """
 
-import asyncio
 import contextlib
 import itertools
 from collections.abc import Callable, Iterable
@@ -51,50 +50,20 @@ class _IncomingTransfer(NamedTuple):
 
 
 class SlotTransfer:
-    """Sends and receives whole slots.
-
-    `send(to, message)`: False if the message could not be queued. `flush_soon`: see `Compactor`.
-    """
+    """Builds and applies the messages of whole slots; `SlotSender` sends them. `flush_soon`: see `Compactor`."""
 
     def __init__(
         self,
         compactor: Compactor,
         *,
-        send: Callable[[NodeId, messages.ReplicaMessage], bool],
         flush_soon: Callable[[], None],
     ) -> None:
         self._compactor = compactor
         self._core = compactor.core
         self._submissions = compactor.submissions
-        self._send_message = send
         self._flush_soon = flush_soon
         self._incoming: dict[tuple[NodeId, int], _IncomingTransfer] = {}
-        self._offers: asyncio.Queue[tuple[NodeId, int]] = asyncio.Queue()
-        self._offered: set[tuple[NodeId, int]] = set()
         self._serials = itertools.count(1)
-
-    def queue_slot(self, to: NodeId, slot: int) -> None:
-        """Send the slot to this node, after the slots already queued."""
-        if (to, slot) not in self._offered:
-            self._offered.add((to, slot))
-            self._offers.put_nowait((to, slot))
-
-    async def run(self) -> None:
-        while True:
-            to, slot = await self._offers.get()
-            self._offered.discard((to, slot))
-            try:
-                await self._send_slot(to, slot)
-            except (CorruptData, OSError) as error:  # the slot is asked for again
-                log.error("a slot could not be handed over", to=to, slot=slot, error=str(error))
-
-    async def _send_slot(self, to: NodeId, slot: int) -> None:
-        for message in self.build_messages(slot):
-            for _ in range(50):
-                if self._send_message(to, message) or to not in self._core.ownership.get_live_nodes():
-                    break
-                await asyncio.sleep(0.1)
-            await asyncio.sleep(0)
 
     def build_messages(self, slot: int) -> Iterable[messages.ReplicaMessage]:
         """Compact the slot, then yield its archived submissions and its snapshot in chunks.

@@ -109,12 +109,8 @@ class SimCompactor(Compactor):
     def __init__(self, node: "SimNode", core: Core, storage: SimStorage) -> None:
         self._node = node
         super().__init__(core, cast("Storage", storage), PACE, flush_soon=node.flush, clock=lambda: node.now)
-        self._transfer = SlotTransfer(self, send=self._send, flush_soon=node.flush)
+        self._transfer = SlotTransfer(self, flush_soon=node.flush)
         self._opened: dict[tuple[int, str], tuple[ArchiveRow, Ledger | None]] = {}
-
-    def _send(self, to: NodeId, message: Any) -> bool:
-        self._node.send(to, message)
-        return True
 
     def read_archived(self, slot: int, submission: str) -> Ledger | None:
         """As it ships, but each row is opened once: checkers read often."""

@@ -169,9 +169,9 @@ async def test_compaction_and_handoff_go_on_after_damage(
     monkeypatch.setattr("node.runtime.compaction.ROUND_INTERVAL", 0.0)
     before = len(driver._tasks)
     compaction = asyncio.create_task(driver.compactor.run())
-    driver._transfer.queue_slot(B, 3)
+    driver.slot_sender.queue_slot(B, 3)
     await wait_until(lambda: "names" in calls)
-    driver._transfer.queue_slot(B, 3)
+    driver.slot_sender.queue_slot(B, 3)
     await wait_until(lambda: calls["names"] > 1 and calls.get("round", 0) > 3, "both go on after an error")
     compaction.cancel()
     assert calls["names"] == 2
