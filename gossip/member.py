@@ -50,6 +50,7 @@ class Meta(msgspec.Struct, frozen=True):
     stopping: whether it is handing over its data and its vote before it exits. None: its version cannot do that.
     busy: whether its event loop has been late recently, so that it should not get the slots of a slow node.
     overloaded: whether its event loop is so late that submits are throttled.
+    behind: whether it has yet to catch up after its start, so that it should coordinate no rate key.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Meta(msgspec.Struct, frozen=True):
     stopping: bool | None = None
     busy: bool = False
     overloaded: bool = False
+    behind: bool = False
 
 
 class Member(msgspec.Struct, frozen=True):

@@ -256,6 +256,8 @@ MAX_REASON_BYTES = 100
 
 INITIAL_SYNC_TIMEOUT = 5.0
 """Seconds after which a node takes work even if it could not compare its state with every peer."""
+MAX_CATCH_UP_TIME = 60.0
+"""The same for `Meta.behind`. A peer that writes all the time may never be quite equal."""
 
 
 class NodeHealth:
@@ -304,6 +306,7 @@ class NodeHealth:
         registry.list_versions()  # imports all plugins now; later that would hold up the first answers
         self._began = read_boottime()
         self.synced = False
+        self._is_behind = True
         self.outdated_nodes: list[str] = []
         """Names of the members that run the previous version, or may return with it."""
         self.loop_lag = 0.0
@@ -450,6 +453,7 @@ class NodeHealth:
             stopping=self._core.copies.stopping,
             busy=self._lag_meter.is_busy,
             overloaded=self._lag_meter.is_overloaded,
+            behind=self._is_behind,
         )
 
     @property
@@ -470,6 +474,8 @@ class NodeHealth:
         now = read_boottime()
         if not self.synced:
             self.synced = self._has_synced_with_peers(now - self._began)
+        if self._is_behind:
+            self._is_behind = not self._has_caught_up(now - self._began)
         self._track_upgrade(now)
 
         others = [member for member in self._core.ownership.members.values() if member.id != self._core.me]
@@ -556,6 +562,13 @@ class NodeHealth:
         if others:
             return others <= self._core.replicator.synced or waited > INITIAL_SYNC_TIMEOUT
         return waited > (INITIAL_SYNC_TIMEOUT if len(self._members()) > 1 else 1.0)
+
+    def _has_caught_up(self, waited: float) -> bool:
+        """Check whether this node can ask for locks, and has received the slots of every live peer."""
+        if not (self.synced and self._core.leases.electorates.for_requests):
+            return False
+        others = self._core.ownership.get_live_nodes() - {self._core.me}
+        return others <= self._core.replicator.synced or waited > MAX_CATCH_UP_TIME
 
     def _collect_issues(self, now: float) -> list[HealthIssue]:
         """Return the current issues. Keep their texts stable: each change is gossiped to the whole mesh."""

@@ -20,6 +20,15 @@ from sharding.slots import digest_to_slot, hash_name
 EMPTY_TOKEN: LeaseToken = (0, "", 0)
 
 
+def describe_lock_holder(holder: str) -> ProblemItem:
+    return ProblemItem(pointer="", message="held", value=holder, remedy="try again when it is free")
+
+
+def find_lock_holder(refused: Refused) -> str:
+    """Return the holder that a refusal names with `describe_lock_holder`, or ""."""
+    return next((str(item.value) for item in refused.problem.errors if item.message == "held"), "")
+
+
 class Locks:
     """The fencing token of a lock is the epoch of its lease: a number that grows for ever."""
 
@@ -114,7 +123,7 @@ class Locks:
 
         other = result.note or "another holder"
         detail = f"lock {name} is held by {other}, for at most {result.left:.1f} s if it is not renewed"
-        item = ProblemItem(pointer="", message="held", value=other, remedy="try again when it is free")
+        item = describe_lock_holder(other)
         raise build_refusal(409, "locked", detail, errors=[item], retry_after=max(1.0, min(result.left, 5.0)))
 
     def _build_no_majority_error(self, result: LeaseResult) -> Refused:

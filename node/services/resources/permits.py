@@ -18,7 +18,6 @@ from node.clock import read_boottime
 from node.config.setting import Setting, drop_qualified_value
 from node.execution.host.plugin_calls import ReadKeyLimits, RequestPermit
 from node.execution.host.shared_rate import RENEWAL_INTERVAL
-from node.problems import build_refusal
 from node.service import ServiceHost
 from node.services.resources.adaptive_limit import AdaptiveLimit
 from node.services.resources.rates import GRANT_AHEAD, LOCK_TTL, RATES, PriorityTally, SharedRates
@@ -39,6 +38,8 @@ KEY_CONCURRENCY: Setting[Concurrency | None] = Setting(
 )
 CLIENT_PREFIX = "@"
 """The id prefix of a permit held by an API client."""
+TAKEOVER_DELAY = 2 * RENEWAL_INTERVAL
+"""Seconds in which a new coordinator learns of the open requests from their renewals."""
 
 
 class GivePermit(RequestPermit, name="permit.give"):
@@ -65,7 +66,7 @@ class PermitQueue:
     """
 
     def __init__(self, opens: float = 0.0) -> None:
-        self._opens = opens
+        self.opens = opens
         self.open: dict[str, _PermitLease] = {}
         self.waiting: dict[str, _PermitLease] = {}
         self.starting = PriorityTally()
@@ -121,7 +122,7 @@ class PermitQueue:
 
     def grant_waiting_requests(self, setting: Concurrency, now: float) -> None:
         self.open = {request: lease for request, lease in self.open.items() if lease.until > now}
-        while self.waiting and now >= self._opens and len(self.open) < self.compute_limit(setting):
+        while self.waiting and now >= self.opens and len(self.open) < self.compute_limit(setting):
             request = next(iter(self.waiting))
             if (lease := self.waiting.pop(request)).until > now:
                 self.open[request] = lease
@@ -139,7 +140,7 @@ class SharedPermits:
     def ensure_queue(self, key: str, now: float) -> PermitQueue:
         if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
             alone = len(self._host.core.ownership.members) == 1
-            self.permits[key] = PermitQueue(now if alone else now + 2 * RENEWAL_INTERVAL)
+            self.permits[key] = PermitQueue(now if alone else now + TAKEOVER_DELAY)
         return self.permits[key]
 
     def drop_unused_queues(self, now: float) -> None:
@@ -171,6 +172,8 @@ class SharedPermits:
 
         permits = self.ensure_queue(key, now)
         lock = self._rates.ensure_lock(key, now)
+        # The queue may date from a time at which the renewals still went to the former holder.
+        permits.opens = max(permits.opens, lock.taken_over_at + TAKEOVER_DELAY)
 
         given = None
         match call.action:
@@ -183,7 +186,7 @@ class SharedPermits:
                 self.on_release(key)
 
         if lock.until <= now:
-            raise build_refusal(503, "no-turn", lock.trouble)
+            raise lock.build_lock_refusal()
         permits.grant_waiting_requests(setting, now)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GRANT_AHEAD / 2):

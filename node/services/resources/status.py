@@ -29,12 +29,14 @@ class KeyLoad(msgspec.Struct):
         backlog: The jobs in its slots that wait for the key.
         task_rate: The `limits.rate` of the next of them.
         used: The requests per second that it grants, if it is the coordinator.
+        holds_lock: Whether it holds the lock of the key.
 
     """
 
     backlog: int = 0
     task_rate: float | None = None
     used: float = 0.0
+    holds_lock: bool = False
 
 
 class ReadKeyLoads(Call[dict[str, KeyLoad]], name="resources.loads"):
@@ -62,7 +64,11 @@ class ResourceStatus:
         answers, loads = await asyncio.gather(
             self.host.ask_live_nodes(ListNodeResources()), self.host.ask_live_nodes(ReadKeyLoads())
         )
-        uses = [*self._list_tenant_usage(), *(use for answer in answers.values() for use in answer or ())]
+        holders = {key: node for node, keys in loads.items() for key, load in (keys or {}).items() if load.holds_lock}
+        uses = list(self._list_tenant_usage())
+        for node, answer in answers.items():
+            # The node that ranks first for a key also lists it while another node holds its lock.
+            uses += [use for use in answer or () if use.scope != "target" or holders.get(use.name, node) == node]
         self._add_backlogs(uses, _sum_loads(filter(None, loads.values())))
         uses.sort(key=lambda use: (use.scope, use.name, use.resource, use.node or ""))
         return [use for use in uses if call.tenant in (None, use.tenant)]
@@ -84,7 +90,10 @@ class ResourceStatus:
 
     @handles
     async def _read_key_loads(self, _call: ReadKeyLoads) -> dict[str, KeyLoad]:
-        loads = {key: KeyLoad(used=schedule.per_second) for key, schedule in self.rates.schedules.items()}
+        loads = {
+            key: KeyLoad(used=schedule.per_second, holds_lock=self.rates.holds_lock(key))
+            for key, schedule in self.rates.schedules.items()
+        }
         queues = self.host.core.scheduler.backlog.rate_queues
         for key, jobs in queues.count_waiting_jobs().items():
             load = loads.setdefault(qualify_rate_key(*key), KeyLoad())
