@@ -81,6 +81,7 @@ def cancel_on_disconnect(request: web.Request) -> Iterator[None]:
     loop = asyncio.get_running_loop()
     handler = asyncio.current_task()
     assert handler is not None
+    timer: asyncio.TimerHandle
 
     def check_client() -> None:
         nonlocal timer

@@ -139,7 +139,8 @@ class SlotTransfer:
                 raise BadSnapshot(f"base of slot {snapshot.slot} under {chunk.slot}")
 
             # This node may have restarted with less than it had reported.
-            has_omitted_rows = has_reached_heads(self._core.replicator.ensure_ledger(chunk.slot).heads, chunk.since)
+            heads = self._core.replicator.ensure_ledger(chunk.slot).heads
+            has_omitted_rows = has_reached_heads(heads, chunk.known_heads)
             if has_omitted_rows and len(set(snapshot.archived) - transfer.rows.keys()) == chunk.omitted:
                 self._import_rows(snapshot, transfer.rows.values())
                 self._merge_snapshot(snapshot)

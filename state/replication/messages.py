@@ -77,7 +77,7 @@ class SnapshotChunk(ReplicaMessage, frozen=True, array_like=True, tag="BasePiece
     another that needs envelopes which are no longer in the log. The receiver answers Heads, to get what the
     snapshot does not cover.
 
-    omitted: how many of the snapshot's archived submissions were not sent, because the receiver had the heads `since`.
+    omitted: how many of the snapshot's archived submissions were not sent, because the receiver had `known_heads`.
     """
 
     slot: int
@@ -85,7 +85,7 @@ class SnapshotChunk(ReplicaMessage, frozen=True, array_like=True, tag="BasePiece
     offset: int
     size: int
     data: bytes
-    since: dict[Writer, int] = {}
+    known_heads: dict[Writer, int] = {}
     omitted: int = 0
 
 

@@ -1,6 +1,7 @@
 """Real nodes with archived tasks: what a return costs, what expires, and when a search ends."""
 
 import asyncio
+import itertools
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +10,7 @@ import pytest
 from collect_node import AsyncClient
 from node.app import NodeApp
 from node.services.tasks.listing import SlotSearch
+from sharding.slots import digest_to_slot, hash_name
 from tests.integration.test_batches import SPEC, encode_lines, expire_history, finish, make_failing, start_mesh
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.scenarios import mesh
@@ -34,7 +36,10 @@ async def archive_tasks(app: NodeApp, count: int) -> None:
 
 
 async def test_a_node_that_returns_gets_only_what_it_has_missed(tmp_path: Path) -> None:
-    configs = [make_local_config(tmp_path, name, {"sharding.slots": "4"}) for name in "ab"]
+    configs = [make_local_config(tmp_path, name) for name in "ab"]
+    names = (f"t{number}" for number in itertools.count())
+    of_one_slot = (name for name in names if digest_to_slot(hash_name("default", name)) == 0)
+    specs = [{**SPEC, "name": name} for name in itertools.islice(of_one_slot, 44)]
     first = NodeApp(configs[0])
     await first.start()
     second = NodeApp(configs[1], join=get_join_token(first))
@@ -42,18 +47,19 @@ async def test_a_node_that_returns_gets_only_what_it_has_missed(tmp_path: Path) 
     try:
         await wait_until_ready(first, second)
         async with AsyncClient(first.url) as client:
-            old = [task for _ in range(40) for task in await client.submit(SPEC)]
+            old = [task for spec in specs[:40] for task in await client.submit(spec)]
             await archive_tasks(first, 40)
             await archive_tasks(second, 40)
             await second.stop(leave=False)
 
             await client.delete_task(old[0].id)
-            new = [task for _ in range(4) for task in await client.submit(SPEC, durability=1)]
+            new = [task for spec in specs[40:] for task in await client.submit(spec, durability=1)]
             await archive_tasks(first, 43)
 
         second = NodeApp(configs[1])
         await second.start()
         await archive_tasks(second, 43)
+        assert list(second.driver.compactor.submissions.archive.counts) == [0]
         missed = [old[0], *new]
         assert len(missed) <= second.driver.compactor.received_rows < len(old) / 2
     finally:
