@@ -16,11 +16,11 @@ from typing import Any
 import structlog
 
 from node.tuning import tune_interpreter
-from tests.bench import counts, history, rates, ratios
+from tests.bench import counts, kept_runs, rates, ratios
 
 LIMITS: dict[str, float] = tomllib.loads(Path(__file__).with_name("limits.toml").read_text())
 SLACK = 1.03
-GROUPS = ("counts", "ratios", "history", "rates")
+GROUPS = ("counts", "ratios", "kept-runs", "rates")
 BENCHMARKS = {
     "anomalies": "detection rate and false alarms on real series that were not used for tuning",
     "changes": "speed, latency and memory of a mirror of PostgreSQL, against its own subscription",
@@ -28,6 +28,7 @@ BENCHMARKS = {
     "crawl": "pages a second of a crawl, against Scrapy",
     "failover": "failover times of real nodes, measured over 50 kills",
     "growth": "what a night with 1,000 changes costs in a small and a large table, also with on_delete",
+    "history": "lists, starts and returns with 300,000 ended tasks, a join, and what an ended task leaves behind",
     "kafka": "CPU time into Kafka against Debezium, and out of Kafka against a bare loop; needs Java",
     "large-runs": "20,000 files, 10,000 slices and 100,000 shards on three nodes, of which one is killed",
     "lists": "filtered and sorted pages against a plain one, and what `collect top` costs a node",
@@ -136,8 +137,8 @@ def main() -> int:
         print(group.upper(), flush=True)
         if group == "rates":
             rates.print_rates()
-        elif group == "history":
-            good &= check_limits(history.measure_figures())
+        elif group == "kept-runs":
+            good &= check_limits(kept_runs.measure_figures())
         else:
             good &= check_limits(measure_counts() if group == "counts" else measure_ratios(flags.against))
     return 0 if good else 1

@@ -15,11 +15,11 @@ import statistics
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
-from typing import NamedTuple
 
 import uvloop
 
 from tests.bench import rates, ratios
+from tests.bench.figures import Figure
 from tests.bench.peers import PAGE
 from tests.bench.small_tasks import meters, workloads
 from tests.bench.small_tasks.lab import EMPTY, Lab, System, run_api, run_database
@@ -40,32 +40,6 @@ MAX_CONSISTENCY_MS = 1000
 ROUNDS = 3
 """How often this tree and another revision take turns."""
 LOOP = "x the loop"
-
-
-class Figure(NamedTuple):
-    """One line of the report. It is good if `value` is within `at_least` and `at_most`."""
-
-    name: str
-    value: float
-    unit: str
-    remark: str = ""
-    at_most: float = math.inf
-    at_least: float = -math.inf
-
-    @property
-    def is_good(self) -> bool:
-        return self.at_least <= self.value <= self.at_most
-
-    def format_row(self) -> str:
-        limit = ""
-        if math.isfinite(self.at_most):
-            limit = f"at most {self.at_most:,g}"
-        elif math.isfinite(self.at_least):
-            limit = f"at least {self.at_least:,g}"
-        if not self.is_good:
-            limit += ", **missed**"
-        digits = 0 if self.value >= 20 else 2
-        return f"| {self.name} | {self.value:,.{digits}f} {self.unit} | {limit} | {self.remark} |"
 
 
 def _describe_cost(cost: Cost) -> str:

@@ -4,6 +4,7 @@ document  30 fields, some of them null, nested or missing
 rows      30 records
 retry     fails once
 mixed     a document after a delay; 5 % of the URLs are dead, and 5 % fail once
+faulty    2 % of the URLs are dead, and 0.5 % answer 503 once
 """
 
 import asyncio
@@ -14,9 +15,14 @@ from typing import Any
 import uvloop
 from aiohttp import web
 
+DEAD_URL_STEP = 50
+"""Of the kind `faulty`, the multiples of this number answer 404."""
+
 
 def count_records(kind: str, number: int) -> int:
     if kind == "mixed" and number % 20 == 0:
+        return 0
+    if kind == "faulty" and number % DEAD_URL_STEP == 0:
         return 0
     return 30 if kind == "rows" else 1
 
@@ -46,10 +52,12 @@ def serve_api(listener: socket.socket) -> None:
         if kind == "mixed":  # the median is 0.5 s, and a fifth takes over 1 s
             await asyncio.sleep(min(draw.lognormvariate(-0.7, 0.8), 3))
 
-        fails_once = kind == "retry" or (kind == "mixed" and number % 20 == 1)
+        fails_once = (
+            kind == "retry" or (kind == "mixed" and number % 20 == 1) or (kind == "faulty" and number % 200 == 199)
+        )
         if fails_once and request.path not in failed_paths:
             failed_paths.add(request.path)
-            return web.Response(status=500)
+            return web.Response(status=503 if kind == "faulty" else 500)
         records = [record | {"id": f"{number}-{index}"} for index in range(count_records(kind, number))]
         return web.json_response(records) if records else web.Response(status=404)
 

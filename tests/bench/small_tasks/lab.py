@@ -108,11 +108,16 @@ class Lab:
         return {"source": {"plugin": "http", "url": f"{self.api}/items/{number}"}, "sink": {"plugin": "discard"}}
 
     @contextlib.asynccontextmanager
-    async def run_mesh(self, nodes: int, sink: Sink | None = None, rate: str = "100000/s") -> AsyncIterator[Mesh]:
-        """Start a mesh. With a `sink`, it has the connections and the `rate` that the real tasks name."""
+    async def run_mesh(
+        self, nodes: int, sink: Sink | None = None, rate: str = "100000/s", config: str = ""
+    ) -> AsyncIterator[Mesh]:
+        """Start a mesh. With a `sink`, it has the connections and the `rate` that the real tasks name.
+
+        `config`: more sections of node.toml.
+        """
         with tempfile.TemporaryDirectory(prefix="bench-") as folder:
             mesh = Mesh(Path(folder), "abc"[:nodes], place=lambda _: LAN_SETUP)
-            mesh.config.write_text(mesh.config.read_text() + _CONFIG)
+            mesh.config.write_text(mesh.config.read_text() + _CONFIG + config)
             mesh.config.with_name("jobs.py").write_text(_CODE)
             async with mesh, mesh.nodes[0].open_client() as client:
                 if sink is not None:

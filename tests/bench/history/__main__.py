@@ -1,0 +1,50 @@
+"""Measures what a history of ended tasks costs, in about fifteen minutes. Fails if a figure misses its limit.
+
+For a quick look: `make bench ONLY=history ARGS='node --scale 0.1'`.
+"""
+
+import argparse
+import sys
+from collections.abc import AsyncIterator, Callable, Sequence
+
+import uvloop
+
+from tests.bench import rates
+from tests.bench.figures import Figure
+from tests.bench.history import aged, footprint
+from tests.bench.small_tasks.lab import Lab, Sink, run_api, run_database
+
+PARTS: dict[str, Callable[[Lab, Sink], AsyncIterator[Figure]]] = {
+    "node": aged.report_node,
+    "return": aged.report_return,
+    "footprint": footprint.report_footprint,
+}
+
+
+async def report_parts(lab: Lab, parts: Sequence[str]) -> list[Figure]:
+    figures = []
+    for part in parts:
+        async with run_database("PostgreSQL") as sink:
+            async for figure in PARTS[part](lab, sink):
+                print(figure.format_row(), flush=True)
+                figures.append(figure)
+    return figures
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.history", description=__doc__)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(PARTS)}; by default all")
+    parser.add_argument("--scale", type=float, default=1.0, help="multiplies the numbers of tasks")
+    flags = parser.parse_args()
+    if unknown := set(flags.parts) - PARTS.keys():
+        parser.error(f"unknown parts: {', '.join(sorted(unknown))}; choose from {', '.join(PARTS)}")
+
+    print("| measured | result | limit | remark |\n|---|---:|---|---|", flush=True)
+    with run_api() as api:
+        figures = uvloop.run(report_parts(Lab(api, flags.scale), flags.parts or list(PARTS)))
+    print(f"Measured on {rates.describe_machine()}.")
+    return 0 if all(figure.is_good for figure in figures) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
