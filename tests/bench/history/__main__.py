@@ -1,22 +1,38 @@
-"""Measures what a history of ended tasks costs, in about fifteen minutes. Fails if a figure misses its limit.
+"""Measures what a history of ended tasks costs, in about twenty minutes. Fails if a figure misses its limit.
 
 For a quick look: `make bench ONLY=history ARGS='node --scale 0.1'`.
 """
 
 import argparse
 import sys
+import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
 
 import uvloop
 
 from tests.bench import rates
 from tests.bench.figures import Figure
-from tests.bench.history import aged, footprint
+from tests.bench.history import aged, footprint, join
 from tests.bench.small_tasks.lab import Lab, Sink, run_api, run_database
+
+WAITING_TASKS = 500_000
+
+
+async def report_join(lab: Lab, _: Sink) -> AsyncIterator[Figure]:
+    count = lab.scale_count(WAITING_TASKS)
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+        cost = await join.measure_join(Path(folder), count)
+    remark = f"at most {max(cost.peak_bytes.values()) / 1e6:.0f} MB, with {count:,} waiting tasks"
+    yield Figure("memory during a join", cost.memory_ratio, "x before", remark, at_most=1.5)
+    yield Figure("the longest pause of a rate key during the join", cost.longest_pause, "s")
+    yield Figure("failed during the join", cost.failed_attempts, "attempts", at_most=0)
+
 
 PARTS: dict[str, Callable[[Lab, Sink], AsyncIterator[Figure]]] = {
     "node": aged.report_node,
     "return": aged.report_return,
+    "join": report_join,
     "footprint": footprint.report_footprint,
 }
 
