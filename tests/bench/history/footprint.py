@@ -13,8 +13,8 @@ from tests.scenarios.mesh import Node
 
 BULK_TASKS = 20_000
 OTHER_TASKS = 3000
-_ARCHIVE_BYTES = "select sum(pgsize) from dbstat where name <> 'base'"
-"""Leaves out free pages and the snapshots of the slots, which do not grow with the history."""
+_ARCHIVE_BYTES = "select sum(pgsize) from dbstat where name not in ('base', 'task_counts')"
+"""Leaves out free pages, and the snapshots and counts of the slots, which do not grow with the history."""
 
 
 async def report_footprint(lab: Lab, sink: Sink) -> AsyncIterator[Figure]:
