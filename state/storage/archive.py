@@ -559,6 +559,13 @@ class Archive:
             ))"""
         return staged.union(self._run_query(query, since_ms, *[at_ms] * 4))
 
+    def measure_space(self) -> tuple[int, int]:
+        """Return the bytes of the file that are in use, and those that SQLite will reuse. It reads only the header."""
+        [(size, pages, free)] = self._run_query(
+            "select * from pragma_page_size, pragma_page_count, pragma_freelist_count"
+        )
+        return (pages - free) * size, free * size
+
     def close(self) -> None:
         self._reader.close()
         self._writer.close()

@@ -43,6 +43,7 @@ from node.services.tasks.read import TaskReads
 from node.services.tasks.replicas import Replicas
 from node.services.tasks.report import RunReports
 from node.services.tasks.roots import TaskRoots
+from node.services.tasks.staging_cleanup import StagingCleanup
 from node.services.tasks.store import TaskStore
 from node.services.tasks.streams import StreamLists, TaskStreams
 from node.services.tasks.submit import TaskCreator, TaskSubmits
@@ -102,6 +103,7 @@ class TaskService(Service):
         batches = BatchReads(host)
         self._batch_retention = BatchRetention(host, batches)
         self._log_expiry = LogExpiry(host, replicas, store)
+        self._staging = StagingCleanup(host, replicas, store)
 
         self.parts = (
             self.submits,
@@ -111,6 +113,7 @@ class TaskService(Service):
             RunWaits(replicas, store, host.rpc, TaskWatches(host.core)),
             LogReads(host, replicas, store, self.reads),
             self._log_expiry,
+            self._staging,
             self.lists,
             BulkSubmits(self.submits, host.health.throttle),
             batches,
@@ -180,6 +183,7 @@ class TaskService(Service):
             self._nearest.run(),
             self._log_expiry.run(),
             self._batch_retention.run(),
+            self._staging.run(),
             self._paths.run(),
             self.submits.upstream.watch_upstream_tasks(),
             self.submits.batches.watch_batches(),

@@ -1,0 +1,121 @@
+"""Real nodes with archived tasks: what a return costs, what expires, and when a search ends."""
+
+import asyncio
+import itertools
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from collect_node import AsyncClient
+from node.app import NodeApp
+from node.services.tasks.listing import SlotSearch
+from sharding.slots import digest_to_slot, hash_name
+from tests.integration.test_batches import SPEC, encode_lines, expire_history, finish, make_failing, start_mesh
+from tests.node.running import get_join_token, make_local_config, wait_until_ready
+from tests.scenarios import mesh
+from tests.support.waiting import NEVER, wait_until
+
+pytestmark = [pytest.mark.slow, pytest.mark.core]
+
+
+async def archive_tasks(app: NodeApp, count: int) -> None:
+    """Compact all slots, until the archive has so many tasks."""
+    compactor = app.driver.compactor
+    compactor.policy = compactor.policy._replace(settled=-1.0)
+
+    def is_archived() -> bool:
+        for slot, ledger in list(app.core.replicator.ledgers.items()):
+            if not ledger.unresolved:
+                compactor.compact_slot(slot)
+        compactor.commit_staged_rows()
+        return sum(sums.total() for sums in compactor.submissions.archive.counts.values()) == count
+
+    await wait_until(is_archived, f"{count} archived tasks")
+    await wait_until(lambda: not compactor.submissions.archive.has_staged_writes)
+
+
+async def test_a_node_that_returns_gets_only_what_it_has_missed(tmp_path: Path) -> None:
+    configs = [make_local_config(tmp_path, name) for name in "ab"]
+    names = (f"t{number}" for number in itertools.count())
+    of_one_slot = (name for name in names if digest_to_slot(hash_name("default", name)) == 0)
+    specs = [{**SPEC, "name": name} for name in itertools.islice(of_one_slot, 44)]
+    first = NodeApp(configs[0])
+    await first.start()
+    second = NodeApp(configs[1], join=get_join_token(first))
+    await second.start()
+    try:
+        await wait_until_ready(first, second)
+        async with AsyncClient(first.url) as client:
+            old = [task for spec in specs[:40] for task in await client.submit(spec)]
+            await archive_tasks(first, 40)
+            await archive_tasks(second, 40)
+            await second.stop(leave=False)
+
+            await client.delete_task(old[0].id)
+            new = [task for spec in specs[40:] for task in await client.submit(spec, durability=1)]
+            await archive_tasks(first, 43)
+
+        second = NodeApp(configs[1])
+        await second.start()
+        await archive_tasks(second, 43)
+        assert list(second.driver.compactor.submissions.archive.counts) == [0]
+        missed = [old[0], *new]
+        assert len(missed) <= second.driver.compactor.received_rows < len(old) / 2
+    finally:
+        await second.stop(leave=False)
+        await first.stop(leave=False)
+
+
+async def test_a_batch_keeps_its_ended_tasks_until_it_has_ended(tmp_path: Path) -> None:
+    async with start_mesh(tmp_path, 2) as apps, AsyncClient(apps[0].url) as client:
+        [last] = await client.submit({**SPEC, "batch": "long", "schedule": "2099-01-01T00:00:00Z"})
+        for name in ("long", "short"):
+            await client.submit_bulk(encode_lines(SPEC, SPEC, make_failing(0)), batch=name)
+        await client.submit(SPEC)
+        for app in apps:
+            await archive_tasks(app, 7)
+        for app in apps:
+            await expire_history(app, retention=-1.0)
+
+        async def has_only_the_open_batch() -> bool:
+            return [task.batch for task in (await client.list_tasks()).items] == ["long"] * 4
+
+        await mesh.wait_until(has_only_the_open_batch, "the expiry")
+        await client.control_task(last.id, "cancel")
+        status = await finish(client, "long")
+        assert status.tasks == {"succeeded": 2, "failed": 1, "cancelled": 1}
+        assert [failure.tasks for failure in status.failures] == [1]
+
+        # The replicas delete it one after the other, which must not keep the next run of the name from finishing.
+        for app in apps:
+            await archive_tasks(app, 4)
+        await expire_history(apps[0], retention=-1.0)
+        await archive_tasks(apps[0], 0)
+        for app in apps:
+            app.driver.compactor.policy = app.driver.compactor.policy._replace(settled=NEVER)
+        await client.submit({**SPEC, "batch": "long"})
+        await finish(client, "long")
+
+
+async def test_a_search_ends_on_all_nodes_when_its_client_leaves(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    searching = set[SlotSearch]()
+
+    async def search_without_end(search: SlotSearch, *_: Any) -> None:
+        searching.add(search)
+        try:
+            await asyncio.sleep(NEVER)
+        finally:
+            searching.remove(search)
+
+    monkeypatch.setattr(SlotSearch, "_describe_by_id", search_without_end)
+    monkeypatch.setattr("node.services.tasks.listing.CALL_TIMEOUT", NEVER)
+    async with start_mesh(tmp_path, 2) as apps:
+        await wait_until(lambda: len(set(apps[0].core.list_region_stewards("local")) - {None}) == 2)
+        async with AsyncClient(apps[0].url) as client:
+            request = asyncio.create_task(client.list_tasks(sort="priority"))
+            await wait_until(lambda: len(searching) == 2)
+            request.cancel()
+        await wait_until(lambda: not searching)
