@@ -88,8 +88,9 @@ async def report_return(lab: Lab, sink: Sink) -> AsyncIterator[Figure]:
         await returning.start()
         await tasks.wait_until_archived([returning], submissions)
         await asyncio.sleep(SETTLE_SECONDS)  # the second replica may still be sending
-        async with aiohttp.ClientSession() as http, http.get(f"{returning.url}/metrics") as response:
-            [received] = map(float, RECEIVED_ROWS.findall(await response.text()))
+        headers = returning.open_client()._headers
+        async with aiohttp.request("GET", f"{returning.url}/metrics", headers=headers, raise_for_status=True) as reply:
+            [received] = map(float, RECEIVED_ROWS.findall(await reply.text()))
 
     remark = f"{received:,.0f} and {MISSED_TASKS}"
     yield Figure("tasks sent to a node that returns", received / MISSED_TASKS, "x those it missed", remark, at_most=3)
