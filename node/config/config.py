@@ -219,7 +219,7 @@ class StateConfig(msgspec.Struct, frozen=True, kw_only=True):
         float,
         about(
             'How long an unnamed task is kept after it ends, at least "1m". Named tasks stay until you delete them. '
-            "A task takes a few hundred bytes of disk space, or about 20 bytes if it is part of a bulk submit.",
+            "A task takes about 900 bytes of disk space, or about 20 bytes if it is part of a bulk submit.",
             title="duration",
         ),
         v.make_duration_parser(60.0),

@@ -170,7 +170,7 @@ def _render_own_options(part: str, table: TableDoc, types: Mapping[str, str]) ->
     if own := [option for option in table.options if option not in shared]:
         yield _render_options(own, types)
     keys = ", ".join(f"`{option.key}`" + " (required)" * (option.default == "required") for option in shared)
-    yield f"These options are the same as for [{home.title}]({_relate_link(home.link, _find_page(part))}): {keys}."
+    yield f"Options shared with [{home.title}]({_relate_link(home.link, _find_page(part))}): {keys}."
 
 
 def _find_equal_table(part: str, table: TableDoc) -> str:
