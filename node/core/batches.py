@@ -270,7 +270,8 @@ def merge_reports(
     is_end_disputed = tally.has_ended and any(report.has_jobs or not report.has_ended for report in reports)
     marks = tuple(report.marks for report in reports)
     complete = has_enough_answers and not is_end_disputed and _do_copies_agree(marks, exactly=tally.has_ended)
-    if complete and not tally.states:
+    has_expired = not tally.submissions  # the nodes may have deleted a part of its tasks already
+    if complete and (has_expired or not tally.states):
         return None
 
     open_states = {state: count for state, count in tally.states.items() if state not in TERMINAL}

@@ -110,6 +110,7 @@ class Compactor:
         """Only the whole mesh knows whether a batch has ended, so a service sets this."""
 
         self._changed_at: dict[int, float] = {}
+        """The slots that have changed since their last compaction"""
         self._outgrown_since: dict[int, float] = {}
         self._snapshot_bytes: dict[int, int] = {}
         self._staged: dict[int, dict[Writer, int]] = {}
@@ -146,7 +147,7 @@ class Compactor:
                 if facts := self.submissions.take_facts(slot, submission):
                     self.core.replicator.restore_submission(slot, facts)
         self._next_expiry = now = self._clock()
-        self._changed_at = dict.fromkeys(self.core.replicator.ledgers, now)
+        self._changed_at = {slot: now for slot, ledger in self.core.replicator.ledgers.items() if ledger.submissions}
         self.core.listeners.append(lambda slot, _changes, _author: self.mark_slot_changed(slot))
 
     async def run(self) -> None:
@@ -183,13 +184,26 @@ class Compactor:
 
         chosen = [slot for slot, due_at in self._recompact_at.items() if now >= due_at]
         delay = self._choose_delay(now)
-        chosen += [slot for slot in grown if now - self._changed_at.get(slot, now) >= delay]
+        self._changed_at |= dict.fromkeys(grown.keys() - self._changed_at.keys(), now)  # not every write is reported
+        chosen += self._find_quiet_slots(now - delay)
         chosen += self._find_outgrown_slots(grown, now, delay)
         if sum(grown.values()) > self.policy.growth:
             chosen += sorted(grown, key=lambda slot: (-grown[slot], slot))
         chosen += self._find_log_pinning_slots()
 
         return [slot for slot in dict.fromkeys(chosen) if not ledgers[slot].unresolved][:MAX_SLOTS_PER_ROUND]
+
+    def _find_quiet_slots(self, since: float) -> Iterator[int]:
+        """Yield the slots that have not changed since then, and that a compaction would make smaller."""
+        quiet = (slot for slot, changed_at in self._changed_at.items() if changed_at <= since)
+        for slot in list(itertools.islice(quiet, MAX_SLOTS_PER_ROUND)):
+            ledger = self.core.replicator.ensure_ledger(slot)
+            # A snapshot can bring ended submissions into memory, although the slot has not grown.
+            ends = (find_submission_end(self.core, slot, name) for name in ledger.submissions)
+            if ledger.uncompacted_bytes or any(ends):
+                yield slot
+            else:
+                del self._changed_at[slot]
 
     def _choose_delay(self, now: float) -> float:
         """Return the seconds after which a quiet or outgrown slot is compacted."""
@@ -252,6 +266,7 @@ class Compactor:
                 ledger.restore_submission(facts)  # too large for one message, so it stays in the snapshot
 
         self.stage_snapshot(slot, ledger)
+        self._changed_at.pop(slot, None)
         self.compactions += 1
 
     def stage_snapshot(self, slot: int, ledger: Ledger) -> None:

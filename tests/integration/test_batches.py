@@ -21,11 +21,9 @@ from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.tasks import BulkSubmitResult
 from node.app import NodeApp
 from node.clock import read_wall_ms
-from node.runtime.compaction import BatchExpiry
 from node.services.tasks import batches
 from node.services.tasks.batches import ReadBatch
 from node.services.tasks.bulk_sinks import MANY_TASKS
-from node.services.tasks.service import TaskService
 from sharding.ids import parse_task_id
 from state.replication.replicator import Replicator
 from tests.integration.test_waits import hold_back_jobs
@@ -88,21 +86,6 @@ def archive_everything(app: NodeApp) -> None:
     assert not any(ledger.submissions for ledger in app.core.replicator.ledgers.values())
 
 
-async def expire_history(app: NodeApp, *, retention: float) -> None:
-    """Ask the mesh for its active batches, and make one pass over the archive."""
-    compactor = app.driver.compactor
-    await wait_until(lambda: not compactor.submissions.archive.has_staged_writes)
-    compactor.policy = compactor.policy._replace(retention=retention)
-    (service,) = (service for service in app.host.services if isinstance(service, TaskService))
-    compactor.batch_expiry = BatchExpiry()
-    async with asyncio.timeout(HANG_TIMEOUT):
-        while not compactor.batch_expiry.before_ms:  # a node may answer too late
-            await asyncio.sleep(0.01)
-            await service._batch_retention.update_expiry()
-    compactor._next_expiry = 0.0
-    list(compactor.run_round())
-
-
 async def test_counts_equal_the_tasks_in_memory_in_the_archive_and_after_a_restart(tmp_path: Path) -> None:
     async with start_mesh(tmp_path, 1) as (app,), AsyncClient(app.url) as client:
         answer = await client.submit_bulk(encode_lines(*[SPEC] * 520, *map(make_failing, range(3))), batch="one")
@@ -131,7 +114,7 @@ async def test_counts_equal_the_tasks_in_memory_in_the_archive_and_after_a_resta
         await client.delete_task(failure.example)  # its submission returns to memory
         assert (await client.get_batch("one")).tasks == {"succeeded": 524, "failed": 2}
         archive_everything(app)
-        await expire_history(app, retention=-10.0)
+        app.driver.compactor.policy = app.driver.compactor.policy._replace(retention=-10.0)
         assert (await client.list_batches()).items == []
 
 

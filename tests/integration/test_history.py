@@ -9,12 +9,15 @@ import pytest
 
 from collect_node import AsyncClient
 from node.app import NodeApp
+from node.runtime.compaction import BatchExpiry
 from node.services.tasks.listing import SlotSearch
+from node.services.tasks.service import TaskService
 from sharding.slots import digest_to_slot, hash_name
-from tests.integration.test_batches import SPEC, encode_lines, expire_history, finish, make_failing, start_mesh
+from state.storage.archive_index import RowSearch
+from tests.integration.test_batches import SPEC, encode_lines, finish, make_failing, start_mesh
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.scenarios import mesh
-from tests.support.waiting import NEVER, wait_until
+from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 
@@ -33,6 +36,21 @@ async def archive_tasks(app: NodeApp, count: int) -> None:
 
     await wait_until(is_archived, f"{count} archived tasks")
     await wait_until(lambda: not compactor.submissions.archive.has_staged_writes)
+
+
+async def expire_history(app: NodeApp, *, retention: float) -> None:
+    """Ask the mesh for its active batches, and make one pass over the archive."""
+    compactor = app.driver.compactor
+    await wait_until(lambda: not compactor.submissions.archive.has_staged_writes)
+    compactor.policy = compactor.policy._replace(retention=retention)
+    (service,) = (service for service in app.host.services if isinstance(service, TaskService))
+    compactor.batch_expiry = BatchExpiry()
+    async with asyncio.timeout(HANG_TIMEOUT):
+        while not compactor.batch_expiry.before_ms:  # a node may answer too late
+            await asyncio.sleep(0.01)
+            await service._batch_retention.update_expiry()
+    compactor._next_expiry = 0.0
+    list(compactor.run_round())
 
 
 async def test_a_node_that_returns_gets_only_what_it_has_missed(tmp_path: Path) -> None:
@@ -69,7 +87,7 @@ async def test_a_node_that_returns_gets_only_what_it_has_missed(tmp_path: Path) 
 
 async def test_a_batch_keeps_its_ended_tasks_until_it_has_ended(tmp_path: Path) -> None:
     async with start_mesh(tmp_path, 2) as apps, AsyncClient(apps[0].url) as client:
-        [last] = await client.submit({**SPEC, "batch": "long", "schedule": "2099-01-01T00:00:00Z"})
+        [last] = await client.submit({**SPEC, "name": "last", "batch": "long", "schedule": "2099-01-01T00:00:00Z"})
         for name in ("long", "short"):
             await client.submit_bulk(encode_lines(SPEC, SPEC, make_failing(0)), batch=name)
         await client.submit(SPEC)
@@ -87,15 +105,26 @@ async def test_a_batch_keeps_its_ended_tasks_until_it_has_ended(tmp_path: Path) 
         assert status.tasks == {"succeeded": 2, "failed": 1, "cancelled": 1}
         assert [failure.tasks for failure in status.failures] == [1]
 
-        # The replicas delete it one after the other, which must not keep the next run of the name from finishing.
+        # The replicas delete the tasks one after the other, which must not make the batch look unfinished.
         for app in apps:
             await archive_tasks(app, 4)
         await expire_history(apps[0], retention=-1.0)
-        await archive_tasks(apps[0], 0)
-        for app in apps:
-            app.driver.compactor.policy = app.driver.compactor.policy._replace(settled=NEVER)
-        await client.submit({**SPEC, "batch": "long"})
+        await archive_tasks(apps[0], 1)
         await finish(client, "long")
+
+
+async def test_an_ended_task_leaves_memory_although_its_slot_has_not_grown(tmp_path: Path) -> None:
+    async with start_mesh(tmp_path, 1) as (app,), AsyncClient(app.url) as client:
+        await client.submit(SPEC)
+        await archive_tasks(app, 1)
+        compactor = app.driver.compactor
+        [(slot, row)] = compactor.submissions.search_rows(RowSearch())
+        compactor.restore_submission(slot, row.submission)
+        ledger = app.core.replicator.ledgers[slot]
+        assert ledger.submissions
+
+        compactor.policy = compactor.policy._replace(quiet=0.0)
+        await wait_until(lambda: not ledger.submissions)
 
 
 async def test_a_search_ends_on_all_nodes_when_its_client_leaves(

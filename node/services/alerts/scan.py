@@ -207,7 +207,8 @@ class SymptomScanner:
 
     def _scan_ended_tasks(self, ledger: Ledger, live: frozenset[tuple[str, int]]) -> Iterator[list[Symptom]]:
         """Yield the symptoms of ended tasks. A slot is read again when it has changed, and once an hour."""
-        state = (dict(ledger.heads), live, read_wall_ms() // 3_600_000)
+        archived = self._host.driver.compactor.submissions.archive.counts.get(ledger.slot)
+        state = (dict(ledger.heads), live, archived.total() if archived else 0, read_wall_ms() // 3_600_000)
         ended = self._ended.get(ledger.slot)
         if ended is None or ended.read_in != state:
             ended = _EndedTasks(state)
