@@ -468,8 +468,8 @@ class Archive:
         the last step is found.
         """
 
-        def get_rank(found: tuple[int, ArchiveRow]) -> tuple[int, int, str]:
-            slot, row = found
+        def get_rank(result: tuple[int, ArchiveRow]) -> tuple[int, int, str]:
+            slot, row = result
             return row.ended_ms if search.by_end else 0, slot, row.submission
 
         staged = self._copy_staged_rows(search.slots)
@@ -526,17 +526,17 @@ class Archive:
     def list_batches(self, tenant: str | None, limit: int, also: Iterable[tuple[str, str]]) -> list[ArchivedBatch]:
         """Return at least the `limit` newest batches, and those of `also` that have rows. It names (tenant, batch)."""
         staged = [row for _, row in self._list_staged_batch_rows() if tenant in (None, row.tenant) and row.states]
-        found: list[tuple[Any, ...]] = [(row.tenant, row.batch, row.created_ms) for row in staged]
+        batches: list[tuple[Any, ...]] = [(row.tenant, row.batch, row.created_ms) for row in staged]
 
         select = "select tenant, batch, created_ms from task_batches"
         for key in {*also, *((row.tenant, row.batch) for row in staged)}:
-            found += self._run_query(f"{select} where tenant = ? and batch = ?", *key)
+            batches += self._run_query(f"{select} where tenant = ? and batch = ?", *key)
         if tenant is None:
-            found += self._run_query(f"{select} order by created_ms desc limit ?", limit)
+            batches += self._run_query(f"{select} order by created_ms desc limit ?", limit)
         else:
-            found += self._run_query(f"{select} where tenant = ? order by created_ms desc limit ?", tenant, limit)
+            batches += self._run_query(f"{select} where tenant = ? order by created_ms desc limit ?", tenant, limit)
 
-        earliest = {batch[:2]: ArchivedBatch(*batch) for batch in sorted(found, reverse=True)}
+        earliest = {batch[:2]: ArchivedBatch(*batch) for batch in sorted(batches, reverse=True)}
         return list(earliest.values())
 
     def find_batch_slots(self, tenant: str, batch: str) -> set[int]:

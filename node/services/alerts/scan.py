@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
+import msgspec
+
 from collect_node.schema.alerts import AlertExample, AlertGroup, Silence
 from collect_node.schema.cluster import MAX_LAGGING_TASKS, TaskLag
 from gossip.identity import Boot, NodeId
@@ -43,6 +45,7 @@ from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.entries import TaskFacts
 from state.ledger import Ledger
+from state.storage.archive import ArchiveRow, CorruptData, decompress_facts
 from state.storage.archive_index import RowSearch
 
 MAX_TIME_SHARE = 0.02
@@ -53,6 +56,17 @@ RECENT_END_MS = 86_400_000
 """How long a task without a schedule stays in its alert after it has ended."""
 SETTLE_MS = 60_000
 """How long after the start or the end of a node new runs may still be slow."""
+_LOG_KEY = msgspec.msgpack.encode("log")
+"""See `_has_log_position`."""
+
+
+@dataclass(slots=True)
+class _Findings:
+    """What one submission adds to `_EndedTasks`."""
+
+    is_complete: bool = False
+    symptoms: list[Symptom] = field(default_factory=list)
+    outcomes: list[tuple[str, Outcome]] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -87,6 +101,14 @@ class SymptomScanner:
         self._settled_ms = 0
         self._lagging: dict[str, list[TaskLag]] = {}
         self._ended: dict[int, _EndedTasks] = {}
+        self._archived: dict[int, dict[tuple[str, bool], _Findings]] = {}
+        """Slot -> (submission, whether it has ended recently) -> its findings. Only archived ones without a name."""
+        self._last_cost = 0.0
+        host.driver.compactor.submissions.on_change.append(self._forget_archived)
+
+    def _forget_archived(self, slot: int, row: ArchiveRow) -> None:
+        for is_recent in (True, False):
+            self._archived.get(slot, {}).pop((row.submission, is_recent), None)
 
     async def scan_symptoms(self, silences: Sequence[Silence]) -> float:
         """Scan once. Returns the seconds that should pass before the next scan."""
@@ -121,7 +143,12 @@ class SymptomScanner:
         self.checked = checked
         self.groups = group_symptoms((symptom for symptom in all_symptoms if symptom.alerts), silences)
         self.notices = group_symptoms((symptom for symptom in all_symptoms if not symptom.alerts), ())
-        return (spent + time.thread_time() - began) / MAX_TIME_SHARE
+
+        # A single costly scan, such as the first one over a long history, must not delay the next alerts.
+        cost = spent + time.thread_time() - began
+        usual_cost = min(cost, self._last_cost)
+        self._last_cost = cost
+        return usual_cost / MAX_TIME_SHARE
 
     async def _soften_rare_failures(self, symptoms: list[Symptom]) -> list[Symptom]:
         """Make the failures of one-off tasks warnings if they are rare, as a few dead URLs among thousands are."""
@@ -180,6 +207,7 @@ class SymptomScanner:
         for slot, ledger in list(self._core.replicator.ledgers.items()):
             if not ledger.heads or self._core.find_steward(slot) != self._core.me:
                 self._ended.pop(slot, None)
+                self._archived.pop(slot, None)
                 continue
 
             live = {key[1:]: scheduler.tasks[key] for key in scheduler.tasks.list_slot_keys(slot)}
@@ -212,8 +240,7 @@ class SymptomScanner:
         ended = self._ended.get(ledger.slot)
         if ended is None or ended.read_in != state:
             ended = _EndedTasks(state)
-            for symptoms in self._check_ended_tasks(ledger, live, ended):
-                ended.symptoms += symptoms
+            for _ in self._check_ended_tasks(ledger, live, ended):
                 yield []
             self._ended[ledger.slot] = ended
         ended.outcomes = self.recent.keep_newest(ended.outcomes)
@@ -221,47 +248,92 @@ class SymptomScanner:
 
     def _check_ended_tasks(
         self, ledger: Ledger, live: frozenset[tuple[str, int]], ended: _EndedTasks
-    ) -> Iterator[list[Symptom]]:
+    ) -> Iterator[None]:
         """Check the tasks that have dead letters, and those that ended recently and have a name or a failed run.
 
         The first check of a slot also finds the older tasks that have captured changes.
         """
+        slot = ledger.slot
         since = read_wall_ms() - RECENT_END_MS
-        for submission, holder in self._list_submissions(ledger, since if ledger.slot in self._ended else 0, ended):
-            entry = holder.submissions[submission]
-            failures = list_bulk_failures(entry, since)
-            outcomes = (*iter_successes(entry), *iter_bulk_failures(entry, failures))
-            ended.outcomes += ((entry.tenant, outcome) for outcome in outcomes)
-            yield [build_bulk_symptom(ledger.slot, submission, entry.tenant, failure) for failure in failures]
+        rows = self._list_archived_rows(ledger, since if slot in self._ended else 0, ended)
+        reusable = {name: (name, row.ended_ms > since) for name, row in rows.items() if not row.name}
+        earlier = self._archived.get(slot, {})
+        known = self._archived[slot] = {key: earlier[key] for key in reusable.values() if key in earlier}
 
-            for index, task in list(entry.tasks.items()):
-                has_ended = (
-                    (submission, index) not in live and index in entry.present and submission in holder.submissions
-                )
-                if not has_ended:
-                    yield []
+        for submission in {*ledger.submissions, *rows}:
+            key = None if submission in ledger.submissions else reusable.get(submission)
+            findings = known.get(key) if key else None
+            if findings is None or not findings.is_complete:
+                yield
+                if key and not self._is_worth_opening(slot, rows[submission], since):
                     continue
-                is_recent = _has_recent_run(task, since, is_named=bool(entry.name))
-                if not (is_recent or _has_log_position(task) or merge.collect_letter_ids(task)):
-                    yield []
-                    continue
+                findings = _Findings()
+                if key:  # before it is read, so that a change of the row meanwhile removes it
+                    known[key] = findings
+                with contextlib.suppress(Refused):  # a damaged row; `collect cluster verify` reports it
+                    yield from self._check_submission(ledger, submission, live, findings, ended.checked)
+            ended.symptoms += findings.symptoms
+            findings.outcomes = [
+                (tenant, outcome)
+                for tenant, outcome in findings.outcomes
+                if outcome.started_ms >= self.recent.find_oldest_start(tenant)
+            ]
+            ended.outcomes += findings.outcomes
 
-                live_task = TaskReader(
-                    self._core, TaskId(ledger.slot, submission, index), read_wall_ms(), holder
-                ).live_task
-                symptoms = list(find_dead_letters(live_task))
-                self.changes.watch_task(live_task)
-                self.backlogs.watch_task(live_task)
-                self.hosts.watch_task(live_task)
-                if is_recent:
-                    symptoms += self._list_symptoms(live_task, {}, linger=0)
-                    ended.checked.note_task(live_task, read_wall_ms())
-                if any(symptom.is_one_of_many for symptom in symptoms):
-                    ended.outcomes.append((entry.tenant, build_failure(live_task)))
-                yield symptoms
+    def _is_worth_opening(self, slot: int, header: ArchiveRow, since_ms: int) -> bool:
+        """An old failure matters only if it has captured changes. Its bytes rule that out far faster than its facts."""
+        if header.ended_ms > since_ms or "partial" in header.states:
+            return True
+        try:
+            row = self._host.driver.compactor.submissions.get(slot, header.submission)
+            return row is not None and any(_LOG_KEY in fact.value for fact in decompress_facts(row.data))
+        except CorruptData:
+            return False
 
-    def _list_submissions(self, ledger: Ledger, since_ms: int, ended: _EndedTasks) -> Iterator[tuple[str, Ledger]]:
-        """Yield the submissions of a slot, each with its ledger. Of the archive, only those that may have symptoms.
+    def _check_submission(
+        self,
+        ledger: Ledger,
+        submission: str,
+        live: frozenset[tuple[str, int]],
+        findings: _Findings,
+        checked: CheckedTasks,
+    ) -> Iterator[None]:
+        """Add to `findings` and `checked`. Raises Refused if the submission is damaged."""
+        holder = self._host.driver.compactor.read_archived(ledger.slot, submission) or ledger
+        entry = holder.submissions.get(submission)
+        if entry is None:
+            return
+
+        since = read_wall_ms() - RECENT_END_MS
+        failures = list_bulk_failures(entry, since)
+        outcomes = (*iter_successes(entry), *iter_bulk_failures(entry, failures))
+        findings.outcomes += ((entry.tenant, outcome) for outcome in outcomes)
+        findings.symptoms += (build_bulk_symptom(ledger.slot, submission, entry.tenant, each) for each in failures)
+
+        for index, task in list(entry.tasks.items()):
+            yield
+            has_ended = (submission, index) not in live and index in entry.present and submission in holder.submissions
+            if not has_ended:
+                continue
+            is_recent = _has_recent_run(task, since, is_named=bool(entry.name))
+            if not (is_recent or _has_log_position(task) or merge.collect_letter_ids(task)):
+                continue
+
+            live_task = TaskReader(self._core, TaskId(ledger.slot, submission, index), read_wall_ms(), holder).live_task
+            symptoms = list(find_dead_letters(live_task))
+            self.changes.watch_task(live_task)
+            self.backlogs.watch_task(live_task)
+            self.hosts.watch_task(live_task)
+            if is_recent:
+                symptoms += self._list_symptoms(live_task, {}, linger=0)
+                checked.note_task(live_task, read_wall_ms())
+            if any(symptom.is_one_of_many for symptom in symptoms):
+                findings.outcomes.append((entry.tenant, build_failure(live_task)))
+            findings.symptoms += symptoms
+        findings.is_complete = True
+
+    def _list_archived_rows(self, ledger: Ledger, since_ms: int, ended: _EndedTasks) -> dict[str, ArchiveRow]:
+        """Return the headers of a slot's rows that may have symptoms, by their submission.
 
         The successes of the others are added to `ended` unopened, so their end stands in for their start.
         """
@@ -273,19 +345,14 @@ class SymptomScanner:
             RowSearch(states=["failed"], ended_after_ms=since_ms),
             RowSearch(is_named=True, ended_after_ms=since_ms),
         ]
-        archived = {row.submission for search in searches for row in search_slot(search)}
+        archived = {row.submission: row for search in searches for row in search_slot(search)}
 
         for tenant in {tenant for tenant, _ in stored}:
             oldest_ms = self.recent.find_oldest_start(tenant)
             for row in search_slot(RowSearch(states=["succeeded"], tenant=tenant, ended_after_ms=oldest_ms - 1)):
                 if row.states["succeeded"] and not (row.submission in archived or row.submission in ledger.submissions):
                     ended.outcomes.append((tenant, Outcome(row.ended_ms, row.states["succeeded"])))
-
-        for submission in {*ledger.submissions, *archived}:
-            with contextlib.suppress(Refused):  # a damaged row; `collect cluster verify` reports it
-                holder = compactor.read_archived(ledger.slot, submission) or ledger
-                if submission in holder.submissions:
-                    yield submission, holder
+        return archived
 
 
 def _has_recent_run(task: TaskFacts, since_ms: int, *, is_named: bool) -> bool:

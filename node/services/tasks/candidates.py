@@ -47,18 +47,18 @@ class Candidates:
 
     def list_in_memory(self) -> Generator[None, None, list[IndexEntry]]:
         """Return those that are in memory, by id."""
-        found: list[IndexEntry] = []
+        matching: list[IndexEntry] = []
         examined = 0
         for slot in sorted(self._slots & self._index.core.replicator.ledgers.keys()):
             if entries := self._index.list_entries(slot):
                 self._in_memory[slot] = entries
-                found += filter(self._may_match, entries)
+                matching += filter(self._may_match, entries)
 
             examined += 1 + len(entries)
             if examined >= ENTRIES_PER_STEP:
                 examined = 0
                 yield
-        return found
+        return matching
 
     def iter_archived(self, **changes: Any) -> Iterator[IndexEntry | None]:
         """Yield the others. `changes`: to the fields of `row_search`."""

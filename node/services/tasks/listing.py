@@ -531,8 +531,8 @@ class SlotSearch:
         if call.sort.startswith("-"):
             in_memory.reverse()
 
-        found = chain(in_memory, _iter_archived_contenders(candidates, call, first))
-        entries = (None if entry is None or is_too_far_back(entry.rows) else entry for entry in found)
+        contenders = chain(in_memory, _iter_archived_contenders(candidates, call, first))
+        entries = (None if entry is None or is_too_far_back(entry.rows) else entry for entry in contenders)
         for match in self._iter_matches(entries, call):
             if match is not None:
                 first.add(match, (yield from self.index.rank_tasks(match.rows, key)))

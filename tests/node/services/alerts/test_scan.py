@@ -11,11 +11,14 @@ from collect_node.plugin.changes import ChangePosition, TableState, build_stop_a
 from collect_node.schema.alerts import AlertExample
 from node.calls import find_handlers
 from node.core.protocol.jobs import JobCounts
+from node.services.alerts.change_lag import ChangeWatcher
 from node.services.alerts.raised import RaisedAlert, is_table_stopped
 from node.services.alerts.scan import SymptomScanner
 from node.services.alerts.settings import SETTINGS
 from node.services.alerts.symptoms import Symptom
+from state.storage.archive_index import RowSearch
 from tests.node.core.forecast.test_past_runs import ScheduledTask
+from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
@@ -114,6 +117,45 @@ async def test_a_slow_run_just_after_a_restart_raises_no_alert(
         await scan.scan_symptoms(())
     causes = [group.cause for group in scan.groups or () if group.rule == "anomaly"]
     assert (len(causes), "duration above normal" in causes) == (1 + alerts, alerts)
+
+
+@pytest.mark.costly
+async def test_an_archived_failure_is_opened_only_when_it_matters(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harness = CoreHarness()
+    harness.set_members()
+    harness.advance()
+    hours_later = 0
+    monkeypatch.setattr("node.services.alerts.scan.read_wall_ms", lambda: harness.wall + hours_later * 3_600_000)
+    opened = []
+    monkeypatch.setattr(ChangeWatcher, "watch_task", lambda _, task: opened.append(str(task.id)))
+
+    async def count_failed(scan: SymptomScanner) -> int:
+        opened.clear()
+        await scan.scan_symptoms(())
+        return sum(group.count for group in scan.groups or () if group.rule == "failed")
+
+    async with open_host(harness, tmp_path) as host:
+        host.settings.declare_settings(SETTINGS)
+        compactor = host.driver.compactor
+        [plain], [mirror] = harness.submit(make_spec()), harness.submit(make_spec())
+        for task, position in ((plain, None), (mirror, {"log": 1})):
+            harness.end_job(harness.only_job("solo", task), "failed", error="gone", retryable=False, position=position)
+        harness.advance(compactor.policy.settled + 1)
+        for slot in list(harness.core.replicator.ledgers):
+            compactor.compact_slot(slot)
+
+        scan = SymptomScanner(host)
+        assert (await count_failed(scan), len(opened)) == (2, 2)
+        hours_later = 2
+        assert (await count_failed(scan), opened) == (2, [])
+        hours_later = 48
+        assert (await count_failed(SymptomScanner(host)), opened) == (0, [mirror])
+
+        hours_later = 2
+        compactor.submissions.delete_row(*next(compactor.submissions.search_rows(RowSearch())))
+        assert await count_failed(scan) == 1
 
 
 @pytest.mark.costly
