@@ -188,7 +188,10 @@ class SharedSlots:
         self._me = me
         self._ledgers = ledgers
         self._placement = Placement((), slots=1)
-        self._shared: defaultdict[NodeId, set[int]] = defaultdict(set)
+        self._shared: defaultdict[NodeId, dict[int, bytes]] = defaultdict(dict)
+        """Peer -> slot -> digest. On a busy node that has used all slots, reading each ledger would cost the most."""
+        self._leaves: dict[int, bytes] = {}
+        """Slot -> its part of a root"""
         self._strays: defaultdict[NodeId, set[int]] = defaultdict(set)
         self._roots: dict[NodeId, bytes] = {}
         self._peers_with_new_strays: set[NodeId] = set()
@@ -199,7 +202,7 @@ class SharedSlots:
         self._index_changes()
         old_strays = self._strays
         self._placement = placement
-        self._shared = defaultdict(set)
+        self._shared = defaultdict(dict)
         self._strays = defaultdict(set)
         self._roots = {}
 
@@ -212,13 +215,14 @@ class SharedSlots:
         """Return the hash over the slots that are shared with the peer."""
         self._index_changes()
         if peer not in self._roots:
-            self._roots[peer] = hash_digests(self.collect_shared(peer))
+            leaves = b"".join(map(self._leaves.__getitem__, sorted(self._shared[peer])))
+            self._roots[peer] = hashlib.blake2b(leaves, digest_size=16).digest()
         return self._roots[peer]
 
     def collect_shared(self, peer: NodeId) -> dict[int, bytes]:
         """Return the digests of the slots that are shared with the peer."""
         self._index_changes()
-        return collect_digests(self._ledgers, self._shared.get(peer, ()))
+        return self._shared[peer].copy()
 
     def collect_strays(self, peer: NodeId) -> dict[int, bytes]:
         """Return the digests of the strays of which the peer is a replica."""
@@ -240,8 +244,12 @@ class SharedSlots:
         """File the slot under its peers, and drop the roots that cover it. Returns its replicas if it is a stray."""
         holders = self._placement.get_holders(slot)
         if self._me in holders:
+            ledger = self._ledgers[slot]
+            if not ledger.heads:
+                return ()
+            self._leaves[slot] = slot.to_bytes(2 if slot < 1 << 16 else 8) + ledger.hash
             for peer in holders:
-                self._shared[peer].add(slot)
+                self._shared[peer][slot] = ledger.hash
                 self._roots.pop(peer, None)
             return ()
 
@@ -254,12 +262,6 @@ class SharedSlots:
 def collect_digests(ledgers: Mapping[int, Ledger], slots: Iterable[int]) -> dict[int, bytes]:
     """Return the 8-byte hash of each slot that has data."""
     return {slot: ledger.hash for slot in slots if (ledger := ledgers.get(slot)) is not None and ledger.heads}
-
-
-def hash_digests(slot_digests: Mapping[int, bytes]) -> bytes:
-    """Hash the digests of all given slots to one root of 16 bytes."""
-    parts = [slot.to_bytes(2 if slot < 1 << 16 else 8) + slot_digests[slot] for slot in sorted(slot_digests)]
-    return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
 
 
 def find_missing_ranges(

@@ -470,9 +470,10 @@ class Replicator:
 
     def _compare_slots(self, sender: NodeId, slots: Mapping[int, bytes]) -> None:
         """Send a peer the heads of the slots whose digests differ from those that it has sent."""
+        shared = self._shared_slots.collect_shared(sender)
         differing = {}
         for slot, digest in slots.items():
-            if not self.placement.is_valid_slot(slot):
+            if shared.get(slot) == digest or not self.placement.is_valid_slot(slot):
                 continue
             differs = slot not in self.ledgers or self.ledgers[slot].hash != digest
             if differs and self.sync_schedule.should_request_slot(sender, slot, self.synced, self._now):
@@ -483,7 +484,7 @@ class Replicator:
             return
 
         # The peer sends no digest for a slot of which it has no data.
-        for slot in sorted(self._shared_slots.collect_shared(sender).keys() - slots.keys()):
+        for slot in sorted(shared.keys() - slots.keys()):
             differing[slot] = _copy_heads(self.ledgers[slot].heads)
 
         if differing:
