@@ -53,7 +53,8 @@ class Storage:
                 slots=dropped or "all",
             )
 
-        self.submissions = ArchivedSubmissions(Archive(path, cipher))
+        archive = Archive(path, cipher, lambda rows: log.info("the history of tasks is being indexed", remaining=rows))
+        self.submissions = ArchivedSubmissions(archive)
         self.log_index = LogIndex()
         self.on_damage: list[Callable[[int], None]] = []
         self.log: Log

@@ -25,7 +25,7 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from collect_node.platform.files import configure_sqlite
-from state.envelope import Writer
+from state.envelope import Writer, chunk_by_size
 from state.facts import parse_author
 from state.snapshot import BadSnapshot, StoredFact, decode_snapshot
 from state.storage.archive_index import ALL_SLOTS, NO_TASKS, RowSearch, ensure_index, index_row
@@ -53,6 +53,7 @@ _HEADER_COLUMNS = "a.batch, a.ended_ms, a.lasting, a.tenant, a.name, a.states, x
 MIN_PAGE_ROWS = 32
 MAX_PAGE_ROWS = 512
 """A search reads pages that grow between these sizes, because most callers need only the first rows."""
+ROWS_PER_INDEXING_STEP = 100_000
 _OTHER_ROWS = ""
 """In the place of a submission in `row_heads`: the heads for those rows of the slot that have none of their own."""
 
@@ -183,12 +184,13 @@ class Archive:
     """The SQLite file with the snapshots and the finished submissions of this node.
 
     Two threads use it: `commit` runs on the log's thread, everything else on the event loop's.
-    The constructor raises UnreadableStorage if the file cannot be opened.
+    The constructor raises UnreadableStorage if the file cannot be opened. If it has to index rows, it calls
+    `on_indexing` with the number that remain.
 
     counts: slot -> (tenant, state) -> number of tasks. It has a key for each state of each row, even with 0.
     """
 
-    def __init__(self, path: Path, cipher: Cipher = PLAIN) -> None:
+    def __init__(self, path: Path, cipher: Cipher = PLAIN, on_indexing: Callable[[int], None] = lambda _: None) -> None:
         self.path = path
         self._cipher = cipher
         self.counts: dict[int, Counter[tuple[str, str]]] = {}
@@ -201,7 +203,7 @@ class Archive:
                 self._reader = self._connect(on_error)
                 self._writer = self._connect(on_error)
                 self._init_schema()
-                self._update_index()
+                self._update_index(on_indexing)
                 for slot, tenant, state, tasks in self._run_query("select slot, tenant, state, tasks from task_counts"):
                     self._add_counts(slot, tenant, {state: tasks}, 1)
                 on_error.pop_all()
@@ -231,26 +233,35 @@ class Archive:
             self._writer.executescript(SCHEMA)
             self._writer.execute(f"pragma user_version={VERSION if self._cipher.plain else ENCRYPTED_VERSION}")
 
-    def _update_index(self) -> None:
-        """Index what another program has changed, such as an earlier version. Raises CorruptData."""
+    def _update_index(self, on_progress: Callable[[int], None]) -> None:
+        """Index what another program has changed, such as an earlier version. Raises CorruptData.
+
+        Months of history take minutes. So it commits in steps, and a start that is interrupted loses little.
+        """
         db = self._writer
         ensure_index(db)
-        slots = [slot for (slot,) in db.execute("select distinct slot from unindexed")]
-        if not slots:
+        sizes: dict[int, int] = dict(db.execute("select slot, count(*) from unindexed group by slot"))
+        if not sizes:
             return
 
-        db.execute("begin immediate")
-        for slot in slots:
-            changed = db.execute(
-                f"select u.submission, {_HEADER_COLUMNS} from unindexed u"
-                " left join archived a on a.slot = u.slot and a.batch = u.submission where u.slot = ?",
-                (slot,),
-            )
-            for submission, *columns in changed.fetchall():
-                index_row(db, slot, submission, None if columns[0] is None else columns_to_row(columns))
-            self._put_heads(slot, _OTHER_ROWS, self._read_snapshot_heads(slot))
-        db.execute("commit")
+        for slots in chunk_by_size(list(sizes), sizes.__getitem__, ROWS_PER_INDEXING_STEP):
+            on_progress(sum(sizes.values()))
+            db.execute("begin immediate")
+            for slot in slots:
+                self._index_slot(slot)
+                del sizes[slot]
+            db.execute("commit")
         self.truncate_wal()
+
+    def _index_slot(self, slot: int) -> None:
+        changed = self._writer.execute(
+            f"select u.submission, {_HEADER_COLUMNS} from unindexed u"
+            " left join archived a on a.slot = u.slot and a.batch = u.submission where u.slot = ?",
+            (slot,),
+        )
+        for submission, *columns in changed.fetchall():
+            index_row(self._writer, slot, submission, None if columns[0] is None else columns_to_row(columns))
+        self._put_heads(slot, _OTHER_ROWS, self._read_snapshot_heads(slot))
 
     def _read_snapshot_heads(self, slot: int) -> Heads | None:
         """Return None if the snapshot is missing or unreadable. Loading it reports the error."""

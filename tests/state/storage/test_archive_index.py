@@ -72,6 +72,7 @@ def compare_sums(archive: Archive, rows: Rows) -> None:
 @pytest.mark.parametrize("seed", range(3))
 def test_searches_and_counts_follow_each_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr("state.storage.archive.MIN_PAGE_ROWS", 1)
+    monkeypatch.setattr("state.storage.archive.ROWS_PER_INDEXING_STEP", 10)
     rng = random.Random(seed)
     path = tmp_path / "a.sqlite"
     rows: Rows = {}
