@@ -22,6 +22,7 @@ from tests.plugins.buckets import Files
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.http_server import serve_api
 from tests.scenarios.mesh import LAN_SETUP, Mesh, fetch_cluster, wait_until
+from tests.scenarios.test_locks import wait_until_voting
 from tests.scenarios.test_small_tasks import kill_workers
 
 TASKS = int(os.environ.get("MIXED_TASKS", "1500"))
@@ -93,6 +94,7 @@ async def test_each_row_is_stored_once_through_kills_and_a_freeze(destination: D
     async with serve_api() as api, mesh, mesh.nodes[0].open_client() as client:
         api.handler = items.answer
         first, killed, frozen = mesh.nodes
+        await wait_until_voting(*mesh.nodes)  # or the rate key could have no majority after a fault
         await client.add_connection("api", api.build_url("/"))
         await client.add_connection("copy", destination.connection)
         await client.change_settings({"rates.api": f"{TASKS // 15}/s"})

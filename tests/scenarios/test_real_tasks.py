@@ -23,6 +23,7 @@ from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase, postgres
 from tests.plugins.http_server import serve_api
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_for_end, wait_until
+from tests.scenarios.test_locks import wait_until_voting
 
 __all__ = ["postgres"]
 
@@ -138,6 +139,7 @@ async def test_each_row_is_stored_once_through_faults_and_a_kill(postgres: Scrat
     api.has_faults = True
     mesh = Mesh(tmp_path, place=lambda _: LAN_SETUP)
     async with open_shop(mesh, api, postgres, f"{RATE}/s") as client:
+        await wait_until_voting(*mesh.nodes)  # or the rate key could have no majority after a fault
         ids = []
         for start in range(0, TASKS, size := min(500, TASKS // 12)):  # so that each node stewards some
             ids += await submit_tasks(client, map(make_task, range(start, min(start + size, TASKS))))
