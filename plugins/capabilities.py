@@ -498,6 +498,14 @@ class ChecksFirstRequest(Capability):
         """Send the request with which `collect` would begin, unless it has side effects. Raise if it fails."""
 
 
+class VisitsSites(Capability):
+    """The source spaces its requests to each site. So all targets of a site run in one shard, and share that."""
+
+    @abstractmethod
+    def join_list(self, sites: dict[str, Any]) -> None:
+        """Read one of many targets, and keep no state for a later run. `sites`: for what they learn about each site."""
+
+
 class ChoosesOptions(Capability):
     """The source chooses options that the task leaves open. It knows them once it has read its first records."""
 
@@ -564,5 +572,5 @@ INTERNAL_CAPABILITIES: tuple[type[Capability], ...] = (
     RunsSql, HasReferences, CommitsGroups, OpensAtPosition, AcceptsStructs, AcceptsEncodedRows,
     ReadsDefinitions, ListsCopies, ReadsOffsets, ListsColumns, ReadsParents, IdentifiesServer, KeepsScopes,
     HandlesFutureTimes, ReopensGenerations, TracksNewestRows, ListsKeys, DeletesByKey, ChecksFirstRequest,
-    ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns,
+    ChoosesOptions, DisposesState, TransformsManyRuns, DiscardsRuns, VisitsSites,
 )  # fmt: skip

@@ -29,6 +29,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
         is_lake: It is a format of tables that are folders.
         path_escape: The character that begins an escape in the folder name of a stream.
         is_api: It sends requests below a base URL, and cannot list streams.
+        reads_web: It reads pages or feeds from the HTTP URLs that its options name.
         saves_downloads: With the option `download`, the source writes files.
         needs_queue: The source looks only at the queue that its option `queue` names.
         queue_options: The options in which the sink names a queue.
@@ -59,6 +60,7 @@ class PluginTraits(msgspec.Struct, frozen=True, kw_only=True):
     is_lake: bool = False
     path_escape: str = "%"
     is_api: bool = False
+    reads_web: bool = False
     saves_downloads: bool = False
     needs_queue: bool = False
     queue_options: tuple[str, ...] = ()
@@ -94,7 +96,8 @@ TRAITS: Mapping[str, PluginTraits] = _TraitsByName(
         "delta": PluginTraits(is_lake=True, path_escape="~"),
         "iceberg": PluginTraits(is_lake=True),
         "http": PluginTraits(is_api=True),
-        "crawl": PluginTraits(saves_downloads=True),
+        "crawl": PluginTraits(reads_web=True, saves_downloads=True),
+        "feed": PluginTraits(reads_web=True),
         "rabbitmq": PluginTraits(needs_queue=True, queue_options=("routing_key",)),
         "redis": PluginTraits(has_hashes=True, queue_options=("list", "stream")),
         "redis-stream": PluginTraits(may_be_trimmed=True),

@@ -51,6 +51,7 @@ class CopyResult(msgspec.Struct, kw_only=True):
     - `stale_tables`: the tables that an earlier call has copied, and that the source no longer has. Their copies stay.
     - `notes`: the lines about these four fields that the command prints, because they are new, and those about
       widened columns. With `--follow`, it lacks those that were printed after the first load.
+    - `failed_targets_file`: a list of all targets that have failed, which `--targets` can read.
     - `targets`: how many of a list were copied. `failed_targets`: the errors of up to 1,000 others, by id. The state is
       "partial" if there are both.
     - `resumed`: the call has continued an interrupted copy.
@@ -80,6 +81,7 @@ class CopyResult(msgspec.Struct, kw_only=True):
     followed: bool = False
     targets: int = 0
     failed_targets: dict[str, str] = {}
+    failed_targets_file: str | None = None
 
     def describe_changed_values(self) -> list[str]:
         """Return one sentence for each entry of `changed_values`, or one for all if many have the same reason."""

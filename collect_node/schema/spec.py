@@ -358,9 +358,26 @@ class TargetsSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     values: Annotated[list[dict[str, Any]] | None, about("The list itself.", [{"id": "acme", "db": "shop_acme"}])] = (
         None
     )
-    key: Annotated[str, about("The field that identifies a target: a unique text or number.", "url", min_length=1)] = (
-        "id"
-    )
+    key: Annotated[
+        str,
+        about(
+            "The field that identifies a target: a unique text or number. A list without `id` uses `url`, or the only "
+            "field that the source names.",
+            "sku",
+            min_length=1,
+        ),
+    ] = "id"
+    one_result: Annotated[
+        bool | None,
+        about(
+            "Write all targets as one result, with a dead letter for each that fails. They cannot have a cursor. By "
+            "default, a crawl does that, and any source whose sink is neither an SQL database nor files.",
+            True,
+        ),
+    ] = None
+    public_params: Annotated[
+        list[str], about("Parameters in the URLs of the list that are no credentials, despite their names.", ["key"])
+    ] = []
     rate: Annotated[
         PerSecond | None, about("The rate limit of each target. `limits.rate` covers all of them together.", "5/s")
     ] = None
@@ -512,6 +529,16 @@ class TaskSpec(msgspec.Struct, kw_only=True, omit_defaults=True):
     def is_deferred(self) -> bool:
         """Whether it is a one-off task whose run has to wait for its start time, or for a batch."""
         return is_instant(self.schedule) or self.after_batch is not None
+
+    @property
+    def has_one_result(self) -> bool:
+        """Whether the task has targets, and their rows pass through the pipeline of an ordinary task."""
+        return self.targets is not None and bool(self.targets.one_result)
+
+    @property
+    def has_target_scopes(self) -> bool:
+        """Whether the task has targets, and the sink keeps the rows and the state of each apart."""
+        return self.targets is not None and not self.targets.one_result
 
     @property
     def has_only_steps(self) -> bool:

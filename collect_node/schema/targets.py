@@ -20,6 +20,7 @@ class TargetItem(msgspec.Struct, kw_only=True):
     - `last_success`: the sink has its data as of this time.
     - `cursors`: the value after which the next run continues, by table. The name is "" if the task has only one.
     - `rows`: how many its last run has written.
+    - `entry`: for a failed target, the fields of the list that the task uses. Those that the task hides are missing.
     """
 
     id: str
@@ -29,6 +30,7 @@ class TargetItem(msgspec.Struct, kw_only=True):
     rows: int = 0
     error: str | None = None
     fault: Fault | None = None
+    entry: dict[str, Any] = {}
 
 
 class TargetPage(ResultPage, kw_only=True):

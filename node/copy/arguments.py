@@ -44,7 +44,7 @@ from plugins.registry import Registry
 from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
 from plugins.shared.options.decoding import list_secrets, suggest_nearest_name
 from plugins.shared.tables.names import ALL_SCHEMAS, INTERNAL_PREFIX, decode_folder_name, matches_name, qualify_name
-from plugins.traits import get_traits
+from plugins.traits import TRAITS, get_traits
 
 Table = dict[str, Any]
 FOLLOW_SCHEDULE = "every 10s"
@@ -371,10 +371,9 @@ def _add_targets(task: Table, address: str) -> list[Connection]:
     if address == addresses.STANDARD_STREAM or Path(address).is_fifo():
         raise UsageError("--targets: a pipe cannot be read again; write the list into a file")
 
-    listing = CopyArguments(source=address, sink="")
-    spec = resolve_address("--targets", listing.source)
+    spec = resolve_address("--targets", address)
     try:
-        table = _build_endpoint("source", spec, listing.source_format)
+        table = _build_endpoint("source", spec, "lines" if spec.url.lower().endswith(".txt") else "")
     except UsageError as error:
         raise UsageError(f"--targets: {error}") from None
     task["targets"] = {"source": table | ({"sheet": ""} if get_traits(table).has_sheets else {})}
@@ -528,6 +527,9 @@ def _build_endpoint(role: str, connection: ConnectionSpec, file_format: str) -> 
     """Return the options of the source or sink at an address. `role`: "source" or "sink". Raises UsageError."""
     if parse_caller_address(connection.url):
         return {"plugin": CALLER}
+    if role == "source" and TRAITS[file_format].reads_web:
+        address = {"urls": [connection.url]} if TRAITS[file_format].saves_downloads else {"url": connection.url}
+        return {"plugin": file_format, **address, **copy.deepcopy(connection.options)}
     if role == "source" and not file_format:
         if MARK not in connection.url and is_function_address(connection.url):
             return {"plugin": "python", "function": connection.url}

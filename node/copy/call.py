@@ -17,8 +17,11 @@ from node.core.protocol.streams import list_proven_plans
 from node.core.scheduling.stream_state import collect_stream_states
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob, SinkChange
 from node.execution.jobs.saved_logs import SavedLog
+from node.execution.pipeline.bookmarks import hash_parts
+from node.spec.effective import get_task_source
 from node.spec.stream_sources import has_endpoints
 from node.spec.streams import bind_transform, list_all_transforms, replaces_copy
+from node.spec.targets import count_shard_targets
 from plugins.capabilities import ReadsOffsets
 from plugins.registry import Registry
 from state.storage.durable import replace_file
@@ -39,7 +42,7 @@ class CopyCall:
         self.node = self.create_node()
 
         self.is_incremental = job.task.spec.mode == "incremental"
-        source = registry.get_source(job.task.spec.source["plugin"])
+        source = get_task_source(job.task.spec, registry)
         self.follows = source.captures_changes
         self.is_replayable = source.replayable
         self.reads_offsets = issubclass(source, ReadsOffsets) and self.is_incremental
@@ -93,7 +96,16 @@ class CopyCall:
 
     @functools.cached_property
     def _source_version(self) -> str:
-        return files.describe_source_files(self.job.task.spec.source.get("path"))
+        spec = self.job.task.spec
+        if spec.targets is None:
+            return files.describe_source_files(spec.source.get("path"))
+        # A run holds its list fixed, so it is not resumed with another one.
+        listing = spec.targets.source or {}
+        return hash_parts(spec.targets, files.describe_source_files(listing.get("path")))
+
+    def count_targets(self) -> int:
+        """Count the targets in the last run of one result."""
+        return count_shard_targets(shard.id for shard in self.node.open_task().list_shards(None, slice(None)))
 
     def has_source_changed(self) -> bool:
         """Check whether the input differs from the one at the last `mark_source`. Only local files can tell."""

@@ -24,7 +24,7 @@ from node.copy.destinations import Destinations
 from node.copy.job import CopyJob, CopyOptions, remove_state
 from node.copy.messages import CopyFailed
 from node.copy.old_state import protect_checkpoints, warn_of_outdated_cursor
-from node.copy.outputs import CopyOutputs, EmptyFileRefused
+from node.copy.outputs import CopyOutputs, FileRefused
 from node.copy.overlaps import Overlap, OverlapGuard
 from node.copy.rejections import recount_rejected_rows
 from node.copy.report import ProgressBars
@@ -177,7 +177,8 @@ class Copier:
             continues = any(stream.saved and stream.saved.cursor is not None for stream in call.streams)
         else:
             continues = self._outcome.had_state and start.action in (StartAction.CONTINUE, StartAction.RESUME)
-        if get_traits(call.job.task.spec.source).is_api and not continues:
+        spec = call.job.task.spec
+        if get_traits(spec.source).is_api and not (continues or spec.targets):  # a bad target must cost only itself
             plans = [stream.plan for stream in call.streams if stream.name and stream.plan]
             await self._inspect_task(InspectJob(first_request=True, streams=plans))
 
@@ -324,7 +325,7 @@ class Copier:
 
         try:
             self._outputs.deliver_run(task)
-        except EmptyFileRefused:
+        except FileRefused:
             self._outcome.is_file_refused = True
             raise
         self._summary.add_tables(task)

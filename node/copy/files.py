@@ -8,6 +8,7 @@ file was copied from.
 import contextlib
 import glob
 import hashlib
+import math
 import os
 import re
 import shutil
@@ -33,6 +34,7 @@ from state.storage.durable import replace_file
 HOST_ROOT = "host"
 """The private node's root for the whole file system."""
 _DELIVERED = "delivered"
+_ROWS_MARK = ":rows="
 _FILTER_MARK = " filter="
 _NO_ROWS = "no rows"
 _MAGIC_BYTES = {b"PAR1": "parquet", b"Obj\x01": "avro", b"<?xml": "xml"}
@@ -176,8 +178,23 @@ def has_rows(destination: Path) -> bool:
     return is_foreign_file(destination, _NO_ROWS)
 
 
-def move_work_file(work: Path, destination: Path, origin: str, row_filter: str, *, is_empty: bool) -> None:
-    """Put the finished file in its place, in one step. Raises OSError, and then leaves the destination as it was."""
+def count_delivered_rows(destination: Path) -> float:
+    """Return the rows that the last run has written to the file; infinity if that is unknown."""
+    if not has_rows(destination):
+        return 0
+    mark = f"{hash_value(_read_version(destination))}{_ROWS_MARK}"
+    with contextlib.suppress(OSError):
+        for entry in _locate_receipt(destination).read_text().split():
+            if entry.startswith(mark):
+                return int(entry.removeprefix(mark))
+    return math.inf
+
+
+def move_work_file(work: Path, destination: Path, origin: str, row_filter: str, *, is_empty: bool, rows: int) -> None:
+    """Put the finished file in its place, in one step. `rows`: of the last run.
+
+    Raises OSError, and then leaves the destination as it was.
+    """
     if compress := COMPRESSORS.get(addresses.split_suffix(destination.name)[1]):
         with work.open("rb") as plain, work.with_name("compressed").open("wb") as file:
             with compress(file) as packed:
@@ -192,6 +209,7 @@ def move_work_file(work: Path, destination: Path, origin: str, row_filter: str, 
     versions = [hash_value([origin, _read_version(path)]) for path in (destination, work)]  # a crash may leave either
     if is_empty:
         versions.append(hash_value([_NO_ROWS, _read_version(work)]))
+    versions.append(f"{hash_value(_read_version(work))}{_ROWS_MARK}{rows}")
     replace_file(_locate_receipt(destination), f"{' '.join(versions)}{_FILTER_MARK}{row_filter}".encode())
     replace_file(
         work.with_name(_DELIVERED), " ".join(hash_value(_read_version(path)) for path in (destination, work)).encode()

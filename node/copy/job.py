@@ -27,7 +27,7 @@ from node.copy.functions import allow_functions, list_digests, locate_source
 from node.copy.messages import CopyFailed, format_problems
 from node.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.copy.steps import allow_step_programs
-from node.copy.target_lists import confine_network, export_logins, require_shared_sink
+from node.copy.target_lists import confine_network, export_logins
 from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
@@ -201,7 +201,7 @@ def prepare_jobs(
     source = table.get("source")
     sinks = list_sinks(table)
     if "targets" in table and isinstance(source, dict):
-        _prepare_targets(source, sinks, is_streamed=bool(piped or channel))
+        _prepare_targets(source, is_streamed=bool(piped or channel))
     _resolve_paths(table, config, has_roots=bool(draft.file))
 
     # The state is named before the paths of this call, such as that of piped input, go into the task.
@@ -245,16 +245,14 @@ def prepare_jobs(
     return jobs
 
 
-def _prepare_targets(source: Table, sinks: Sequence[Table], *, is_streamed: bool) -> None:
-    """Export the passwords for the hosts of a list. Raises UsageError for a source or sink that targets cannot use.
+def _prepare_targets(source: Table, *, is_streamed: bool) -> None:
+    """Export the passwords for the hosts of a list. Raises UsageError if the rows are streamed.
 
     `is_streamed`: the rows pass through a pipe or the socket of a Python program.
     """
     if is_streamed:
         raise UsageError("--targets needs a source that each target can read, with {target.FIELD} in its address")
     export_logins(source)
-    for sink in sinks:
-        require_shared_sink(sink)
 
 
 def _resolve_paths(table: Table, config: Config, *, has_roots: bool) -> None:

@@ -31,6 +31,7 @@ COMMAND_WORDING = {
     "reset-state": "--full-refresh",
     "own-table": "run once with --full-refresh, which also deletes the rows of other jobs",
     "shared-table": "find them with `collect diff` and delete them yourself, give the copy a table of its own",
+    "use-crawl": "to collect fields of web pages, add --source-format crawl",
     "new-secret": "put it into the environment variable NAME",
     "bind-secret": "name them in the environment variable COLLECT_SECRET_{name}__HOSTS, such as *.example.org",
     "step": "{side}",

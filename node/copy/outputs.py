@@ -12,6 +12,7 @@ from node.copy.call import CopyCall
 from node.copy.messages import CopyFailed
 from node.core.protocol.jobs import JobCounts
 from node.execution.checks.empty_input import EMPTY_INPUT, explain_empty_result
+from node.execution.checks.failed_targets import FAILED_TARGETS, ResultCounts
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink
 from node.execution.jobs.sink_changes import DiscardJob
@@ -25,8 +26,8 @@ UNPRINTED_WARNING = (
 )
 
 
-class EmptyFileRefused(CopyFailed):
-    """The run has built a file without rows, which must not replace one that has some."""
+class FileRefused(CopyFailed):
+    """The run has built a file without rows, or without many targets, which must not replace the earlier one."""
 
 
 class CopyOutputs:
@@ -50,11 +51,15 @@ class CopyOutputs:
 
     def deliver_run(self, task: Task) -> None:
         """Deliver the files of a run that has ended. Raises CopyFailed and BrokenPipeError."""
-        self.deliver_files(is_empty=self._check_empty_file(task))
-        if task.run and task.run.records.written:
+        if self._call.job.task.spec.has_one_result and not self._call.count_targets():
+            return  # an empty list changes nothing
+        rows = task.run.records.written if task.run else 0
+        self._check_failed_targets(task)
+        self.deliver_files(is_empty=self._check_empty_file(task), rows=rows)
+        if rows:
             self._has_written_rows = True
 
-    def deliver_files(self, *, is_empty: bool = False) -> None:
+    def deliver_files(self, *, is_empty: bool = False, rows: int = 0) -> None:
         """Print the spool, and move each single file to its destination. Raises CopyFailed and BrokenPipeError."""
         place = "standard output"
         try:
@@ -64,9 +69,8 @@ class CopyOutputs:
                 place = files.to_node_path(destination)
                 if work.exists():
                     origin = self._call.job.qualify_origin(self._call.job.origin)
-                    files.move_work_file(
-                        work, destination, origin, hash_filter(self._call.job.task.spec), is_empty=is_empty
-                    )
+                    row_filter = hash_filter(self._call.job.task.spec)
+                    files.move_work_file(work, destination, origin, row_filter, is_empty=is_empty, rows=rows)
         except BrokenPipeError:
             raise
         except OSError as error:
@@ -96,8 +100,20 @@ class CopyOutputs:
         for folder, parent in self._new_folders.items():
             files.remove_empty_folders(folder, parent)
 
+    def _check_failed_targets(self, task: Task) -> None:
+        """Raise FileRefused if so many targets have failed that a single file must not replace its destination."""
+        job = self._call.job
+        if not job.task.spec.has_one_result or job.adds_records or task.run is None:
+            return
+        counts = ResultCounts(self._call.count_targets(), task.run.records.dead, task.run.records.written)
+        if not counts.has_many_failures(job.task.spec):
+            return
+        for _, destination in job.list_single_files():
+            if reason := counts.explain_kept_result(files.count_delivered_rows(destination)):
+                raise FileRefused(reason, FAILED_TARGETS)
+
     def _check_empty_file(self, task: Task) -> bool:
-        """Check whether a single file has no rows. Raises EmptyFileRefused if it must not replace its destination.
+        """Check whether a single file has no rows. Raises FileRefused if it must not replace its destination.
 
         The sink cannot tell, because it builds the file in a work folder.
         """
@@ -108,7 +124,7 @@ class CopyOutputs:
         counts = JobCounts(dead=task.run.records.dead, skipped=task.run.records.skipped)
         reason = explain_empty_result(self._call.job.task.spec, self._call.registry, counts)
         if reason and any(map(files.has_rows, destinations)):
-            raise EmptyFileRefused(reason, EMPTY_INPUT)
+            raise FileRefused(reason, EMPTY_INPUT)
         return True
 
     def _note_new_paths(self) -> None:

@@ -259,6 +259,8 @@ def _prepare_saved_task(
     """The task is a mirror if an earlier call has found change events in its source; see `change_events`."""
     draft = build_task(arguments, connections, registry)
     job = prepare_jobs(draft, registry, Path())[0]
+    if job.task.spec.has_one_result:  # for a single file, a node would not choose that
+        draft.table["targets"]["one_result"] = True
     if job.task.spec.source.get(CHANGE_EVENTS_OPTION):
         with contextlib.suppress(UsageError):  # as with several topics
             mirror = build_task(arguments, connections, registry, has_events=True)

@@ -370,6 +370,8 @@ def _run_jobs(
             raise UsageError("--stream needs --follow, or a task file with a source of changes; leave it out")
         if options.targets and not job.task.spec.targets:
             raise UsageError("--target chooses from a list; name that with --targets, or leave out --target")
+        if options.targets and job.task.spec.has_one_result:
+            raise UsageError("--target: the targets are written as one result; give --targets a shorter list instead")
 
         # With a temporary replication slot, each call loads all tables again, so messages must not suggest --stream.
         loads_singly = follows and not job.task.spec.source.get("temporary_slot")
@@ -382,7 +384,7 @@ def _run_jobs(
                 from node.copy.target_follower import TargetFollower
 
                 copier = TargetFollower
-            elif job.task.spec.targets:
+            elif job.task.spec.has_target_scopes:
                 from node.copy.target_copier import TargetCopier
 
                 copier = TargetCopier

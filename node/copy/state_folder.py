@@ -18,7 +18,7 @@ class CallOutcome:
         has_begun: The run was started.
         code: The error with which it has ended; "" for success, None while it is running or if it was interrupted.
         is_fatal: The command has given up on that error, although the node would have tried again.
-        is_file_refused: The run has succeeded, but its empty file was not delivered.
+        is_file_refused: The run has succeeded, but its single file was not delivered.
 
     """
 

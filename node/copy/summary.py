@@ -1,23 +1,36 @@
 """Fills the result of a copy: its rows, its dead letters, and the warnings and notes that are new."""
 
 import contextlib
+import shlex
 from collections.abc import Sequence
 
 import msgspec
 
 from collect_node.plugin.notices import WIDENED_COLUMN
 from collect_node.plurals import format_count
+from collect_node.schema.copy import CopyFailure
+from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.copy.call import CopyCall
+from node.copy.messages import format_message
 from node.copy.notes import select_new_notes, suggest_remedies
 from node.copy.rejections import describe_earlier_rejections
 from node.copy.report import add_run
+from node.core.failed_targets import describe_failed_targets
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.omissions import OmissionsJob
 from node.spec.streams import REPEATED_ROWS
+from node.spec.targets import is_failed_entry
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions
 from state.storage.durable import replace_file
+
+MAX_FAILURES = 1000
+"""The failed targets that the result names."""
+
+
+def describe_failed_share(failed: int, listed: int) -> str:
+    return f"{failed:,} of {format_count(listed, 'target')} failed"
 
 
 class CopySummary:
@@ -28,6 +41,7 @@ class CopySummary:
         self.dead_letters: list[DeadLetterItem] = []
         self._replaces_file = any(target.exists() for _, target in call.job.list_single_files())
         self._shown_warnings: dict[str, list[str] | None] = {}
+        self._failed_targets = 0
 
     def note_destinations(self) -> None:
         """Pass on the warnings of the inspection, and remember which ones earlier calls have shown."""
@@ -41,6 +55,8 @@ class CopySummary:
     def add_problems(self, task: Task) -> None:
         """Add the dead letters, the alerts and the widened columns of a run, whether or not it has succeeded."""
         self.save_dead_letters()
+        if self._call.job.task.spec.has_one_result and task.run and task.run.records.dead:
+            self.add_failed_targets(describe_failed_targets(self._call.node.open_task()))
         self._note_widened_columns(task)
         reported = task.run.warnings if task.run else ()  # they may begin with their target
         self._call.result.warnings += [
@@ -54,8 +70,41 @@ class CopySummary:
             job.name_mark.write_text(job.folder.name)
 
         self._drop_shown_warnings(task)
-        add_run(self._call.result, task, self._call.streams, self.dead_letters, is_printed=job.spool is not None)
-        self._warn_of_earlier_rejections(task, self.dead_letters)
+        rows = [letter for letter in self.dead_letters if not is_failed_entry(letter.record)]
+        add_run(self._call.result, task, self._call.streams, rows, is_printed=job.spool is not None)
+        self._warn_of_earlier_rejections(task, rows)
+        if job.task.spec.has_one_result:
+            self._count_targets()
+
+    def _count_targets(self) -> None:
+        """Report the failed targets of one result as those of scopes are: as an error, and not as rejected rows."""
+        result = self._call.result
+        listed = self._call.count_targets()
+        failed = self._failed_targets
+        result.targets = listed - failed
+        if failed:
+            result.dead_letters -= failed
+            result.tables[0].dead_letters -= failed
+            result.error = CopyFailure(code="targets", message=describe_failed_share(failed, listed))
+
+    def add_failed_targets(self, failed: Sequence[TargetItem]) -> None:
+        """Name the failed targets in the result, and write their list."""
+        if not failed:
+            return
+        job = self._call.job
+        result = self._call.result
+        path = job.letters_file.with_name("failed-targets.jsonl")
+        # JSON Lines keeps the types of the fields.
+        replace_file(path, msgspec.json.Encoder().encode_lines([target.entry for target in failed]))
+        result.failed_targets = {target.id: format_message(target.error or "") for target in failed[:MAX_FAILURES]}
+        result.failed_targets_file = str(path)
+        self._failed_targets = len(failed)
+
+        option = f"--targets {shlex.quote(str(path))}"
+        if job.task.spec.has_one_result and not (job.adds_records or job.spool):
+            # A single file that was replaced cannot grow afterwards.
+            option += " and another file as the sink" if job.list_single_files() else " --write-mode append"
+        result.notes.append(f"To read only the failed targets again, repeat the command with {option}")
 
     def save_dead_letters(self) -> None:
         """Write the rejected records to their file, and name that in the result."""

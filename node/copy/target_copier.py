@@ -8,12 +8,13 @@ from collect_node.plugin.context import TARGET
 from collect_node.plugin.data import SinkContent
 from collect_node.plugin.remedies import format_target_option
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plurals import abbreviate_names, format_count
+from collect_node.plurals import abbreviate_names
 from collect_node.schema.losses import Loss
 from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, Task
 from node.copy.copier import Copier
-from node.copy.messages import CopyFailed, format_message
+from node.copy.messages import CopyFailed
+from node.copy.summary import describe_failed_share
 from node.core.protocol.jobs import DoneReport
 from node.execution.host.job_calls import JobCall
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob
@@ -21,12 +22,14 @@ from node.logins.passwords import describe_password_sources
 from node.targets.calls import EraseTargetJob, ListTargetsJob
 from node.targets.inspection import InspectTargetsJob
 from node.terminal.failures import UsageError
+from plugins.traits import get_traits
 from state import merge
 from state.commands import AbandonRun, RetryRun
 from state.facts import TargetTotals
 
-MAX_FAILURES = 1000
-"""The failed targets that the result names."""
+FAILURES_PER_PAGE = 1000
+MANY_FOLDERS = 100
+"""From so many targets on, a copy into a folder names the way to write fewer files."""
 ACCEPTED_WARNING = "earlier rows lack any accepted columns until they change; --reload fills those with a key"
 
 
@@ -42,6 +45,7 @@ class TargetCopier(Copier):
         obsolete = await self._settle_leftovers() if self._call.options.merged_tables else []
         await self._confirmation.confirm_writes(replaces=self._call.options.full_refresh)
 
+        is_first_copy = not any(sink.content.has_records for sink in self._call.list_sinks())
         self._call.streams = self._describe_whole_copy()
         await self._prepare_run()
         self._start_scheduling()
@@ -49,9 +53,20 @@ class TargetCopier(Copier):
 
         self._call.run = ""  # a failed target keeps what it has committed
         self._outcome.code = ""
+        if is_first_copy:
+            self._suggest_one_result(task)
         await self._report_targets(task, code)
         if self._call.options.merged_tables:
             await self._finish_merge(obsolete)
+
+    def _suggest_one_result(self, task: Task) -> None:
+        count = sum(task.targets.states.values()) if task.targets else 0
+        is_folder = get_traits(self._call.job.task.spec.sink[0]).is_file
+        if is_folder and count >= MANY_FOLDERS and not (self._call.is_incremental or self._call.options.merged_tables):
+            self.result.notes.append(
+                "Each target has a folder of its own. For a few large files, copy into a new folder with "
+                "--set targets.one_result=true"
+            )
 
     def _check_options(self) -> None:
         if self._call.options.streams:
@@ -181,8 +196,13 @@ class TargetCopier(Copier):
         self.result.notes.append(f"Merged {names}. The column {TARGET} names the table of each row.")
 
     async def _list_failed_targets(self) -> list[TargetItem]:
-        call = ListTargetsJob(state="failed", limit=MAX_FAILURES)
-        failed = ListTargetsJob.read_result(await self._ask_sink(call)).items
+        failed: list[TargetItem] = []
+        while True:
+            call = ListTargetsJob(state="failed", start=len(failed), limit=FAILURES_PER_PAGE)
+            page = ListTargetsJob.read_result(await self._ask_sink(call))
+            failed += page.items
+            if not page.next:
+                break
         chosen = self._call.options.targets
         return [target for target in failed if not chosen or target.id in chosen]
 
@@ -192,8 +212,8 @@ class TargetCopier(Copier):
         general = {name: error.replace(format_target_option(name), "") for name, error in errors.items()}
         if totals.failed == totals.listed > 1 and len(set(general.values())) == 1:
             errors = general
-        self.result.failed_targets = {name: format_message(error) for name, error in errors.items()}
-        text = f"{totals.failed:,} of {format_count(totals.listed, 'target')} failed"
+        self._summary.add_failed_targets([replace(target, error=errors[target.id]) for target in failed])
+        text = describe_failed_share(totals.failed, totals.listed)
 
         is_refused = any(target.fault and target.fault.code == "credentials" for target in failed)
         if is_refused:

@@ -8,12 +8,9 @@ from msgspec.structs import replace
 from node.config.config import NetworkConfig
 from node.execution.host.secrets import VARIABLE_PREFIX
 from node.logins.passwords import read_pgpass_entries
-from node.spec.addresses import STANDARD_STREAM, split_suffix
 from node.spec.target_templates import has_variable_host
 from node.spec.targets import name_login_secret
-from node.terminal.failures import UsageError
 from plugins.shared.network.net import METADATA_NETWORKS
-from plugins.traits import get_traits
 
 Table = dict[str, Any]
 
@@ -33,10 +30,3 @@ def export_logins(source: Table) -> None:
     if str(source.get("url")).startswith("postgres") and "password" not in source:
         for *login, password in reversed(read_pgpass_entries()):
             os.environ[VARIABLE_PREFIX + name_login_secret(login)] = password or ""
-
-
-def require_shared_sink(sink: Table) -> None:
-    """Raise UsageError for a sink that only a command has."""
-    path = str(sink.get("path", ""))
-    if path == STANDARD_STREAM or (get_traits(sink).is_file and split_suffix(path)[0]):
-        raise UsageError("sink: each target replaces only its own rows; name a database, or a folder such as lake/")

@@ -19,6 +19,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `plan_view`: a stream as it is planned, before its run begins
 - `shard_view`: the shards of one run, as sums and page by page
 - `change_view`: the tables and the lag of a task that captures changes
+- `failed_targets`: the targets of one result that have become dead letters
 - `outage_view`: what a backlog waits for, since when, and the remedy
 - `conflict_view`: warnings about concurrent edits, and about tasks that share a name
 - `history`: a task with all its facts, on its way from a backup or another mesh

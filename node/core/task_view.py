@@ -652,7 +652,7 @@ class TaskReader:
             avoided_hosts=list_avoided_hosts(self.live_task, self.wall_ms),
         )
 
-        if spec.targets:
+        if spec.has_target_scopes:
             _add_targets(task, self.live_task.find_target_totals() or TargetTotals())
         if reason:
             task.reason_fault = self._find_reason_fault(task)

@@ -63,6 +63,8 @@ def compare_addresses(arguments: CopyArguments, comparison: Comparison, rate: fl
     with tempfile.TemporaryDirectory() as scratch:
         (job,) = prepare_jobs(build_task(arguments, connections, registry), registry, Path(scratch))
 
+    if job.task.spec.has_one_result:
+        raise UsageError("targets that are written as one result cannot be compared")
     if job.task.spec.targets and not comparison.target:
         raise UsageError("targets are compared one at a time; name one with --target")
     if comparison.target and not job.task.spec.targets:

@@ -346,6 +346,7 @@ class SpecChecker:
         readers = plugins if spec.sites is None else dataclasses.replace(plugins, at_sites=True)
         if spec.targets is not None:
             target_rules.check_target_rules(spec, plugins, problems, placed=placed)
+        submitted = spec
         source, spec = _check_source(spec, readers, problems, placed=placed)
         steps = _check_transforms(spec, readers, problems, placed=placed)
 
@@ -355,6 +356,8 @@ class SpecChecker:
             problems.add("/sink", "a task needs at least one sink", remedy="add [[sink]] with its plugin")
         for index, table in enumerate(spec.sink):
             self._check_sink(spec, table, "/sink" if single else f"/sink/{index}", problems, source=source, steps=steps)
+        if spec.targets is not None and source is not None and not problems.items:
+            target_rules.choose_layout(submitted, source, plugins.context, problems)
 
         # A `lag` reads rows twice. Unless the source removes these repeats itself, the sinks need a key.
         if source is None or not source.deduplicates_overlap:
@@ -386,8 +389,6 @@ class SpecChecker:
             plugins.check_sink(spec, table, pointer, problems, placed=is_placed, source=source)
         if not problems.has_error_at(pointer):
             check_fields(steps, table, pointer, problems)
-        if spec.targets is not None and not problems.has_error_at(pointer):
-            target_rules.check_target_sink(table, pointer, problems)
 
         has_errors = problems.has_error_at("/source") or problems.has_error_at(pointer)
         if spec.sites is not None and not problems.has_error_at(pointer):

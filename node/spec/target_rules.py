@@ -12,13 +12,17 @@ from collect_node.plugin.options import PluginUsage
 from collect_node.plugin.remedies import SetOption
 from collect_node.schema.spec import PluginTable, TargetsSpec, TaskSpec
 from node.spec import streams
+from node.spec.addresses import split_suffix
 from node.spec.effective import has_placed_sides
+from node.spec.model import SpecContext
 from node.spec.plugins import PluginChecker, describe_plugin_usage
 from node.spec.problems import SpecProblems, escape_pointer
+from node.spec.rules import require_upgraded_mesh
 from node.spec.stream_sources import list_stream_options
 from node.spec.target_templates import MARK, PLACES, SourceRenderer, TemplateError, list_used_fields, match_names
 from node.spec.targets import build_list_spec, build_targets, explain_loose_secret, has_variable_connection
 from node.systems import find_table_option
+from plugins.capabilities import VisitsSites
 from plugins.traits import get_traits
 
 _LIST = "/targets/source"
@@ -180,14 +184,15 @@ def _bind_template(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblem
 
 def _check_source_kind(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
     table = spec.source
-    can_reread = source.replayable and not (
-        source.compares_runs or (_is_endless(table) and not source.captures_changes)
-    )
+    compares_runs = source.compares_runs and not issubclass(source, VisitsSites)
+    can_reread = source.replayable and not (compares_runs or (_is_endless(table) and not source.captures_changes))
     if source.captures_changes:
         _check_change_source(spec, problems)
+    if issubclass(source, VisitsSites):
+        _check_site_source(table, problems)
 
     if get_traits(table).runs_program or not can_reread:
-        remedy = "use a source for SQL, MongoDB, HTTP, files or Python, or submit a task for each target"
+        remedy = "use a source for SQL, MongoDB, HTTP, pages, feeds, files or Python, or submit a task for each target"
         problems.add("/source/plugin", "cannot be used with targets", value=table["plugin"], remedy=remedy)
     elif (
         not problems.has_error_at("/source")
@@ -205,11 +210,72 @@ def _check_change_source(spec: TaskSpec, problems: SpecProblems) -> None:
         problems.add("/sink", "a folder cannot take the changes of several targets", remedy=remedy)
 
 
-def check_target_sink(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
-    """Refuse a valid sink that cannot keep the rows and the state of each target."""
-    traits = get_traits(table)
+def _check_site_source(table: PluginTable, problems: SpecProblems) -> None:
+    """Check a crawl. Each target is a small crawl of its own, which by default reads only its URL."""
+    if not table.keys() & {"depth", "follow", "store"}:
+        table["depth"] = 0
+    if len(table["urls"]) > 1:
+        problems.add("/source/urls", "a target has only one URL", remedy="give each URL a row in the list")
+    for option in ("login", "render"):
+        if table.get(option):
+            remedy = "remove it, or write the URLs into `urls` and leave out [targets]"
+            problems.add(f"/source/{option}", "would start again for each target", remedy=remedy)
+
+
+def choose_layout(spec: TaskSpec, source: type[Source], context: SpecContext, problems: SpecProblems) -> None:
+    """Set `targets.one_result` if the task needs it, and refuse what its layout cannot do. Its plugins are valid."""
+    section = spec.targets
+    assert section is not None
+    sink = spec.sink[0]
+    obstacle = _find_scope_obstacle(source, sink)
+    has_cursor = spec.mode != "full" or source.captures_changes
+
+    names_one_file = get_traits(sink).is_file and split_suffix(str(sink.get("path", "")))[0]
+    # On a node, tasks have always used such a path with scopes, and must keep their layout.
+    needs_one_file = names_one_file and context.runs_here
+    if section.one_result is None and (obstacle or needs_one_file) and not has_cursor:
+        spec.targets = replace(section, one_result=True)
+
+    if spec.has_one_result:
+        _check_one_result(spec, source, problems)
+    elif needs_one_file:
+        remedy = "name a database, or a folder such as lake/"
+        problems.add("/sink", "is one file, but each of these targets replaces only its own rows", remedy=remedy)
+    elif obstacle:
+        pointer, remedy = obstacle
+        setting = "a cursor" if has_cursor else "one_result = false"
+        problems.add(pointer, f"cannot be used with targets and {setting}", remedy=remedy)
+    elif names_one_file and section.one_result is None and not (has_cursor or streams.has_placeholder(sink)):
+        problems.hints.append("each target gets a file of its own; for a single file, set targets.one_result = true")
+
+    if spec.has_one_result or section.public_params or _uses_new_places(spec):
+        require_upgraded_mesh("this use of targets", "/targets", context, problems)
+
+
+def _find_scope_obstacle(source: type[Source], sink: PluginTable) -> tuple[str, str] | None:
+    """Return the pointer and the remedy if the rows and the state of each target cannot be kept apart."""
+    traits = get_traits(sink)
+    if issubclass(source, VisitsSites):
+        return "/source/plugin", "let the list name only the new pages, and append or upsert their rows"
     if not (traits.has_dialect or traits.is_file):
-        remedy = "write into PostgreSQL, MySQL, SQLite, DuckDB, or a folder of CSV, JSON Lines or Parquet"
-        problems.add(f"{pointer}/plugin", "cannot be used with targets", value=table["plugin"], remedy=remedy)
-    elif table.get("replace_by"):
-        problems.add(f"{pointer}/replace_by", "cannot be used with targets", remedy="remove it, or upsert by a key")
+        return "/sink/plugin", "write into PostgreSQL, MySQL, SQLite, DuckDB, or a folder of CSV, JSON Lines or Parquet"
+    if sink.get("replace_by"):
+        return "/sink/replace_by", "remove it, or upsert by a key"
+    return None
+
+
+def _check_one_result(spec: TaskSpec, source: type[Source], problems: SpecProblems) -> None:
+    remedy = "write into an SQL database or a folder, without targets.one_result"
+    if spec.mode != "full" or source.captures_changes:
+        problems.add("/targets/one_result", "has no cursor for each target", remedy=f"copy in full, or {remedy}")
+    elif spec.streams or streams.has_several_streams(spec, source):
+        problems.add("/source", "has several tables, but one result has one", remedy=f"choose one, or {remedy}")
+    if spec.diff is not None:
+        problems.add("/diff", "one result of targets cannot be compared", remedy="remove [diff]")
+
+
+def _uses_new_places(spec: TaskSpec) -> bool:
+    """Check for placeholders that version 3.3.0 does not fill in."""
+    source = spec.source
+    has_listed_feed = get_traits(source).reads_web and str(source.get("url")).startswith(MARK)
+    return has_listed_feed or bool(list_used_fields({"add_fields": source.get("add_fields")}))

@@ -23,7 +23,10 @@ from plugins.traits import get_traits
 Scalar = str | int | float | bool
 MARK = "{target."
 PLACEHOLDER = re.compile(r"\{target\.([^{}:'\"]+)\}")
-PLACES = ("url", "path", "table", "schema", "collection", "query", "filter", "params", "body", "headers", "config")
+PLACES = (
+    "url", "urls", "path", "table", "schema", "collection", "query", "filter", "params", "body", "headers", "config",
+    "add_fields",
+)  # fmt: skip
 SAMPLE = "sample0"
 """Stands for each value while a task is checked."""
 
@@ -145,7 +148,7 @@ class SourceRenderer:
         is_request = self._traits.is_api and keys[0] != "auth"
         rule: Callable[[str], Any]
         match keys[1:] if keys[0] in ("parent", "auth") else keys:
-            case ["url" | "token_url"]:
+            case ["url" | "urls" | "token_url"]:
                 rule = self._render_url
             case ["path"]:
                 rule = self._render_path
@@ -159,6 +162,8 @@ class SourceRenderer:
                 # A header such as Host tells a proxy where to send the request.
                 self.has_variable_host |= bool(list_routed_hosts({name: ""}))
                 return lambda template: to_text(self._render_scalar(template, _LINE, is_request=is_request))
+            case ["add_fields", *_]:
+                return lambda template: self._render_added_value(template, is_request=is_request)
             case ["user" | "client_id"]:
                 return lambda template: self._fill(template, _LINE)
             case ["filter", *inner] if unsafe := {key for key in inner if key.startswith("$")} - _COMPARISONS:
@@ -204,6 +209,12 @@ class SourceRenderer:
 
             return self._fill(template, form, escape_text)
         return text
+
+    def _render_added_value(self, template: str, *, is_request: bool) -> Scalar | None:
+        """Fill in a value for the rows. It is null if the list has none."""
+        if self._fields is not None and not self._fields.keys() >= set(PLACEHOLDER.findall(template)):
+            return None
+        return self._render_scalar(template, _TEXT, is_request=is_request)
 
     def _bind_query(self, query: str, rendered: PluginTable) -> str:
         from plugins.sql.connection import SqlOptions
@@ -261,7 +272,7 @@ class SourceRenderer:
         return self._fill(path, _URL_PART, _encode_url_part) + mark + self._fill(query, _TEXT, _encode_url_part)
 
     def _render_whole_url(self, placeholder: str, rest: str) -> str:
-        if not self._traits.is_api or rest[:1] not in ("", "/", "?"):
+        if not (self._traits.is_api or self._traits.reads_web) or rest[:1] not in ("", "/", "?"):
             raise ValueError(
                 "only an HTTP URL can come from the list as a whole; "
                 "write the other parts in the task, as in postgresql://reader@{target.host}/{target.db}"

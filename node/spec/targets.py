@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from decimal import Decimal
-from typing import Any
+from typing import Any, TypeGuard
 from urllib.parse import unquote, urlsplit
 
 import msgspec
@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import InvalidOption, Permanent, Source
 from collect_node.plugin.exact_json import to_text
-from collect_node.plugin.remedies import Phrase
+from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.connections import bind_table, extract_options, find_foreign_recipient
@@ -24,6 +24,11 @@ from node.spec.stream_sources import build_stream_source, has_endpoints, list_en
 from node.spec.target_templates import MARK, Scalar, SourceRenderer, TemplateError, list_used_fields
 from plugins.shared.options.decoding import OptionErrors, decode_options
 
+DEFAULT_KEY = "id"
+LINE_FIELD = "line"
+"""The only field of a text file. Its value is also the `id` and the `url` of the target."""
+FAILED_MARK = "_is_target"
+"""The field by which a dead letter says that it is an entry of the list, and not a row of the result."""
 MAX_TARGETS = 1_000_000
 MAX_LOGS = 64
 """The targets whose changes one task follows. Each keeps connections open, and may have a replication slot."""
@@ -51,7 +56,12 @@ class ListBuilder:
     def __init__(self, spec: TaskSpec) -> None:
         assert spec.targets is not None
         self._key = spec.targets.key
-        self._used = list_used_fields(spec.source, *list_stream_options(spec))
+        self._public_params = {name.lower() for name in spec.targets.public_params}
+        self._has_ids = False
+
+        sources = [spec.source, *list_stream_options(spec)]
+        self._used = list_used_fields(*sources)
+        self._required = list_used_fields(*(source | {"add_fields": {}} for source in sources))
         self._targets: dict[str, Target] = {}
         self._errors: list[Target] = []
         self._rows = 0
@@ -59,21 +69,56 @@ class ListBuilder:
 
     def add_row(self, row: Mapping[str, Any]) -> None:
         """Add a row of the list as a target. Raises Permanent if the list is too long."""
+        if all(value is None or not str(value).strip() for value in row.values()):  # a blank line
+            self._rows += 1
+            return
+        if row.keys() == {LINE_FIELD}:
+            row = dict.fromkeys((DEFAULT_KEY, "url", LINE_FIELD), str(row[LINE_FIELD]).strip())
+
+        key = self._choose_key(row)
         try:
-            name = to_text(_read_field(row, self._key))
+            name = _shorten_id(to_text(self._read_field(row, key)))
             if not _ID.fullmatch(name):
-                raise ValueError(f"its {self._key!r} must be one line of 1 to {MAX_ID_LENGTH} characters")
+                raise ValueError(f"its {key!r} must be one line of text")
         except ValueError as error:
             self.add_invalid_row(str(error))
             return
 
+        # A field that is only added to the rows may be empty. It is then left out, and they get a null.
+        present = (field for field in self._used if field in self._required or row.get(field, "") is not None)
         try:
-            target = Target(name, {field: _read_field(row, field) for field in self._used})
+            target = Target(name, {field: self._read_field(row, field) for field in present})
         except ValueError as error:
             target = Target(name, error=str(error))
         if self._targets.setdefault(name, target) != target:
             self._targets[name] = Target(name, error="the list has it twice, with different values; remove one")
         self._count_row(target)
+
+    def _choose_key(self, row: Mapping[str, Any]) -> str:
+        # In a list with ids, a row without one is a mistake, and its other field could equal the id of another row.
+        self._has_ids |= DEFAULT_KEY in row
+        if self._key != DEFAULT_KEY or self._has_ids:
+            return self._key
+        if len(self._required) == 1 and self._required[0] in row:
+            return self._required[0]
+        return "url" if "url" in row else DEFAULT_KEY
+
+    def _read_field(self, row: Mapping[str, Any], name: str) -> Scalar:
+        """Return a field that has no credential. Raises ValueError, which never repeats one."""
+        value = _read_scalar(row, name)
+        if has_url_password(value):
+            raise ValueError(
+                f"its field {name!r} is a URL with a credential; remove that, and name a secret in the task"
+            )
+        for parameter in list_url_credentials(value):
+            if parameter.lower() not in self._public_params:
+                redacted = f"{str(value).partition('?')[0][:200]}?{parameter}=***"
+                raise ValueError(
+                    f"its field {name!r} is a URL with a credential, {redacted}; "
+                    f"remove that, and name a secret in the task. If {parameter} is no credential, "
+                    f"{SetOption('targets.public_params', [parameter])}"
+                )
+        return value
 
     def add_invalid_row(self, reason: str) -> None:
         self._errors.append(Target(f"(row {self._rows + 1})", error=reason))
@@ -86,9 +131,12 @@ class ListBuilder:
             limit = f"{MAX_TARGETS:,} rows or {MAX_LIST_LENGTH // 10**6} MB"
             raise Permanent(f"the list of targets has more than {limit}; split it among tasks", code="targets")
 
+    def list_targets(self) -> list[Target]:
+        return [*self._targets.values(), *self._errors]
+
     def finish_list(self) -> list[Target]:
         """Return the targets. Raises Permanent if the list has rows, but none of them is valid."""
-        targets = [*self._targets.values(), *self._errors]
+        targets = self.list_targets()
         if targets and all(target.error for target in targets):
             first = targets[0]
             raise Permanent(f"the list has no valid target; {first.id}: {first.error}", code="targets")
@@ -103,7 +151,15 @@ def build_targets(spec: TaskSpec, rows: Iterable[Mapping[str, Any]]) -> list[Tar
     return builder.finish_list()
 
 
-def _read_field(row: Mapping[str, Any], name: str) -> Scalar:
+def _shorten_id(name: str) -> str:
+    """Return an id that fits into the key of a table. A long URL gets a digest in the place of its end."""
+    if len(name) <= MAX_ID_LENGTH:
+        return name
+    digest = hashlib.blake2b(name.encode(), digest_size=12).hexdigest()
+    return f"{name[: MAX_ID_LENGTH - len(digest) - 1]}#{digest}"
+
+
+def _read_scalar(row: Mapping[str, Any], name: str) -> Scalar:
     """Return a field, which may be nested, as in `db.host`. Raises ValueError, which never repeats the value."""
     value: Any = row
     for key in [name] if name in row else name.split("."):
@@ -121,9 +177,40 @@ def _read_field(row: Mapping[str, Any], name: str) -> Scalar:
         raise ValueError(f"its field {name!r} must be one text or number; correct the list")
     if isinstance(value, str) and (len(value) > MAX_VALUE_LENGTH or _UNSTORABLE.search(value)):
         raise ValueError(f"its field {name!r} must be Unicode without NUL, of up to {MAX_VALUE_LENGTH} characters")
-    if has_url_password(value) or list_url_credentials(value):
-        raise ValueError(f"its field {name!r} is a URL with a credential; remove that, and name a secret in the task")
     return value
+
+
+def build_list_entry(spec: TaskSpec, target: Target) -> dict[str, Scalar | None]:
+    """Return the row of a list that gives this target again."""
+    assert spec.targets is not None
+    used = dict.fromkeys(list_used_fields(spec.source, *list_stream_options(spec)))
+    return {spec.targets.key: target.id} | used | target.fields
+
+
+def build_failed_entry(spec: TaskSpec, target: Target) -> dict[str, Scalar | None]:
+    """Return the record of the dead letter for a target that has failed."""
+    return build_list_entry(spec, target) | {FAILED_MARK: True}
+
+
+def is_failed_entry(record: object) -> TypeGuard[dict[str, Any]]:
+    """Tell the record of a failed target from that of a rejected row."""
+    return isinstance(record, dict) and FAILED_MARK in record
+
+
+def parse_failed_entry(spec: TaskSpec, record: Mapping[str, Any]) -> Target:
+    """Return the target of a dead letter. A user may have edited it, so it is checked as a row of the list is."""
+    builder = ListBuilder(spec)
+    builder.add_row(record)
+    return builder.list_targets()[0]
+
+
+def format_shard_key(number: int, targets: int) -> str:
+    """Name a shard of one result. The job that publishes it knows only this key."""
+    return f"{number}-{targets}"
+
+
+def count_shard_targets(keys: Iterable[str]) -> int:
+    return sum(int(key.rpartition("-")[2]) for key in keys)
 
 
 def get_list_source(task: Mapping[str, Any]) -> PluginTable:

@@ -26,6 +26,7 @@ only counts, so its state does not grow with the list.
     following runs all targets of a shard at once, if their source captures changes
     logs      finds the checkpoint of such a target, and describes it to `decide_start`
     replication_slots  counts, measures and drops their replication slots
+    one_result  the other layout: targets without a cursor, whose rows have no scopes
 
 The cursor of a target is a bookmark, not a part of its checkpoints, because it must move exactly when a run is
 published. The status is only for people: no cursor depends on it.
@@ -39,6 +40,7 @@ EXTENSIONS = {
     "targets:diff-subject": "node.targets.diff:TargetSubject",
     "call:target-slots": "node.targets.replication_slots:handle_slots",
     "targets:trial": "node.targets.trial:narrow_to_target",
+    "targets:source": "node.targets.one_result.source:TargetsSource",
     "targets:job": "node.targets.jobs:run_targets_job",
     "call:list-targets": "node.targets.requests:list_targets",
     "call:erase-target": "node.targets.requests:erase_target",

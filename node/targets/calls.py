@@ -1,11 +1,16 @@
 """The arguments and the results of the jobs in `requests`."""
 
+from collections import Counter
+from collections.abc import Iterable
 from typing import ClassVar
 
 import msgspec
 
-from collect_node.schema.targets import TargetPage
+from collect_node.schema.targets import TargetItem, TargetPage, rank_target
 from node.execution.host.job_calls import JobCall
+
+MAX_PAGE_BYTES = 700 << 10
+"""A page travels in one message, and the cursor of a Python function may have 64 KiB."""
 
 
 class ListTargetsJob(JobCall[TargetPage], kw_only=True):
@@ -22,6 +27,18 @@ class ListTargetsJob(JobCall[TargetPage], kw_only=True):
     start: int = 0
     limit: int
     required: list[str] = []
+
+    def build_page(self, targets: Iterable[TargetItem]) -> TargetPage:
+        matches = [target for target in targets if self.search.lower() in target.id.lower()]
+        wanted = [target for target in matches if self.state in (None, target.state)]
+        wanted.sort(key=rank_target if self.sort == "state" else lambda target: target.id)
+
+        items = wanted[self.start : self.start + self.limit]
+        while len(items) > 1 and len(msgspec.json.encode(items)) > MAX_PAGE_BYTES:
+            items = items[: len(items) // 2]
+        end = self.start + len(items)
+        states = Counter[str](target.state for target in matches)
+        return TargetPage(items=items, next=str(end) if len(wanted) > end else None, states=dict(states))
 
 
 class ErasedTarget(msgspec.Struct):

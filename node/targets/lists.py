@@ -98,9 +98,8 @@ def render_spec(plugins: JobPlugins, target: Target) -> TaskSpec:
 
     facts = plugins.facts
     find_hosts = plugins.credentials.read_secret_hosts
-    spec = render_task(
-        facts.task_spec, target, facts.source_class, find_connection=find_connection, find_hosts=find_hosts
-    )
+    plugin = facts.registry.get_source(facts.source)
+    spec = render_task(facts.task_spec, target, plugin, find_connection=find_connection, find_hosts=find_hosts)
 
     host = plugins.process_host
     if host.policy.has_caller_rights:

@@ -1,18 +1,16 @@
 """The jobs that list the targets in a sink, and erase one. They belong to no run."""
 
-from collections import Counter
 from collections.abc import Iterable
-
-import msgspec
 
 from collect_node.plugin import Permanent
 from collect_node.schema.spec import PluginTable
-from collect_node.schema.targets import TargetItem, TargetPage, TargetState, rank_target
+from collect_node.schema.targets import TargetItem, TargetPage, TargetState
 from node.core.task_view import format_timestamp
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.spec.masks import conceal_cursor
+from node.spec.masks import conceal_cursor, hides_values
 from node.spec.streams import add_subfolder, fill_stream_name
+from node.spec.targets import Target, build_list_entry
 from node.targets.calls import ErasedTarget, EraseTargetJob, ListTargetsJob
 from node.targets.lists import find_target, read_targets
 from node.targets.model import ListedTarget, TargetStatus
@@ -21,32 +19,19 @@ from node.targets.scope import enter_scope
 from node.targets.store import TargetStore, open_scopes
 from plugins.shared.tables.names import JOURNAL_TABLE
 
-MAX_PAGE_BYTES = 700 << 10
-"""A page travels in one message, and the cursor of a Python function may have 64 KiB."""
-
 
 async def list_targets(plugins: JobPlugins) -> TargetPage:
     """Return a page of the targets that the sink knows. Raises Permanent if a `required` one is not in the list."""
     call = ListTargetsJob.from_job(plugins.facts.job)
-    targets = [
-        _describe_target(plugins.facts, listed, status)
-        for listed, status in await TargetStore(plugins).read_targets()
-        if call.search.lower() in listed.target.id.lower()
-    ]
+    stored = await TargetStore(plugins).read_targets()
+    targets = [_describe_target(plugins.facts, listed, status) for listed, status in stored]
 
     if unknown := set(call.required) - {target.id for target in targets if target.state != "missing"}:
         current = await read_targets(plugins)  # they may be new
         for name in sorted(unknown):
             find_target(current, name)
 
-    wanted = [target for target in targets if call.state in (None, target.state)]
-    wanted.sort(key=rank_target if call.sort == "state" else lambda target: target.id)
-    items = wanted[call.start : call.start + call.limit]
-    while len(items) > 1 and len(msgspec.json.encode(items)) > MAX_PAGE_BYTES:
-        items = items[: len(items) // 2]
-    end = call.start + len(items)
-    states = Counter[str](target.state for target in targets)
-    return TargetPage(items=items, next=str(end) if len(wanted) > end else None, states=dict(states))
+    return call.build_page(targets)
 
 
 def _describe_target(facts: JobFacts, listed: ListedTarget, status: TargetStatus) -> TargetItem:
@@ -57,6 +42,8 @@ def _describe_target(facts: JobFacts, listed: ListedTarget, status: TargetStatus
         outcome = "missing"
 
     cursors = {table: conceal_cursor(facts.task_spec, table, value) for table, value in status.cursors.items()}
+    # The list may have a value that a mask hides in the rows.
+    shown = Target(listed.target.id) if hides_values(facts.task_spec) else listed.target
     return TargetItem(
         id=listed.target.id,
         state=outcome,
@@ -65,6 +52,7 @@ def _describe_target(facts: JobFacts, listed: ListedTarget, status: TargetStatus
         rows=status.rows,
         error=status.error or None,
         fault=status.fault,
+        entry=build_list_entry(facts.task_spec, shown) if outcome == "failed" else {},
     )
 
 

@@ -172,8 +172,9 @@ class TargetRun:
 
     async def run(self) -> None:
         try:
-            if await self._run_tables(may_continue=not self.status.fault or is_outage(self.status.fault.code)):
-                await self._run_tables(may_continue=False)
+            async with self._task.process_host.running_targets.track_target(self._task.facts, self.target.id):
+                if await self._run_tables(may_continue=not self.status.fault or is_outage(self.status.fault.code)):
+                    await self._run_tables(may_continue=False)
         except _JobEnded as ended:
             self.failures.append(ended.report)
         except Exception as error:  # noqa: BLE001 -- the other targets continue

@@ -48,10 +48,16 @@ def enter_scope(plugins: JobPlugins, target: str, spec: TaskSpec | None = None, 
     )
     scoped = JobPlugins(narrowed, plugins.process_host)
     scoped.notices.key = plugins.notices.key
-    scoped.budget = plugins.budget
-    if rate:
-        scoped.budget = _TargetBudget(RateLimiter(rate, plugins.process_host.monotonic), plugins.budget)
+    scoped.budget = limit_target_rate(plugins)
     return scoped
+
+
+def limit_target_rate(plugins: JobPlugins) -> Budget:
+    """Return the budget of one target of this job."""
+    section = plugins.facts.spec.targets
+    if section is None or not section.rate:
+        return plugins.budget
+    return _TargetBudget(RateLimiter(section.rate, plugins.process_host.monotonic), plugins.budget)
 
 
 def enter_target(plugins: JobPlugins, target: Target, **changes: Any) -> JobPlugins:

@@ -20,6 +20,7 @@ import msgspec
 from collect_node.plugin.duplicate_keys import has_all_members, has_duplicate_keys
 from collect_node.plugin.exact_json import has_long_numbers, parse_exact_number
 from collect_node.plugin.nesting import check_json_depth
+from collect_node.plugin.remedies import Phrase
 
 if TYPE_CHECKING:
     from xml.etree.ElementTree import Element
@@ -33,6 +34,8 @@ _FORMAT_PATTERNS: tuple[tuple[BodyFormat, re.Pattern[str]], ...] = (
 )
 """By content type or by the end of the URL's path. JSON and XML are known by their first character."""
 _HTML_START = re.compile(rb"\s*(<!--.*?-->\s*)*<(!doctype\s+html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
+WEB_PAGE = "a web page"
+USE_CRAWL = Phrase("use-crawl", "to collect fields of web pages, use the source `crawl`")
 _UTF_16 = (b"\xff\xfe", b"\xfe\xff")
 
 
@@ -43,7 +46,7 @@ class UnreadableBody(ValueError):
 def parse_body(body: bytes, body_format: BodyFormat, charset: str | None, on_nan: _Constant = lambda _: None) -> Any:
     """Parse a body into a document. `on_nan`: see `decode_json`. Raises UnreadableBody."""
     if _HTML_START.match(body[:4096]):
-        raise UnreadableBody("a web page")
+        raise UnreadableBody(WEB_PAGE)
     match body_format:
         case "csv":
             return _parse_csv(decode_text(body, charset))

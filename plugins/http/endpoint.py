@@ -21,6 +21,7 @@ from plugins.http.answer import (
     find_matching_rule,
     refuse_error_message,
 )
+from plugins.http.body import USE_CRAWL, WEB_PAGE
 from plugins.http.cached import store_response
 from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
@@ -337,8 +338,11 @@ class EndpointReader:
                 raise Retryable(f"{response.request}: {response.status} with an empty body", code="empty-answer")
         elif response.parse_error is not None:
             kind = response.headers.get("Content-Type", "unknown")
+            problem = (
+                f"{response.parse_error} ({USE_CRAWL})" if response.parse_error == WEB_PAGE else response.parse_error
+            )
             raise Retryable(
-                f"{response.request}: the response is {response.parse_error}; content type {kind}: {response.excerpt}",
+                f"{response.request}: the response is {problem}; content type {kind}: {response.excerpt}",
                 code="unreadable",
             )
 

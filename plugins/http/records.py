@@ -8,6 +8,7 @@ from typing import Any
 from collect_node.plugin import Permanent, Record, Rejected
 from collect_node.plurals import format_count
 from plugins.http.answer import RATE_LIMIT_PATTERN, build_rate_limit_error, build_response_error
+from plugins.http.body import USE_CRAWL, WEB_PAGE
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import build_graphql_error, find_graphql_errors
 from plugins.http.selector import Selector
@@ -136,6 +137,8 @@ def _list_items(response: HttpResponse, path: Selector, selected: Any, *, first:
     if _is_columnar(selected):
         return [dict(zip(selected, row, strict=True)) for row in zip(*selected.values(), strict=True)]
     if not path.path and not is_single_record(selected):
+        if response.format == "xml" and selected.keys() == {"html"}:  # XHTML
+            raise Permanent(f"{response.request}: the response is {WEB_PAGE}; {USE_CRAWL}", code="records")
         raise _build_list_error(response, selected)
     return [selected]
 

@@ -26,6 +26,7 @@ from collect_node.plugin.options import AnySecret, InvalidOption, about
 from plugins.python.call import FunctionCall, select_arguments
 from plugins.python.segments import RowsDiffer, RowSegments
 from plugins.shared.reading.states import ProgramCheckpoint, load_checkpoint
+from plugins.shared.records.added_fields import AddedFields, add_fields
 from plugins.shared.records.json_batches import convert_inferred_fields
 from plugins.transforms.function_code import REFERENCE, REFERENCE_FORMS
 from plugins.transforms.function_output import FunctionOutput
@@ -56,6 +57,7 @@ class PythonSourceOptions(PluginOptions, kw_only=True):
         dict[str, AnySecret],
         about("What the function gets as `config`.", {"host": "meter-7", "token": {"secret": "API_TOKEN"}}),
     ] = {}
+    add_fields: AddedFields = {}
     timeout: Annotated[float, about("Fail if the function yields nothing for this many seconds.", 60, gt=0)] = 600.0
     digest: Annotated[
         str, about("Identifies the code of the function. It is set when the task is submitted.", "5f0c1d2e3a4b6978")
@@ -73,7 +75,7 @@ class PythonSource(Source[PythonSourceOptions]):
     modes = frozenset({"full", "incremental"})
     resumes_last_run = True
     deterministic = False
-    defining_options = frozenset({"function", "config"})
+    defining_options = frozenset({"function", "config", "add_fields"})
     operational_options = frozenset({"code", "digest", "timeout"})
 
     async def initialize(self, context: PluginContext) -> None:
@@ -153,7 +155,7 @@ class PythonSource(Source[PythonSourceOptions]):
                 await call.advance(min(CHECKPOINT_SECONDS, timeout))
                 self._has_ended = call.has_ended
                 if batch := segments.take_batch():
-                    yield self._convert_values(batch, context)
+                    yield add_fields(self._convert_values(batch, context), self.options.add_fields)
                 elif not self._has_ended and time.monotonic() - call.active_at >= timeout:
                     message = f"the function has yielded nothing for {timeout:g} s; check it, or raise `timeout`"
                     raise Retryable(message, code="timeout")

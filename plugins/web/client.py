@@ -10,7 +10,6 @@ import contextlib
 import copy
 import ipaddress
 import time
-from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from string import punctuation
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -128,13 +127,20 @@ class SiteClient:
         self._session = require_session(context)
         self.options: CrawlOptions = context.options
         self.trusted = set(map(get_origin, seeds))
-        self._servers: defaultdict[str, _Server] = defaultdict(lambda: _Server(self.options))
+        self.servers: dict[str, _Server] = {}
+        """By origin. The clients of many targets share them."""
         self.echoes = EchoFilter(context)
         self._bindings = {secret: context.secrets[secret] for secret in self.echoes.bound_secrets}
         self.cookies = aiohttp.CookieJar(unsafe=True, quote_cookie=False)
         self.bytes = 0
         self.crawls = 1
         """How many crawls of the task visit the same servers. Each waits that many delays."""
+
+    def _ensure_server(self, url: str) -> _Server:
+        origin = get_origin(url)
+        if origin not in self.servers:
+            self.servers[origin] = _Server(self.options)
+        return self.servers[origin]
 
     def fork_session(self) -> "SiteClient":
         """Return a client with the same limits and no cookies."""
@@ -152,7 +158,7 @@ class SiteClient:
             Retryable: The server cannot answer now.
 
         """
-        server = self._servers[get_origin(request.url)]
+        server = self._ensure_server(request.url)
         if request.referrer:
             await self._refuse_private_target(request)
         self._refuse_bound_secrets(request)
@@ -205,7 +211,7 @@ class SiteClient:
 
     async def warm_up(self, url: str) -> None:
         if self.options.robots:
-            await self._load_robots_rules(self._servers[get_origin(url)], get_origin(url))
+            await self._load_robots_rules(self._ensure_server(url), get_origin(url))
         await HttpClient(self.context, None).warm_up(URL(url, encoded=True))
 
     async def _send_if_allowed(
@@ -273,7 +279,7 @@ class SiteClient:
 
     async def _classify_addresses(self, url: str) -> list[bool]:
         """Tell for each address of a server whether it is public. A hostile name may have both kinds."""
-        server = self._servers[get_origin(url)]
+        server = self._ensure_server(url)
         parsed = URL(url, encoded=True)
         if server.are_public is None and self.context.network is not None:
             try:

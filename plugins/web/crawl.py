@@ -2,8 +2,12 @@
 
 Requests run ahead, but their results are taken in the order of the frontier. So a number says which URLs are done.
 
-If a page fails, the first URL of the site is requested. If that fails too, the site is down, and the shard tries later.
+If a page fails, another URL of the site is requested. If that fails too, the site is down, and the shard tries later.
 Otherwise the page gets one more request before it becomes a dead letter.
+
+A site that is down before the crawl has ever read it does not hold up the other sites. Its URLs become dead letters.
+
+As one of many targets, a crawl has one start URL, and keeps no state. It fails if that URL does, and is retried whole.
 
 A record always has the URL from which its content came. A redirect only adds its target to the frontier.
 
@@ -19,7 +23,7 @@ import re
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -40,13 +44,16 @@ from collect_node.plugin import (
     Source,
     Stream,
 )
+from collect_node.plugin.context import NO_CACHE
 from collect_node.plugin.data import SelectorMatches
 from collect_node.plugin.faults import Fault
-from collect_node.plugin.remedies import SET_KEY
+from collect_node.plugin.remedies import SET_KEY, SetOption
+from plugins.capabilities import VisitsSites
 from plugins.files.stores.address import list_hosts, list_paths
 from plugins.http.cached import VALIDATOR_TTL
-from plugins.http.redirects import MAX_REDIRECTS
+from plugins.http.redirects import MAX_REDIRECTS, build_loop_error
 from plugins.shared.concurrency import cancel_and_wait
+from plugins.shared.records.added_fields import add_fields
 from plugins.web.extraction import Item
 from plugins.web.frontier import RECORDED_KINDS, CrawlResult, Frontier
 from plugins.web.history import CrawlHistory
@@ -64,7 +71,14 @@ from plugins.web.urls import (
     may_be_start,
     normalize_url,
 )
-from plugins.web.visitor import NOT_FOUND_REASON, REFUSED_REASON, PageFetcher, VisitOutcome, is_page_gone
+from plugins.web.visitor import (
+    NOT_FOUND_REASON,
+    NOT_HTML_REASON,
+    REFUSED_REASON,
+    PageFetcher,
+    VisitOutcome,
+    is_page_gone,
+)
 
 PREFETCH_FACTOR = 16
 """Visits that are started for each request that may run at once. With fewer, one slow page holds up the others."""
@@ -79,11 +93,13 @@ MAX_SHARED_DETAILS = 256
 """Detail pages that are kept after use, because other items may link to them too."""
 MAX_BARREN_PAGES = 30
 """Pages of a list in a row without new items, after which the list is taken to be endless."""
+REQUESTED_URL = "requested_url"
+"""The field with the URL of a target, before any redirect."""
 _NUMBER = re.compile(r"\d+")
 _decode_page = msgspec.json.Decoder(WebPage).decode
 
 
-class CrawlSource(Source[CrawlOptions]):
+class CrawlSource(Source[CrawlOptions], VisitsSites):
     """Pages of web sites, found by their links or in sitemaps."""
 
     modes = frozenset({"full", "incremental"})
@@ -96,7 +112,7 @@ class CrawlSource(Source[CrawlOptions]):
     defining_options = frozenset({
         "urls", "hosts", "follow", "store", "items", "jsonld", "table", "fields", "detail", "types", "key", "streams",
         "report_deleted", "include", "exclude", "depth", "max_pages", "links", "canonical", "robots",
-        "ignore_parameters", "keep_parameters", "render", "wait_for", "download", "stream",
+        "ignore_parameters", "keep_parameters", "render", "wait_for", "download", "add_fields", "stream",
     })  # fmt: skip
     tracks_changes = compares_runs = True
 
@@ -120,6 +136,10 @@ class CrawlSource(Source[CrawlOptions]):
         self._streams = {f".{hash_value(name)}": name for name in self.options.streams} or {"": ""}
         """What the key of a shard has after its site -> its stream."""
         self._tally: SelectorTally | None = None
+        self._list_servers: dict[str, Any] | None = None
+
+    def join_list(self, sites: dict[str, Any]) -> None:
+        self._list_servers = sites
 
     @staticmethod
     def has_streams(options: CrawlOptions) -> bool:
@@ -157,11 +177,15 @@ class CrawlSource(Source[CrawlOptions]):
         own = msgspec.structs.replace(self.context, options=self.options.select_stream(self._streams[dot + stream]))
         async with contextlib.aclosing(PageFetcher(own, self._seeds[site], is_preview=context.is_preview)) as visitor:
             visitor.client.crawls = len(self._streams)
-            crawl = _Crawl(own, self._seeds[site], visitor)
+            if self._list_servers is None:
+                crawl = _Crawl(own, self._seeds[site], visitor, has_other_sites=len(self._seeds) > 1)
+            else:
+                visitor.client.servers = self._list_servers
+                crawl = _TargetCrawl(own, self._seeds[site], visitor)
             self._tally = crawl.tally
             async with contextlib.aclosing(crawl.read_batches(context)) as batches:
                 async for batch in batches:
-                    yield batch
+                    yield add_fields(batch, self.options.add_fields)
 
 
 def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] | None:
@@ -219,14 +243,22 @@ class _PendingBatch(msgspec.Struct):
 
 
 class _Crawl:
-    def __init__(self, context: PluginContext, seeds: Sequence[str], visitor: PageFetcher) -> None:
+    """The crawl of one shard. `has_other_sites`: the task has further shards."""
+
+    def __init__(
+        self, context: PluginContext, seeds: Sequence[str], visitor: PageFetcher, *, has_other_sites: bool = False
+    ) -> None:
         options: CrawlOptions = context.options
         self._context = context
         self._options = options
         self._cache = context.cache
         self._seeds = seeds
-        sites = {*map(get_site, seeds), *options.hosts, *(f"{host}:*" for host in options.hosts)}
-        self._scope = CrawlScope(sites, options.include, options.exclude)
+        self._has_other_sites = has_other_sites
+        self._working_url = ""
+        """A page that this attempt has read."""
+        self._outage: Retryable | None = None
+        """Set once the site is given up."""
+        self._scope = CrawlScope(self._list_sites(seeds), options.include, options.exclude)
 
         self._frontier = Frontier(context.cache)
         self._visitor = visitor
@@ -252,6 +284,10 @@ class _Crawl:
         self._history: CrawlHistory
         self._recorder: ItemRecorder
 
+    def _list_sites(self, urls: Iterable[str]) -> set[str]:
+        hosts = self._options.hosts
+        return {*map(get_site, urls), *hosts, *(f"{host}:*" for host in hosts)}
+
     async def read_batches(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         await self._restore_state(context)
         position = context.resume
@@ -270,8 +306,7 @@ class _Crawl:
             await _cancel_visits(self._details.values())  # afterwards, because a visit starts details
 
         self._warn_of_unused_follow()
-        review = CrawlReview(self._context, self._visitor, self._frontier, self._history, self._recorder)
-        for record in self._recorder.list_last_records(await review.find_deleted_items(self._seeds)):
+        for record in self._recorder.list_last_records(await self._review_crawl()):
             self._pending.records.append(record)
             if len(self._pending.records) >= context.batch_records:
                 batch = await self._flush_batch(position)
@@ -282,6 +317,11 @@ class _Crawl:
             position = batch.end
             yield batch
         await self._history.save_crawl(position)
+
+    async def _review_crawl(self) -> list[str]:
+        """Return the keys of the deleted items. Raises Permanent if the crawl must not be published."""
+        review = CrawlReview(self._context, self._visitor, self._frontier, self._history, self._recorder)
+        return await review.find_deleted_items(self._seeds)
 
     def _warn_of_unused_follow(self) -> None:
         """Warn if the crawl never left its first pages. It looks complete, even if `follow` is only misspelt."""
@@ -484,15 +524,16 @@ class _Crawl:
 
     async def _await_outcome(self, visit: _Visit) -> VisitOutcome:
         """Await a visit. Raises Retryable if the site is down, has locked the crawler out, or asks for a long wait."""
+        if self._outage is not None and not visit.outcome.done():
+            await _cancel_visits([visit])
+            return self._outage
         outcome = await visit.outcome
 
-        # One retry, unless the first URL fails too: then the whole site is down.
         # An error has `give_up_after` if the server works, but asks the crawler to come back later.
-        if isinstance(outcome, Retryable) and outcome.give_up_after is None:
-            await asyncio.sleep(visit.started + RETRY_DELAY - time.monotonic())
-            if isinstance(await self._visitor.fetch_page(self._seeds[0], start=False), Retryable):
-                raise outcome
-            outcome = await self._visitor.fetch_page(visit.url, start=not visit.depth)
+        if isinstance(outcome, Retryable) and outcome.give_up_after is None and self._outage is None:
+            outcome = await self._retry_visit(visit, outcome)
+        if isinstance(outcome, WebPage):
+            self._working_url = self._working_url or visit.url
         if isinstance(outcome, Retryable) and outcome.give_up_after is not None:  # the server asks for a long wait
             raise outcome
 
@@ -509,6 +550,22 @@ class _Crawl:
             )
         return outcome
 
+    async def _retry_visit(self, visit: _Visit, error: Retryable) -> VisitOutcome:
+        """Request a page once more, unless another one fails too: then the whole site is down. Raises `error`."""
+        await asyncio.sleep(visit.started + RETRY_DELAY - time.monotonic())
+        other_seed = next((url for url in reversed(self._seeds) if url != visit.url), self._seeds[0])
+        if not isinstance(await self._visitor.fetch_page(self._working_url or other_seed, start=False), Retryable):
+            return await self._visitor.fetch_page(visit.url, start=not visit.depth)
+
+        # None: the last crawl is no longer known.
+        earlier = self._history.results
+        had_pages = earlier is None or any(was_url_read(earlier, url) for url in earlier)
+        has_pages = self._working_url or any(map(self._frontier.has_record, self._frontier.results))
+        if had_pages or has_pages or not self._has_other_sites:
+            raise error
+        self._outage = Retryable(f"gave up, because the site fails for all pages: {error}", code=error.code)
+        return error
+
     async def _handle_outcome(self, visit: _Visit, outcome: VisitOutcome) -> None:
         """Record what a visit has found, follow its links, and queue its items."""
         url = visit.url
@@ -516,6 +573,8 @@ class _Crawl:
             self._skip_page(url, outcome)
         elif outcome.kind == "redirect":
             self._handle_redirect(visit, outcome)
+        elif outcome.kind == "file":
+            self._add_file(visit)
         elif outcome.kind != "html":
             self._handle_sitemap(visit, outcome)
         elif self._frontier.is_sitemap(url):
@@ -531,6 +590,13 @@ class _Crawl:
 
     def _has_rows(self, url: str, page: WebPage) -> bool:
         return bool(page.items) if has_items(self._options) else self._visitor.extractor.is_stored(url)
+
+    def _add_file(self, visit: _Visit) -> None:
+        """Queue the row of a URL that is itself a file. It is downloaded with its batch."""
+        self._entries.append(
+            _ItemEntry(visit.url, visit.depth, Item({"url": visit.url, "depth": visit.depth}), Counter())
+        )
+        self._entries.append((visit.url, CrawlResult("page", f"{hash_value(None)}:{hash_value(visit.url)}")))
 
     def _handle_noindex_page(self, visit: _Visit, page: WebPage) -> None:
         self._follow_links(visit, page)
@@ -729,6 +795,78 @@ class _Crawl:
             dropped,
             schema=self._recorder.schema,
         )
+
+
+class _TargetCrawl(_Crawl):
+    """The crawl of one target. Its start URL may redirect to another site, and each row names that URL."""
+
+    def __init__(self, context: PluginContext, seeds: Sequence[str], visitor: PageFetcher) -> None:
+        # A target is read again from its start, so nothing needs its frontier or the pages of the last run.
+        super().__init__(msgspec.structs.replace(context, cache=NO_CACHE), seeds, visitor)
+        self._start = seeds[0]
+        """The start URL, or the last URL to which it has redirected."""
+        self._start_redirects = 0
+
+    async def _await_outcome(self, visit: _Visit) -> VisitOutcome:
+        if visit.url != self._start:
+            return await super()._await_outcome(visit)
+        outcome = await visit.outcome
+        if isinstance(outcome, WebPage):
+            self._working_url = visit.url
+        return outcome
+
+    def _handle_redirect(self, visit: _Visit, page: WebPage) -> None:
+        if visit.url != self._start:
+            super()._handle_redirect(visit, page)
+            return
+        self._start_redirects += 1
+        target = "".join(page.links)
+        if not target:
+            raise Permanent(f"{visit.url.partition('?')[0]} redirects to no valid URL", code="redirects")
+        if target in self._frontier.known or self._start_redirects > MAX_REDIRECTS:
+            raise build_loop_error(self._seeds[0].partition("?")[0], MAX_REDIRECTS)
+
+        self._scope = CrawlScope(self._list_sites([*self._seeds, target]), self._options.include, self._options.exclude)
+        super()._handle_redirect(visit, page)
+        self._start = target
+
+    def _skip_page(self, url: str, why: Dropped | CollectError) -> None:
+        if url != self._start:
+            super()._skip_page(url, why)
+        elif isinstance(why, Dropped):
+            raise _explain_unusable_target(url, why)
+        else:
+            raise why
+
+    async def _find_canonical_url(self, visit: _Visit, page: WebPage) -> str | None:
+        """The list has asked for this very page."""
+        return None if visit.url == self._start else await super()._find_canonical_url(visit, page)
+
+    async def _flush_batch(self, start: Position) -> Batch:
+        batch = await super()._flush_batch(start)
+        for letter in batch.rejected:
+            if letter.raw == self._start:  # the target is a file, and its download has failed
+                raise Retryable(letter.reason, code=letter.code)
+        return add_fields(batch, {REQUESTED_URL: self._options.urls[0]})
+
+    def _warn_of_unused_follow(self) -> None:
+        """Among many sites, some have no such link."""
+
+    async def _review_crawl(self) -> list[str]:
+        """A selector that finds nothing in one page is no fault."""
+        return []
+
+
+def _explain_unusable_target(url: str, why: Dropped) -> Permanent:
+    shown = url.partition("?")[0]
+    status = why.example.partition(" ")[0]
+    if status.isdigit():
+        return Permanent(f"{shown} answers {status}: {why.reason}", code=f"http-{status}")
+    if why.reason == NOT_HTML_REASON:
+        return Permanent(
+            f"{shown} is {why.reason}; to store it, {SetOption('source.download.path', 'files')}", code="url"
+        )
+    return Permanent(f"{shown}: {why.reason}", code="url")
 
 
 def _merge_detail(record: Record, detail: Record) -> None:

@@ -59,6 +59,10 @@ def name_file(url: str) -> str:
     return "-".join(filter(None, (hashlib.blake2b(url.encode(), digest_size=8).hexdigest(), readable)))
 
 
+def has_file_suffix(url: str) -> bool:
+    return _FILE_SUFFIX.search(url.partition("?")[0]) is not None
+
+
 def has_missing_file(record: Record, name: str) -> bool:
     """Check whether a download of this field has failed, after `Downloader.add_files`."""
     paths = record.get(name + PATH_SUFFIX)
@@ -86,7 +90,7 @@ class Downloader:
 
     def expect_files(self, records: Iterable[Record]) -> None:
         urls = (url for record in records for name in self._options.fields for url in _list_urls(record.get(name)))
-        self.expected_urls.update(url for url in urls if _FILE_SUFFIX.search(url.partition("?")[0]))
+        self.expected_urls.update(filter(has_file_suffix, urls))
 
     async def add_files(self, records: Sequence[Record]) -> list[Rejected]:
         """Store the files, and give each record the fields `NAME_path`. Returns a dead letter for each missing file.
@@ -204,7 +208,7 @@ class Downloader:
 
         # Only a web page has a body here; see `_copy_body`.
         was_file = stored and stored.digest and not stored.is_page
-        if response.body and (_FILE_SUFFIX.search(path) or was_file):
+        if response.body and (has_file_suffix(url) or was_file):
             return Permanent(f"{url} answers with a web page instead of the file", code="download")
         if response.body and not path.endswith((".htm", ".html")) and not (stored or self._has_warned):
             self._has_warned = True

@@ -28,6 +28,7 @@ from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpResponse
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.request import HttpRequest
+from plugins.shared.records.added_fields import AddedFields, add_fields
 from plugins.web.urls import check_web_url
 
 REMEMBERED_ENTRIES = 200
@@ -45,6 +46,7 @@ class FeedOptions(PluginOptions, kw_only=True):
     params: Annotated[
         dict[str, MaybeSecret], about("Parameters to add to the query.", {"token": {"secret": "API_TOKEN"}})
     ] = {}
+    add_fields: AddedFields = {}
     timeout: Annotated[float, about("Seconds for the request.", 60, gt=0)] = 30.0
     max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1, le=MAX_RESPONSE_BYTES)] = 16 << 20
     stream: Annotated[str, about("A label for the rows.", "news")] = ""
@@ -63,7 +65,7 @@ class FeedSource(Source[FeedOptions]):
     limits_own_rate = True
     deterministic = False
     operational_options = frozenset({"headers", "max_bytes", "timeout"})
-    defining_options = frozenset({"url", "params", "stream"})
+    defining_options = frozenset({"url", "params", "add_fields", "stream"})
 
     async def warm_up(self) -> None:
         import feedparser  # noqa: F401 -- loading it is the purpose
@@ -81,7 +83,8 @@ class FeedSource(Source[FeedOptions]):
         new = [record for entry_hash, record in entries.items() if entry_hash not in seen]
         departed = [entry_hash for entry_hash in seen if entry_hash not in entries]
         end = [" ".join([*entries, *departed[: max(REMEMBERED_ENTRIES, len(seen) - len(entries))]])]
-        yield Batch(self.options.stream, new, None, end, len(response.body), schema=_SCHEMA)
+        batch = Batch(self.options.stream, new, None, end, len(response.body), schema=_SCHEMA)
+        yield add_fields(batch, self.options.add_fields)
 
     async def _fetch_feed(self) -> HttpResponse:
         options = self.options

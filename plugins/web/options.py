@@ -23,6 +23,7 @@ from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.sftp import Sftp
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.session import CONNECTIONS_PER_HOST
+from plugins.shared.records.added_fields import AddedFields
 from plugins.web.selectors import AnySelector, FieldSelector, TypeOptions, check_selector, split_attribute
 from plugins.web.urls import check_web_url
 
@@ -105,8 +106,13 @@ class Login(PluginOptions, kw_only=True):
 
 class Download(PluginOptions, kw_only=True):
     fields: Annotated[
-        list[str], about("The fields that hold URLs. Each gets a field `NAME_path`.", ["manual"], min_length=1)
-    ]
+        list[str],
+        about(
+            "The fields that hold URLs. Each gets a field `NAME_path`. With `url`, a start URL may be a file.",
+            ["manual"],
+            min_length=1,
+        ),
+    ] = msgspec.field(default_factory=lambda: ["url"])
     path: Annotated[str, about("A folder below a root, or an address such as `s3://bucket/folder`.", "out/manuals")]
     s3: S3 | None = None
     azure: Azure | None = None
@@ -146,6 +152,7 @@ class CrawlOptions(PluginOptions, kw_only=True):
             {"articles": {"store": ["/blog/*"], "fields": {"headline": "h1"}}},
         ),
     ] = {}
+    add_fields: AddedFields = {}
     report_deleted: Annotated[
         bool, about("In an incremental task, add `_change`, and report the items that have disappeared.", True)
     ] = False

@@ -43,14 +43,15 @@ _SUPERSETS = {"gbk": "gb18030", "euc-jp": "euc_jis_2004"}
 
 
 class WebPage(msgspec.Struct, array_like=True):
-    """What a URL holds. `kind` "index": a sitemap of sitemaps. `validators`: the headers that ask for changes.
+    """What a URL holds. `kind` "index": a sitemap of sitemaps. "file": something else, which is to be downloaded.
 
+    `validators`: the headers that ask for changes.
     `login`: the page has a password field. `temporary`: the redirect is not a permanent one.
     `detail`: its fields as the detail page of an item. `followed`: selector in `follow` -> the links that it finds.
     `duplicate_keys`: the JSON-LD scripts in which an object repeats a key.
     """
 
-    kind: Literal["html", "redirect", "sitemap", "index"]
+    kind: Literal["html", "redirect", "sitemap", "index", "file"]
     links: list[str] = []
     fields: Record = {}
     canonical: str | None = None

@@ -16,10 +16,10 @@ from plugins.http.redirects import REDIRECT_STATUSES
 from plugins.http.request import HttpRequest
 from plugins.web.browser import Browser
 from plugins.web.client import FORBIDDEN_REASON, SiteClient, SiteRequest, SiteResponse
-from plugins.web.downloads import Downloader
+from plugins.web.downloads import Downloader, has_file_suffix
 from plugins.web.extraction import Extractor
 from plugins.web.login import LoginSession
-from plugins.web.options import CrawlOptions
+from plugins.web.options import CrawlOptions, has_items
 from plugins.web.page import WebPage, apply_robots_rules, extract_html_page, filter_robots_headers, parse_sitemap
 from plugins.web.parameters import ParameterFilter
 from plugins.web.urls import (
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 
 REFUSED_REASON = "the server refuses it"
 NOT_FOUND_REASON = "no such page"
+NOT_HTML_REASON = "not an HTML page"
 MAX_TABS = 4
 """Pages that are rendered at once. Each is a process of about 100 MB."""
 _SITEMAP_TYPE = re.compile(r"[/+]xml|gzip|text/plain", re.IGNORECASE)
@@ -61,6 +62,9 @@ class PageFetcher:
         self._downloader = options.download and Downloader(
             self.client, self._session, options.download, seeds[0], is_preview=is_preview
         )
+        self._stores_start_files = bool(
+            options.download and "url" in options.download.fields and not has_items(options)
+        )
         self._parameters = ParameterFilter(options, context.warn)
         self.extractor = Extractor(options)
         if routed := [url for url in options.urls if "#/" in url or "#!" in url]:
@@ -80,6 +84,8 @@ class PageFetcher:
         """
         if self._session is not None and (self._session.is_form_url(url) or is_logout_url(url)):
             return Dropped("a link to log in or out", example=url)
+        if start and self._stores_start_files and has_file_suffix(url) and not may_be_start(url):
+            return WebPage("file")  # its download is then the only request
         if self._downloader and url in self._downloader.expected_urls:
             return Dropped("a file to download", example=url, expected=True)
 
@@ -185,7 +191,7 @@ class PageFetcher:
             if page.duplicate_keys:
                 self.client.context.count_changed_values("any field", DUPLICATE_KEY, page.duplicate_keys)
         if page is None:
-            return Dropped("not an HTML page", example=url)
+            return WebPage("file") if self._stores_start_files and start else Dropped(NOT_HTML_REASON, example=url)
 
         page.validators = {} if is_rendered else build_conditional_headers(response.headers)
         rules = response.headers.getall("X-Robots-Tag", ())

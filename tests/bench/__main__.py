@@ -45,6 +45,7 @@ BENCHMARKS = {
     "sites": "CPU and bytes for a row that a site delivers, a slow link, and the reports of 1,000 sites",
     "small-tasks": "CPU time, latency and memory of small tasks, against a plain loop, taskiq and Celery",
     "spread": "slow URLs on three hosts against one, idle traffic among 24 against 3, and empty tasks; needs root",
+    "target-lists": "CPU time for a page or an API call of a list, against Scrapy, and the memory of a long list",
     "targets": "a task with many targets: three nodes against one, CPU for a target, and replicated state",
     "tenants": "what a token costs, and how tenants share three nodes",
     "warming": "how long a small run of a real tap takes, with and without preparation",

@@ -17,7 +17,7 @@ PARTS = {
     "table": ("our-table", "user-table"),
     "on_delete": ("default", "delete", "keep", "soft_delete"),
 }
-"""`test_targets`, `test_apis` and `test_rare_values` add the other sources and the route "targets"."""
+"""`test_targets`, `test_apis` and `test_rare_values` add the other sources and the routes of targets."""
 GROUP_SINKS = ("postgresql", "mysql", "sqlite", "duckdb")
 EVENTS = (
     "truncate",
@@ -115,6 +115,10 @@ class Case(NamedTuple):
         )
 
     @property
+    def has_targets(self) -> bool:
+        return self.route in ("targets", "one-result")
+
+    @property
     def merges_tables(self) -> bool:
         """Whether the targets are tables of one database, as `collect copy` makes them for one `--sink-table`."""
         return (self.kind, self.route, self.scope) == ("table", "targets", "one-table")
@@ -144,6 +148,7 @@ class Case(NamedTuple):
             and not (self.kind == "file" and self.scope == "all-tables")
             and not (self.has_endpoints and self.route == "site")
             and (self.route != "targets" or (self.sink in GROUP_SINKS and not self.follows_log))
+            and (self.route != "one-result" or (self.mode, self.scope) == ("full", "one-table"))
             and (self.scope != "many-tables" or self.copies_in_groups)
             and (self.has_key or SOURCES[self.source].key_column == "id")
         )
@@ -161,7 +166,7 @@ class Case(NamedTuple):
             return self.has_cursor and self.has_key and self.kind != "file"
         if event == "repair":
             is_log = self.kind == "file" and self.has_cursor
-            return self.route != "site" and self.has_key and not is_log
+            return self.route not in ("site", "one-result") and self.has_key and not is_log
         # A running task would race with the next two events. Other events test a load with the other transforms.
         has_runs = self.follows_log and self.mode == "incremental" and self.transform in ("none", "filter", "mask")
         if event == "delete_unlogged":

@@ -31,7 +31,7 @@ def build_spec(case: Case, source: dict[str, Any], sink: dict[str, Any], key: st
     elif case.has_cursor:
         sink["mode"] = "append"
     if key and (case.key != "primary-key" or case.kind in ("file", "api")):
-        sink["key"] = [key]
+        sink["key"] = ["_target", key] if case.route == "one-result" else [key]
     elif case.scope == "many-tables" and sink.get("mode") == "upsert":
         spec["streams"] = {"other*": {"mode": "replace"}}  # they have no primary key
     if case.has_endpoints:

@@ -144,11 +144,13 @@ class History:
             copy = [format_create(setup, TWIN_TABLE), f"INSERT INTO {TWIN_TABLE} SELECT * FROM {TABLE}"]
             self._source.apply_change(copy, [])
             spec |= build_merge_sections(spec["source"])
-        elif case.route == "targets":
+        elif case.has_targets:
             (twin_folder := folder.with_name(f"{folder.name}-twin")).mkdir()
             twin = source.create_table(source.plugin, dataclasses.replace(setup, folder=twin_folder))
             twin.apply_change(inserts, self._model.read_source())
             spec |= build_target_sections(spec["source"], twin.locate_table())
+        if case.route == "one-result":
+            spec["targets"]["one_result"] = True
         self._task = self._driver(case, self._mesh, {"name": folder.name, **spec})
 
     def _play_events(self, events: Iterable[str]) -> None:
@@ -176,7 +178,7 @@ class History:
         self._model.db.execute("RELEASE run")
         if stop and has_neighbor(self.case):
             self._check_neighbor()
-        if self.case.route == "targets":
+        if self.case.has_targets:
             self._check_twin()
         return not stop
 

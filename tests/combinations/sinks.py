@@ -43,7 +43,9 @@ class SinkTable:
 
     def create_table(self, sample: Record, key: str) -> None:
         """Create the user's table. It has the columns of `sample`, and one that the task does not write."""
-        values = {"site": {"_site": SITE}, "targets": {"_target": TARGET}}.get(self._case.route, {})
+        values = {"_site": SITE} if self._case.route == "site" else {}
+        if self._case.has_targets:
+            values["_target"] = TARGET
         keys = (*values, key) if key else ()
         ids = {"_id": 0} if SOURCES[self._case.source].key_column == "_id" else {}
         row: Record = {**values, **ids, **sample, "memo": ""}
@@ -63,7 +65,7 @@ class SinkTable:
         rows = []
         for row in self._store.read_table(name):
             assert row.get("_site") == (SITE if self._case.route == "site" else None), row
-            assert row.get("_target") in ((TARGET, TWIN) if self._case.route == "targets" else (None,)), row
+            assert row.get("_target") in ((TARGET, TWIN) if self._case.has_targets else (None,)), row
             if row.get("_target", target) != target:
                 continue
             is_deleted = row.get("_deleted_at") is not None or row.get("_change") == "delete"
@@ -81,7 +83,7 @@ class SinkTable:
             with self._store.open_collection(TABLE) as collection:
                 collection.update_many({"price": price}, {"$set": {"price": -1}})
         elif isinstance(self._store, SqlStore) and "user_upsert" not in self._store.refuses:
-            scope = f" AND _target = '{TARGET}'" * (self._case.route == "targets")
+            scope = f" AND _target = '{TARGET}'" * self._case.has_targets
             self._store.fetch_rows(f"UPDATE {TABLE} SET price = -1 WHERE price = {price}{scope}")
         else:
             return False

@@ -1,4 +1,4 @@
-"""The same histories for a task with targets, and for the source `python`.
+"""The same histories for a task with targets, in scopes or as one result, and for the source `python`.
 
 The events happen to one target. A second one has the same keys and never changes, so its rows must stay as they are.
 CI plays a few cases. `make chaos` plays one for each pair of `targets` or `python` with another value or an event.
@@ -23,6 +23,8 @@ _CASES = (
     "python incremental one-table targets no-key mask sqlite our-table default add_column",
     "postgresql incremental all-tables targets primary-key filter postgresql our-table default edit_task",
     "jsonl full one-table targets other-key rename postgresql user-table delete truncate",
+    "sqlite full one-table one-result primary-key mask mongodb our-table delete add_column edit_task",
+    "jsonl full one-table one-result no-key filter postgresql our-table default add_bad_input replay",
 )
 
 
@@ -46,6 +48,6 @@ def test_the_rows_of_each_target_equal_the_model(request: pytest.FixtureRequest)
 
 
 @pytest.mark.campaign
-@pytest.mark.parametrize(("part", "value"), [("route", "targets"), ("source", "python")])
+@pytest.mark.parametrize(("part", "value"), [("route", "targets"), ("route", "one-result"), ("source", "python")])
 def test_the_sink_equals_the_model_for_each_pair(part: str, value: str, request: pytest.FixtureRequest) -> None:
     play_cases(cover_value(part, value), request)

@@ -54,7 +54,9 @@ def copy_data(
     ] = (),
     limit: Annotated[int | None, Parameter(help="Copy at most this many rows of each table, as a sample.")] = None,
     sink_format: Annotated[Text, Parameter(name="--format", help="For a folder or -: parquet, csv or jsonl.")] = "",
-    source_format: Annotated[Text, Parameter(help="csv, jsonl, json, parquet, lines, sqlite or duckdb.")] = "",
+    source_format: Annotated[
+        Text, Parameter(help="csv, jsonl, json, parquet, lines, sqlite, duckdb, crawl or feed.")
+    ] = "",
     settings: Annotated[
         RepeatedOption, Parameter(name="--set", help="Any key of a task file, such as 'source.delimiter=;'.")
     ] = (),

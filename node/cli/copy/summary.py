@@ -62,7 +62,7 @@ def print_summary(result: CopyResult, *, is_quiet: bool = False) -> None:
     if result.dead_letters:
         verb = "was rejected as a dead letter" if result.dead_letters == 1 else "were rejected as dead letters"
         lines.append(f"{format_count(result.dead_letters, 'row')} {verb}; see {result.dead_letters_file}")
-    elif result.error and result.dead_letters_file:
+    elif result.error and result.dead_letters_file and not result.failed_targets:
         lines.append(f"The rejected rows and their reasons are in {result.dead_letters_file}")
 
     if not is_quiet:

@@ -42,7 +42,7 @@ from node.cli.session import (
 )
 from node.cli.tasks.batch_hints import hint_at_batch
 from node.cli.tasks.sites import MAX_ROWS, print_sites, require_local_runs
-from node.cli.tasks.targets import format_target_summary, show_targets
+from node.cli.tasks.targets import format_target_summary, show_failed_targets, show_targets
 from node.error_summary import list_other_host_failures, summarize_errors
 from node.spec.units import format_duration, format_size
 from node.terminal.failures import CommandError, UsageError, sanitize_text
@@ -135,6 +135,7 @@ def show_task(
     spec: Flag = False,
     sites: Flag = False,
     targets: Flag = False,
+    failed_targets: Flag = False,
     tenant: Tenant = None,
     output: Output = "table",
     endpoint: Endpoint = DEFAULT_ENDPOINT,
@@ -153,8 +154,10 @@ def show_task(
         spec: Show its specification as JSON.
         sites: Show only the sites of a task with `sites`, and all of them.
         targets: Show the last success, cursor, rows and error of each of its `[targets]`, problems first.
+        failed_targets: Print the failed ones as a list that a task can read again: in CSV, or with `-o jsonl`.
     """
     flags = {"spec": spec, "runs": runs, "shards": shards, "coverage": coverage, "sites": sites, "targets": targets}
+    flags["failed-targets"] = failed_targets
     parts = [part for part, wanted in flags.items() if wanted] or ["task"]
     if len(parts) > 1 and output != "table":
         raise UsageError(f"-o {output} shows one thing at a time, not --{' --'.join(parts)}")
@@ -632,5 +635,6 @@ SECTION_PRINTERS: dict[str, Callable[[str, str | None, Output, Endpoint], None]]
     "coverage": _show_coverage,
     "sites": _show_sites,
     "targets": show_targets,
+    "failed-targets": show_failed_targets,
 }
 """What `collect show` can show of a task."""

@@ -5,11 +5,11 @@ from typing import Any
 
 from collect_node import AsyncClient
 from collect_node.plugin.faults import name_host
-from collect_node.schema.targets import TargetItem, TargetPage, format_cursors, format_states, rank_target
+from collect_node.schema.targets import TargetItem, TargetPage, TargetState, format_cursors, format_states, rank_target
 from collect_node.schema.tasks import TargetSummary
 from node.cli.session import Endpoint, Output, call_mesh
 from node.terminal.failures import sanitize_text
-from node.terminal.output import print_items
+from node.terminal.output import print_items, print_result
 
 MAX_TERMINAL_ROWS = 40
 """More would push the problems off the screen."""
@@ -33,11 +33,19 @@ def show_targets(ref: str, tenant: str | None, output: Output, endpoint: Endpoin
         print(f"\n{format_states(page.states)}{hint}")
 
 
-async def _fetch_all_targets(client: AsyncClient, ref: str, tenant: str | None) -> TargetPage:
-    page = await client.list_targets(ref, tenant=tenant, sort="id")
+def show_failed_targets(ref: str, tenant: str | None, output: Output, endpoint: Endpoint) -> None:
+    page = call_mesh(endpoint, lambda client: _fetch_all_targets(client, ref, tenant, "failed"))
+    entries = [target.entry for target in page.items]
+    print_result(entries, entries, "csv" if output == "table" else output)
+
+
+async def _fetch_all_targets(
+    client: AsyncClient, ref: str, tenant: str | None, state: TargetState | None = None
+) -> TargetPage:
+    page = await client.list_targets(ref, tenant=tenant, state=state, sort="id")
     targets = page.items
     while page.next:
-        page = await client.list_targets(ref, tenant=tenant, sort="id", cursor=page.next)
+        page = await client.list_targets(ref, tenant=tenant, state=state, sort="id", cursor=page.next)
         targets += page.items
     return TargetPage(items=sorted(targets, key=rank_target), states=page.states)
 

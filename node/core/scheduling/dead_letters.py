@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from node.core.protocol.jobs import AFTER_ALL_TRANSFORMS, DeadLetter
+from node.spec.targets import is_failed_entry
 from state import merge
 from state.entries import TaskFacts
 from state.envelope import chunk_by_size
@@ -183,12 +184,22 @@ def _parse_step_number(position: object) -> int:
             return 0
 
 
-def find_letters_failed_again(request: RunRequest, reported: Iterable[DeadLetter]) -> set[str]:
-    """Return the ids of the dead letters that failed again in a replay. Their positions are their numbers, from 1."""
+def split_replayed_letters(request: RunRequest, reported: Iterable[DeadLetter]) -> tuple[set[str], list[DeadLetter]]:
+    """Return the ids of the dead letters that have failed again in a replay, and the new dead letters.
+
+    A position begins with the number of the replayed letter, from 1. Only the rows of a target that was read again are
+    new. Its other rows are stored now, so its own letter must go.
+    """
     originals = request.letters
     failed_ids = set()
+    new_letters = []
     for letter in reported:
         index = letter.position[0] if isinstance(letter.position, list | tuple) else letter.position
-        if isinstance(index, int) and 1 <= index <= len(originals):
-            failed_ids.add(str(originals[index - 1].get("id", "")))
-    return failed_ids
+        if not (isinstance(index, int) and 1 <= index <= len(originals)):
+            continue
+        original = originals[index - 1]
+        if is_failed_entry(original.get("record")) and not is_failed_entry(letter.record):
+            new_letters.append(letter)
+        else:
+            failed_ids.add(str(original.get("id", "")))
+    return failed_ids, new_letters

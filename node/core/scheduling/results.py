@@ -3,6 +3,7 @@
 import heapq
 import math
 from collections import Counter
+from collections.abc import Sequence
 from functools import partial
 
 import msgspec
@@ -17,6 +18,7 @@ from node.core.forecast import streams
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol import messages
 from node.core.protocol.jobs import (
+    DeadLetter,
     DoneReport,
     FailedReport,
     JobCounts,
@@ -30,10 +32,10 @@ from node.core.scheduling.avoidance import HostAvoidance
 from node.core.scheduling.dead_letters import (
     build_letter_facts,
     chunk_letters,
-    find_letters_failed_again,
     find_superseded_letter_ids,
     get_stored_letters,
     list_pending_letters,
+    split_replayed_letters,
 )
 from node.core.scheduling.eligible_nodes import EligibleNodes
 from node.core.scheduling.fault_hosts import find_failed_node, get_local_fault, name_hosts
@@ -50,6 +52,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask, TaskKey
 from node.spec.companions import is_companion_name
+from node.spec.targets import is_failed_entry
 from sharding.ids import parse_task_id, parse_task_indices
 from state import facts as model
 from state import merge
@@ -361,21 +364,27 @@ class ResultRecorder:
         if run.request.kind == "letters":
             self._clear_replayed_letters(task, run, shard, report)
             return
-        if report.letters:
-            letters = build_letter_facts(run.origin or run.name, report.letters, shard.attempt, self.scheduler.wall_ms)
+        self._add_dead_letters(task, run, shard, report.letters)
+        if report.state == "done":  # its dead letters may still be on their way from another replica
+            run.letter_count = max(run.letter_count, report.counts.dead)
+
+    def _add_dead_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, reported: Sequence[DeadLetter]) -> None:
+        if reported:
+            letters = build_letter_facts(run.origin or run.name, reported, shard.attempt, self.scheduler.wall_ms)
             for chunk in chunk_letters(letters):
                 self.scheduler.queue_run_fact(task, "l", run.name, LetterList(chunk), numbered=True)
             run.letter_count += len(letters)
-        if report.state == "done":  # its dead letters may still be on their way from another replica
-            run.letter_count = max(run.letter_count, report.counts.dead)
 
     def _clear_replayed_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         """Clear the dead letters that were replayed successfully. They leave the list when the run is published."""
         originals = list_pending_letters(run.request, task.facts, split_shard_key(shard.key)[0])
         # A resumed attempt does not report the dead letters that the previous attempt set aside again.
-        if report.state != "done" or report.counts.read < len(originals):
+        # A replay has a single commit, so such an attempt reads nothing. Any one target may have no rows.
+        expected = 1 if run.effective.spec.has_one_result else len(originals)
+        if report.state != "done" or report.counts.read < expected:
             return
-        failed_ids = find_letters_failed_again(run.request, report.letters)
+        failed_ids, new_letters = split_replayed_letters(run.request, report.letters)
+        self._add_dead_letters(task, run, shard, new_letters)
         if cleared := [str(item["id"]) for item in originals if item["id"] not in failed_ids]:
             self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(cleared), numbered=True)
 
@@ -694,9 +703,10 @@ class ResultRecorder:
     def _clear_superseded_letters(self, task: LiveTask, run: LiveRun) -> None:
         """Clear the dead letters of earlier runs in the streams that this run has read from their start."""
         replaced = run.list_replaced_streams() | _list_restarted_streams(task, run)
-        if not replaced:
-            return
-        old = _list_superseded_letters(task, run, replaced)
+        if run.effective.spec.has_one_result and run.request.kind != "letters":
+            old = _list_superseded_targets(task, run, replaced)
+        else:
+            old = _list_superseded_letters(task, run, replaced) if replaced else []
         for start in range(0, len(old), MAX_CLEARED_PER_FACT):
             ids = old[start : start + MAX_CLEARED_PER_FACT]
             self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(ids), numbered=True)
@@ -833,6 +843,15 @@ def _list_superseded_letters(task: LiveTask, run: LiveRun, replaced: set[str]) -
     read = {letter.shard for name, letter in letters if has_read_all or name == run.name}
     old = set(find_superseded_letter_ids(task.facts, run.name, root, {split_shard_key(target)[0] for target in read}))
     return [letter.id for _, letter in letters if letter.id in old and letter.shard in read]
+
+
+def _list_superseded_targets(task: LiveTask, run: LiveRun, replaced: set[str]) -> list[str]:
+    """Do the same for one result of targets. Its failed targets are those of the last list, even if it appends."""
+    if not run.shards:  # the list was empty, so the earlier result stays
+        return []
+    old = set(find_superseded_letter_ids(task.facts, run.name, run.origin or run.name, {""}))
+    letters = (letter for _, letter in merge.list_dead_letters(task.facts) if letter.id in old)
+    return [letter.id for letter in letters if replaced or is_failed_entry(letter.record)]
 
 
 def _list_restarted_streams(task: LiveTask, run: LiveRun) -> set[str]:

@@ -68,7 +68,7 @@ def count_rate_limit(task: LiveTask, shard: LiveShard, report: FailedReport, now
 
 
 def _has_checkpoint(task: LiveTask) -> bool:
-    if task.effective.spec.targets:  # only the sink has theirs
+    if task.effective.spec.has_target_scopes:  # only the sink has theirs
         return any(load.totals.targets for load in task.iter_recent_loads())
     return any(position is not None for _, position in iter_positions(task))
 

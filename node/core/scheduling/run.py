@@ -207,7 +207,7 @@ class LiveRun:
 
     def explain_publish_blocker(self) -> str:
         """Return why the collected records may not be published; "" if they may."""
-        if self.effective.spec.targets:  # each was checked and published by itself
+        if self.effective.spec.has_target_scopes:  # each was checked and published by itself
             return ""
         max_cursor = next((shard.max_cursor for shard in self.shards.values() if shard.max_cursor is not None), None)
         totals = self.shards.sum_totals()

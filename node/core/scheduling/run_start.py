@@ -202,7 +202,7 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
         run.begin_steps(loaded)
         return
 
-    if spec.targets:  # their cursors are in the sink. A retry skips those that the retried run has published
+    if spec.has_target_scopes:  # their cursors are in the sink. A retry skips those that the retried run has published
         before = task.facts.runs.get(run.request.origin)
         fact = merge.pick_run_fact(before.facts) if before else None
         if fact and fact.revision == run.effective.revision:
@@ -438,8 +438,10 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
     # Each call of `collect copy` is meant to append its rows, even if it takes the place of a failed one.
     if run.request.kind == "retry" and not job.run_policy.keeps_state_in_sink:
         job = structs.replace(job, hints={**job.hints, **_build_retry_hints(task, run)})
-    if run.effective.spec.targets:
+    if run.effective.spec.has_target_scopes:
         return _build_targets_job(task, run, job, nodes=nodes, mesh_id=mesh_id)
+    if run.effective.spec.has_one_result:  # the job retries its targets itself
+        job = structs.replace(job, spec=_encode_live_spec(task, run))
     if job.key.kind == "plan":
         states = apply_given_cursors(collect_stream_states(task.facts, without=job.sink_run), task.desired)
         reload = _find_last_reload(task, run)
@@ -453,7 +455,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
 def _build_retry_hints(task: LiveTask, run: LiveRun) -> dict[str, Any]:
     """Tell a retry what is published already. It may not be able to continue the failed run, as after an edit."""
     retried = _list_retried_runs(task, run.name)
-    if retried and run.effective.spec.targets:
+    if retried and run.effective.spec.has_target_scopes:
         return {RETRIED_RUN_HINT: retried[0]}
 
     published = {}
@@ -485,13 +487,12 @@ def _find_last_reload(task: LiveTask, run: LiveRun) -> int:
 
 def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, mesh_id: str) -> Job:
     """Extend the job of a task with targets. Each shard plans and publishes its own, and needs the data for both."""
-    effective = task.effective
     requests = [request for request in task.desired.requests if request.run <= run.name]
     refreshes = [request for request in requests if request.refreshes_targets]
     reloads = [request for request in requests if request.reloads_targets]
     return structs.replace(
         job,
-        spec=json.encode(structs.replace(run.effective.spec, limits=effective.limits, retry=effective.retry)),
+        spec=_encode_live_spec(task, run),
         hints={**job.hints, "nodes": nodes},
         past=structs.replace(build_initial_past(task.submission, mesh_id), accept_sink=is_sink_accepted(task, run)),
         min_records=run.min_records,
@@ -501,6 +502,11 @@ def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, me
         target_resets={target: request.revision for request in refreshes for target in request.targets},
         target_reloads={target: request.revision for request in reloads for target in request.targets},
     )
+
+
+def _encode_live_spec(task: LiveTask, run: LiveRun) -> bytes:
+    """Return the spec of the run, with the limits and the retry policy that its task has now."""
+    return json.encode(structs.replace(run.effective.spec, limits=task.effective.limits, retry=task.effective.retry))
 
 
 def collect_stream_resets(task: LiveTask) -> dict[str, int]:

@@ -253,6 +253,8 @@ class ShardSet(dict[str, LiveShard]):
 def interpolate_weight(plan: PlannedShard, position: Any) -> float:
     """Return the part of a shard's weight that lies before `position`; 0 if its positions are not numbers."""
     start = plan.start or 0
+    if isinstance(position, dict):  # such as that of a list of targets
+        position = position.get("done")
     if not all(isinstance(number, int | float) for number in (position, start, plan.end)) or plan.end <= start:
         return 0.0
     return plan.weight * float(max(0.0, min(1.0, (position - start) / (plan.end - start))))

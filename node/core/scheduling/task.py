@@ -238,7 +238,7 @@ class LiveTask:
             return None
         last = self.past_runs.last_good
         since = last.started_ms if last else self.find_next_start_time(self.submission.created_ms)
-        if self.effective.spec.targets and (targets := self.find_target_totals()):
+        if self.effective.spec.has_target_scopes and (targets := self.find_target_totals()):
             since = targets.oldest_success_ms or since
         return (wall_ms - since) / 1000 if wall_ms >= since else None
 

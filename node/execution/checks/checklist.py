@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from node.execution.checks import (
     cursor_gaps,
     empty_input,
+    failed_targets,
     missing_cursor,
     partial_partitions,
     plan_size,
@@ -28,6 +29,7 @@ BEFORE_PUBLICATION: Sequence[Callable[[FinishedRun], Awaitable[None]]] = (
     unusable_run.refuse_unusable_run,
     missing_cursor.refuse_missing_cursor,
     empty_input.refuse_empty_result,
+    failed_targets.refuse_many_failed_targets,
     partial_partitions.refuse_partial_partitions,
 )
 

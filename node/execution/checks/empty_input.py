@@ -18,7 +18,7 @@ from node.execution.checks.shared_names import read_first_records
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.spec.effective import deletes_rows
+from node.spec.effective import deletes_rows, get_task_source
 from node.spec.streams import has_placeholder
 from plugins.files.stores.inputs import NoMatchingFile
 from plugins.registry import PluginRegistry
@@ -29,7 +29,7 @@ EMPTY_INPUT = "empty-input"
 
 def trusts_empty_input(spec: TaskSpec, registry: PluginRegistry) -> bool:
     """Check whether an input without rows means that the source has none."""
-    return spec.expect.records == 0 or registry.get_source(spec.source["plugin"]).reads_tables
+    return spec.expect.records == 0 or get_task_source(spec, registry).reads_tables
 
 
 def explain_empty_result(spec: TaskSpec, registry: PluginRegistry, counts: JobCounts) -> str:
@@ -63,7 +63,7 @@ async def refuse_empty_result(run: FinishedRun) -> None:
         return
 
     for index in range(len(facts.spec.sink)):
-        if await _would_lose_rows(run.plugins, index):
+        if await would_lose_rows(run.plugins, index):
             raise Permanent(reason, code=EMPTY_INPUT)
 
 
@@ -78,7 +78,7 @@ async def refuse_empty_files(plugins: JobPlugins, source: Source) -> None:
     raise Permanent(_explain_kept_result("is empty or has no usable row"), code=EMPTY_INPUT)
 
 
-async def _would_lose_rows(plugins: JobPlugins, index: int) -> bool:
+async def would_lose_rows(plugins: JobPlugins, index: int) -> bool:
     """Check whether a sink has rows that the publication of this run would remove."""
     facts = plugins.facts
     job = facts.job

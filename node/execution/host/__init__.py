@@ -20,6 +20,7 @@
     job_calls          the arguments and results of the jobs that belong to no run
     shared_rate        waits for the rate tokens and concurrency permits that tasks share
     row_origins        what a job knows of the origin of an upsert's rows
+    running_targets    tells the node for which targets a function is running, in case it crashes
     roots              the folders in which plugins may read and write
     environment        hides the credentials in the environment from the libraries in a worker
     grants             which plugins get an AWS role or the output of a command

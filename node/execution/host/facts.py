@@ -18,7 +18,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
-from node.spec.effective import deletes_rows, require_sections
+from node.spec.effective import deletes_rows, get_task_source, require_sections
 from node.spec.masks import hides_values
 from node.spec.streams import (
     bind_transform,
@@ -79,7 +79,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     @functools.cached_property
     def source_class(self) -> type[Source]:
         """It is imported only when it is needed, because some jobs use only a sink."""
-        return self.registry.get_source(self.source)
+        return get_task_source(self.spec, self.registry)
 
     @property
     def stream_label(self) -> str:

@@ -14,6 +14,7 @@ from node.execution.host.code_store import CodeStore
 from node.execution.host.grants import Grants
 from node.execution.host.loop import TimeSlice
 from node.execution.host.roots import FolderRoots
+from node.execution.host.running_targets import RunningTargets
 from node.execution.host.sandbox import Sandbox, Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.host.shared_rate import KeyClient
@@ -64,6 +65,7 @@ class PluginHost:
     sandboxes: Sandboxes | None = None
     grants: Grants = field(default_factory=lambda: Grants({}))
     templates: Templates = field(default_factory=Templates)
+    running_targets: RunningTargets = field(default_factory=RunningTargets)
     shared: dict[Hashable, Any] | None = None
     """See `PluginContext`. Only a worker process has it, because it serves a single tenant."""
 

@@ -242,6 +242,8 @@ class JobPlugins:
         return _open_plugin(self.initialize_sink(table))
 
     async def create_source(self) -> Source:
+        if self.facts.spec.has_one_result:
+            return cast("Source", load_extension("targets:source")(self))
         if replay := self.facts.job.replay:
             return ReplaySource(
                 replay.letters, replay.letter_types, self.facts.stream, has_tables=self.facts.follows_log

@@ -204,7 +204,9 @@ class JobRun:
         # A companion is the internal task that compares another task with its source (`collect diff`).
         if is_companion(self.plugins.facts.spec) and f"job:{self.job.key.kind}" not in list_extensions():
             return await self._compare_task()
-        if self.plugins.facts.spec.targets and self.job.key.kind in ("plan", "shard", "publish", "warm"):
+        if self.plugins.facts.spec.has_one_result and self._has_nothing_to_do():
+            return DoneReport(**self.job.report_header)
+        if self.plugins.facts.spec.has_target_scopes and self.job.key.kind in ("plan", "shard", "publish", "warm"):
             report: JobReport = await load_extension("targets:job")(self.plugins, self.control, self._emit)
             return report
 
@@ -233,6 +235,11 @@ class JobRun:
                 return DoneReport(**self.job.report_header)
             case _:
                 return await self._dispatch_call()
+
+    def _has_nothing_to_do(self) -> bool:
+        """Targets are not warmed up, and an empty list of them leaves the earlier result as it is."""
+        has_no_shards = self.job.results is not None and not self.job.results.shards
+        return self.job.key.kind == "warm" or (self.job.key.kind == "publish" and has_no_shards)
 
     async def _dispatch_call(self) -> JobReport:  # noqa: C901 -- one case for each kind
         """Do the work of a job that belongs to no run, or whose kind a feature has added."""

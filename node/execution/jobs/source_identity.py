@@ -41,7 +41,7 @@ def can_keep_bookmarks(spec: TaskSpec, registry: PluginRegistry) -> bool:
     A change stream has its position in its checkpoints, and a crawl keeps its pages in the cache of the node.
     """
     source = registry.get_source(spec.source["plugin"])
-    if len(spec.sink) != 1 or spec.limit or spec.mode == "range":
+    if len(spec.sink) != 1 or spec.limit or spec.mode == "range" or spec.has_one_result:
         return False
     if source.captures_changes or source.compares_runs:
         return False

@@ -30,6 +30,7 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.programs import Programs
 from node.execution.host.roots import FolderRoots
+from node.execution.host.running_targets import RunningTargets
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, replace_surrogates
 from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
@@ -47,6 +48,7 @@ from node.execution.workers.worker_protocol import (
     StartBundle,
     StartJob,
     StopWorkerJob,
+    TargetCounted,
     WorkerCalls,
     WorkerReply,
     WorkerSetup,
@@ -130,6 +132,7 @@ class NodeConnection(asyncio.Protocol):
             functions=setup.programs.functions,
             code=CodeStore(setup.programs.code_folder),
             grants=Grants(setup.credentials, policy=rules.policy),
+            running_targets=RunningTargets(self._report_target),
             shared={},
         )
         self._send(Ready())
@@ -170,6 +173,10 @@ class NodeConnection(asyncio.Protocol):
         if with_counts and (counts := self._counters.take_counts()):
             frame = encode_frame(PluginCounted(counts)) + frame
         self._transport.write(frame)
+
+    async def _report_target(self, key: JobKey, target: str, change: int) -> None:
+        self._send(TargetCounted(key, target, change))
+        await asyncio.sleep(0)  # uvloop writes at the end of its turn
 
     def _forward_log(self, event: str, **fields: Any) -> None:
         self._send(PluginLogged(event, {key: _to_log_value(value) for key, value in fields.items()}))

@@ -41,6 +41,7 @@ from node.core.protocol.jobs import (
 )
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.job import build_refusal_report, build_unstarted_report
+from node.execution.workers.crashed_targets import CrashedTargets
 from node.execution.workers.watchdog import (
     MAX_STEP,
     KillReason,
@@ -115,6 +116,7 @@ class WorkerPool:
         self.size = size
         self._memory = memory
         self.suspects = Suspects()
+        self._crashed_targets = CrashedTargets()
         self.cpu_seconds = 0.0
         self._workers: list[Worker] = []
         """All workers that are not reaped yet."""
@@ -243,7 +245,7 @@ class WorkerPool:
         if probation and not worker.load:
             worker.reserved_for = task
             worker.probation = probation
-        worker.start_job(job, timeout)
+        worker.start_job(self._crashed_targets.add_hints(job), timeout)
         return True
 
     def _find_planner(self, job: Job) -> Worker | None:
@@ -427,6 +429,11 @@ class WorkerPool:
         blamed = verdict.fault in ("crash", "hang") and len(tasks) == 1
         if verdict.fault in ("crash", "hang", "memory"):
             self.suspects.record_incident(tasks, _get_loop_time(), isolate=blamed or verdict.fault == "hang")
+        if verdict.fault == "crash":
+            blames_target = self._crashed_targets.record_crash(
+                worker.running_targets, verdict.reason, is_only_task=blamed
+            )
+            blamed = blamed and not blames_target
 
         if tasks:
             self._owner.log(

@@ -7,6 +7,7 @@ its node dies.
 import asyncio
 import signal
 import subprocess
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, cast
@@ -33,6 +34,7 @@ from node.execution.workers.worker_protocol import (
     StartBundle,
     StartJob,
     StopWorkerJob,
+    TargetCounted,
     WorkerCall,
     WorkerSetup,
     answer_call,
@@ -105,6 +107,7 @@ class Worker(asyncio.Protocol):
         self._calls = TaskSet()
 
         self.watchdog = Watchdog()
+        self.running_targets = Counter[tuple[JobKey, str]]()
         self.jobs: dict[JobKey, ProgressReport] = {}
         self.bundles: dict[int, WorkerBundle] = {}
         """By their numbers."""
@@ -249,6 +252,8 @@ class Worker(asyncio.Protocol):
                     self._calls.start(self._answer_call(message))
                 case PluginCounted(counts):
                     self._owner.counters.merge(counts)
+                case TargetCounted(key, target, change):
+                    self.running_targets += {(key, target): change}  # that drops a count of zero
 
     async def _answer_call(self, request: WorkerCall) -> None:
         if request.name == CheckRunReading.wire_name:

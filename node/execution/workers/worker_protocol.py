@@ -109,6 +109,14 @@ class PluginCounted(msgspec.Struct, frozen=True, array_like=True, tag=5):
     counts: dict[str, dict[str, int]]
 
 
+class TargetCounted(msgspec.Struct, frozen=True, array_like=True, tag=24):
+    """Worker -> node: a function is about to be called for a target (`change` is 1), or has ended (-1)."""
+
+    key: JobKey
+    target: str
+    change: int
+
+
 class WorkerCall(msgspec.Struct, frozen=True, array_like=True, tag=6):
     """A plugin calls its node. `name`: its wire name. `arguments`: its fields. Answered by WorkerReply."""
 
@@ -140,6 +148,7 @@ Message = (
     | JobReported
     | PluginLogged
     | PluginCounted
+    | TargetCounted
     | WorkerCall
     | WorkerReply
 )

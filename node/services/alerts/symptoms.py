@@ -123,7 +123,7 @@ def _find_failures(task: LiveTask) -> Iterator[Symptom]:
     has_failed = bool(runs) and runs[-1].state == "failed"
     last = runs[-1].fact if has_failed else task.find_last_load()
 
-    targets = task.find_target_totals() if task.effective.spec.targets else None
+    targets = task.find_target_totals() if task.effective.spec.has_target_scopes else None
     if targets:
         yield from (_build_symptom(task, "targets", *problem) for problem in _list_target_problems(targets))
         # The last run is the one in which these targets failed, and its error is not that of a step after the load.
@@ -268,7 +268,7 @@ def find_dead_letters(live_task: LiveTask) -> Iterator[Symptom]:
             count,
             ref,
             captures_changes=find_change_position(live_task) is not None,
-            has_targets=bool(live_task.effective.spec.targets),
+            has_targets=live_task.effective.spec.has_target_scopes,
         )
         example = AlertExample(name or task, text[:MAX_TEXT_LENGTH], task)
         yield Symptom(live_task.tenant, "dead_letters", "rows were set aside as dead letters", example, weight=count)

@@ -34,7 +34,7 @@ class TaskSupport(NamedTuple):
 
 def list_unerasable_sinks(spec: TaskSpec, registry: Registry) -> list[int]:
     """List the indexes of the sinks that cannot delete records. A plugin that this node lacks may be able to."""
-    if spec.targets:
+    if spec.has_target_scopes:
         return [0]
     traits = map(registry.find_sink_traits, spec.sink)
     return [index for index, sink in enumerate(traits) if sink is not None and not sink.has(Erasable)]
@@ -42,7 +42,7 @@ def list_unerasable_sinks(spec: TaskSpec, registry: Registry) -> list[int]:
 
 def explain_unerasable(spec: TaskSpec, registry: Registry) -> str:
     """Name the sinks of a task that cannot delete records; "" if all can."""
-    if spec.targets:
+    if spec.has_target_scopes:
         return "a task with [targets] can erase only a whole target, with --target"
     names = dict.fromkeys(spec.sink[index]["plugin"] for index in list_unerasable_sinks(spec, registry))
     return f"the sink {' and the sink '.join(names)} cannot delete rows" if names else ""

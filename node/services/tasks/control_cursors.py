@@ -30,7 +30,8 @@ def set_cursor(
     spec = rebind_spec(reader.effective.current, connections, registry)
     source = registry.find_source(spec.source["plugin"]) or Source
     # A source that compares each run with the last, such as a crawl, has a state even in the mode "full".
-    if (spec.mode == "full" and not source.compares_runs) or not source.replayable:
+    compares_runs = source.compares_runs and not spec.has_one_result
+    if (spec.mode == "full" and not compares_runs) or not source.replayable:
         why = 'its mode is "full"' if spec.mode == "full" else "its source gives each row only once"
         raise build_refusal(409, "no-state", f"the task has no state that you can change: {why}")
     require_idle_task(reader)

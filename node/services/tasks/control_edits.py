@@ -192,7 +192,7 @@ def explain_start_over(before: TaskSpec, after: TaskSpec, registry: Registry) ->
     keeps_history = _keeps_history(after, registry)
     warning = (HISTORY_WARNING if keeps_history else STARTS_OVER_WARNING).format(changed)
 
-    keeps_tables = keeps_history or after.sites is not None or after.targets is not None
+    keeps_tables = keeps_history or after.sites is not None or after.has_target_scopes
     retyped = list_retyped_columns(before, after) if keeps_tables else []
     return f"{warning}. {KEPT_TYPES.format(', '.join(retyped))}" if retyped else warning
 
@@ -225,6 +225,9 @@ def require_same_kind(before: TaskSpec, after: TaskSpec) -> None:
     if (before.targets and before.targets.key) != (after.targets and after.targets.key):
         reason = "[targets] cannot be added to a task or removed, and its key cannot change"
         raise build_refusal(409, "identity", f"{reason}; submit another task instead")
+    if before.has_one_result != after.has_one_result:
+        reason = "the edit would change targets.one_result, and with it how the sink keeps the rows"
+        raise build_refusal(409, "identity", f"{reason}; state its old value, or submit another task instead")
     if (before.sites is None) != (after.sites is None):
         raise build_refusal(
             409, "identity", "`sites` cannot be added to a task or removed; submit another task instead"

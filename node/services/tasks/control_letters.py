@@ -45,7 +45,7 @@ def require_finished_run(reader: TaskReader, letters: list[dict[str, Any]], regi
     spec = reader.effective.spec
     source = registry.find_source(spec.source["plugin"]) or Source
     # Queues and logs give no row again. Each target, and each commit of a site, is published by itself.
-    if not source.replayable or source.captures_changes or spec.targets or spec.tenant == UPSTREAM:
+    if not source.replayable or source.captures_changes or spec.has_target_scopes or spec.tenant == UPSTREAM:
         return
 
     runs = [run for run in reader.list_runs() if run.id not in reader.live_task.replay_runs]

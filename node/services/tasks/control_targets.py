@@ -22,6 +22,11 @@ def check_target_action(spec: TaskSpec, action: str, options: ControlOptions) ->
         if options.targets:
             raise build_refusal(409, "no-targets", "the task has no [targets]; leave out --target")
         return
+    if spec.has_one_result:
+        if options.targets:
+            remedy = "`collect task retry TASK --dead-letters` reads the failed ones again"
+            raise build_refusal(409, "targets", f"the targets of one result cannot run one by one; {remedy}")
+        return
 
     if options.streams:
         raise build_refusal(409, "targets", f"targets have no --stream; use {_REFRESH}")

@@ -198,6 +198,8 @@ class TaskDiffs:
         spec = task.effective.spec
         if comparison.quick and comparison.repair:
             reason = "a quick comparison finds no rows to repair; leave out quick or repair"
+        elif spec.has_one_result:
+            reason = "its targets are written as one result"
         elif spec.targets is not None and not comparison.target:
             reason = "its targets are compared one at a time; name one with --target"
         elif spec.targets is None and comparison.target:

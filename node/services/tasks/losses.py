@@ -248,7 +248,7 @@ class TaskLosses:
         after = self._find_new_spec(commands)
         sinks = [self._registry.find_sink_traits(table) for table in after.sink]
         has_tables = any(sink and {"replace", "upsert"} <= set(sink.modes) for sink in sinks)
-        has_scopes = after.sites is not None or after.targets is not None
+        has_scopes = after.sites is not None or after.has_target_scopes
         # With `mode = "replace"` in each sink, the user has already said that its rows may be replaced.
         states_replace = all(table.get("mode") == "replace" for table in after.sink)
         if has_scopes or not has_tables or states_replace:
@@ -391,7 +391,8 @@ class TaskLosses:
         """Say why the task cannot read all rows again and update them by key, with the spec `after`. "" if it can."""
         if obstacle := _explain_layout_obstacle(self._spec, after, self._registry):
             return obstacle
-        if after.targets and streams.needs_source_key(after, self._registry):  # only each target knows its keys
+        # Only each target knows its keys.
+        if after.has_target_scopes and streams.needs_source_key(after, self._registry):
             return ""
         for stream in self._list_streams():
             if "append" in self._list_write_modes(stream) and not self._was_always_skipped(stream):
@@ -463,7 +464,7 @@ class TaskLosses:
 
     def _list_affected_streams(self, patterns: Sequence[str], after: TaskSpec) -> list[StreamDetail]:
         """List the streams to judge: those of the task, or stand-ins if only its sites or targets know them."""
-        has_rules_for_targets = self._spec.targets and self._spec.streams | after.streams
+        has_rules_for_targets = self._spec.has_target_scopes and self._spec.streams | after.streams
         if self._spec.sites is not None or has_rules_for_targets:
             return self._list_scope_streams(patterns or ["*"])
 
@@ -479,7 +480,7 @@ class TaskLosses:
     @functools.cached_property
     def _last_plans(self) -> dict[str, StreamPlan]:
         """The last plan of each of several streams that any run has collected. Only the sink has those of targets."""
-        if self._spec.targets:
+        if self._spec.has_target_scopes:
             return {}
         states = collect_stream_states(self._reader.facts)
         return {name: state.plan for name, state in states.items() if name and state.plan.sinks}
@@ -538,7 +539,7 @@ class TaskLosses:
         if write.content is Content.FOREIGN:
             effect = f"read another source than {_name_endpoint(self._spec.source)}, and {effect}"
             alternative = "to keep the two apart, also choose another table or folder"
-        owners = ", for all listed targets," if after.targets else ""
+        owners = ", for all listed targets," if after.has_target_scopes else ""
         return Loss(
             effect=f"{self._name} would{owners} {effect}",
             tables=self._name_tables(chosen, self._spec),
@@ -658,7 +659,7 @@ class TaskLosses:
     def _count_rows(self, kept: Sequence[StreamDetail]) -> int | None:
         """Count the rows of the copies. The runs tell that only if all of them are listed, and have only appended."""
         reader = self._reader
-        has_scopes = self._spec.sites is not None or self._spec.targets
+        has_scopes = self._spec.sites is not None or self._spec.has_target_scopes
         has_forgotten_runs = reader.facts.summaries
         if has_forgotten_runs or has_scopes or reader.live_task.run:
             return None

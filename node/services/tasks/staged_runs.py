@@ -87,7 +87,7 @@ def _may_have_written(shard: EndedShard | ShardProgress) -> bool:
 
 def _can_discard_runs(spec: TaskSpec, registry: Registry) -> bool:
     # Sites and targets stage under task ids of their own.
-    if spec.has_only_steps or is_companion(spec) or spec.sites is not None or spec.targets is not None:
+    if spec.has_only_steps or is_companion(spec) or spec.sites is not None or spec.has_target_scopes:
         return False
     # The staged messages of a queue exist nowhere else. A change stream stages its loads, and not its run.
     source = registry.find_source(spec.source["plugin"])

@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 import msgspec
 from aiohttp import web
 
+from collect_node.plugin.context import TARGET
 from collect_node.schema.losses import Loss
 from collect_node.schema.targets import TargetPage, TargetState
 from collect_node.schema.tasks import DeletionReport
@@ -17,6 +18,7 @@ from node.api.context import record_change
 from node.api.request import Confirmed, PageSize, TargetId
 from node.api.route import get, post
 from node.calls import Call, R, handles
+from node.core.failed_targets import describe_failed_targets
 from node.core.protocol.jobs import Job, JobKey, JobReport
 from node.core.protocol.wire import WireJob, WireReport, pack_job, pack_report, unpack_job, unpack_report
 from node.execution.host.job_calls import JobCall
@@ -31,6 +33,7 @@ from node.services.tasks.listing import PageCursor, parse_offset
 from node.services.tasks.read import TaskCall
 from node.services.tasks.replicas import READ_TASK, PathTask, Replicas, TaskRef
 from node.services.tasks.store import TaskStore
+from node.spec.effective import decode_spec
 from node.spec.model import RequestBody
 from node.targets.calls import EraseTargetJob, ListTargetsJob
 from sharding.ownership import NO_TOKEN
@@ -65,6 +68,10 @@ class FindTargetSink(TaskCall[TargetSink], name="target-sink"):
     target: str | None = None
 
 
+class ListFailedTargets(TaskCall[TargetPage], name="failed-targets", kw_only=True):
+    page: ListTargetsJob
+
+
 class RunTargetJob(Call[WireReport], name="target-job"):
     """Any node -> a node that can reach the sink: run a job of `node.targets.requests`."""
 
@@ -94,6 +101,8 @@ class TaskTargets:
     ) -> TargetPage:  # fmt: skip
         """List the targets of a task with their last success, cursors, rows and error. It reads the task's sink.
 
+        If the targets are written as one result, only the failed ones are known.
+
         Args:
             search: A part of the id.
             state: Only targets in this state.
@@ -102,6 +111,9 @@ class TaskTargets:
         """
         call = ListTargetsJob(search=search, state=state, sort=sort, start=parse_offset(cursor or "0"), limit=limit)
         sink = await self.replicas.read_about(task, FindTargetSink, home_only=True)
+        if decode_spec(sink.spec).has_one_result:
+            task_id = await self.replicas.find_task_id(task)
+            return await self.replicas.read(task_id.slot, ListFailedTargets(str(task_id), page=call))
         return await self._ask_sink(sink, call)
 
     @post("/v1/tasks/{id}/targets/erase", role="admin", scope="tenant", problems=(404, 409, 503, 507), destroys=True)
@@ -111,6 +123,9 @@ class TaskTargets:
         """Delete the rows, the cursors and the dead letters of one target. The answer comes when that is done."""
         task_id = await self.replicas.find_task_id(task)
         sink = await self.replicas.read(task_id.slot, FindTargetSink(str(task_id), body.target), home_only=True)
+        if decode_spec(sink.spec).has_one_result:
+            remedy = f"erase its rows by their column {TARGET}, with `collect task erase` and without --target"
+            raise build_refusal(409, "targets", f"the targets of this task are written as one result; {remedy}")
         erased = await self._ask_sink(sink, EraseTargetJob(body.target, plan=True))
 
         if not body.plan:
@@ -192,6 +207,10 @@ class TaskTargets:
     @handles
     async def _run_job(self, call: RunTargetJob) -> WireReport:
         return pack_report(await self.host.run_in_worker(unpack_job(call.job), TIMEOUTS[call.job.key.kind]))
+
+    @handles
+    async def _list_failed_targets(self, call: ListFailedTargets) -> TargetPage:
+        return call.page.build_page(describe_failed_targets(self.store.open_task(call.id)))
 
     @handles
     async def _find_sink(self, call: FindTargetSink) -> TargetSink:

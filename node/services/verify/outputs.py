@@ -193,7 +193,7 @@ class SlotInspector:
         spec = reader.effective.spec
         state = reader.get_state()[0]
         registry = self.registry
-        if state in ACTIVE_STATES or _has_history(registry, reader) or spec.targets:
+        if state in ACTIVE_STATES or _has_history(registry, reader) or spec.has_target_scopes:
             return None
         if not any(_find_folder(registry, sink, spec) for sink in spec.sink):
             return None
@@ -268,7 +268,7 @@ def _list_skipped_sinks(registry: Registry, reader: TaskReader) -> set[str]:
     for sink in reader.effective.spec.sink:
         if registry.locate_output(sink) and _has_history(registry, reader):
             kinds.add("folders with a history of changes")
-        elif registry.locate_output(sink) and reader.effective.spec.targets:
+        elif registry.locate_output(sink) and reader.effective.spec.has_target_scopes:
             kinds.add("the folders of targets")
         elif _find_folder(registry, sink, reader.effective.spec) is not None:
             if reader.get_state()[0] in ACTIVE_STATES and reader.get_last_run_state():

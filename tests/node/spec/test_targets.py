@@ -30,6 +30,7 @@ from tests.plugins.http_server import serve_api
 from tests.plugins.sample_data import collect_run
 
 REGISTRY = Registry.from_entry_points()
+IN_SCOPES = {"values": [{"id": 1, "v": 1}], "one_result": False}
 SINK = {"plugin": "sql", "path": "all.db", "table": "t"}
 API = {"plugin": "http", "url": "https://example.org/{target.v}"}
 SHOP = {"plugin": "sql", "url": "postgresql://me@db/shop"}
@@ -94,7 +95,11 @@ def render_hostile_values(source: dict[str, Any], count: int = 1500) -> dict[str
         (API, {"targets": {"source": {"plugin": "csv", "path": "../a.csv"}}}, "/targets/source/path: lies outside"),
         (API, {"targets": {"source": API | {"url": "https://a.org/?token=abc"}}}, "/targets/source/url: .*clear text"),
         (API, {"sink": SINK | {"table": "t_{target.v}"}}, "/sink/table: .* only in"),
-        (API, {"sink": {"plugin": "http", "url": "https://example.org"}}, "/sink/plugin: cannot be used"),
+        (
+            API,
+            {"sink": {"plugin": "http", "url": "https://example.org"}, "targets": IN_SCOPES},
+            "/sink/plugin: cannot be used",
+        ),
         (API, {"steps": [{"sql": "DROP TABLE {target.v}"}]}, "/steps/0/sql: .* only in"),
         (API, {"transform": [{"plugin": "fields", "where": "a = '{target.v}'"}]}, "/transform/0/where: .* only in"),
         (API, {"sites": {}, "name": "a"}, "/sites: cannot be used"),

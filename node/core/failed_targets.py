@@ -1,0 +1,20 @@
+"""Describes the failed targets of one result, which are among the dead letters of their task."""
+
+from collect_node.plugin.faults import Fault
+from collect_node.schema.targets import TargetItem
+from node.core.task_view import TaskReader
+from node.spec.targets import FAILED_MARK, is_failed_entry
+
+
+def describe_failed_targets(reader: TaskReader) -> list[TargetItem]:
+    """List each once, without the values that the task hides."""
+    section = reader.effective.spec.targets
+    assert section is not None
+    failed = {}
+    for letter in reader.list_dead_letters():
+        if is_failed_entry(letter.record):
+            entry = {name: value for name, value in letter.record.items() if name != FAILED_MARK}
+            name = str(entry.get(section.key))
+            item = TargetItem(id=name, state="failed", error=letter.reason, fault=Fault(code=letter.code), entry=entry)
+            failed[str(entry)] = item
+    return list(failed.values())

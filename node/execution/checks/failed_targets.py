@@ -1,0 +1,65 @@
+"""Keeps one result of targets from replacing a good one, if many of its targets have failed."""
+
+import math
+from typing import NamedTuple
+
+from collect_node.plugin import Comparable, Permanent, Verifiable
+from collect_node.plugin.copies import CopyContext
+from collect_node.plugin.remedies import SetOption
+from collect_node.schema.spec import ErrorPolicy, TaskSpec
+from node.execution.checks.empty_input import would_lose_rows
+from node.execution.checks.subjects import FinishedRun
+from node.execution.host.plugins import JobPlugins
+from node.spec.targets import count_shard_targets
+
+FAILED_TARGETS = "failed-targets"
+MAX_FAILED_SHARE = 0.1
+"""Of the targets, and of the earlier rows that the new result lacks."""
+MIN_FAILED_TARGETS = 3
+"""In a short list, a single dead URL is a large share."""
+
+
+class ResultCounts(NamedTuple):
+    """The `targets` of a run, its dead letters, and the rows that it has written."""
+
+    targets: int
+    failed: int
+    rows: int
+
+    def has_many_failures(self, spec: TaskSpec) -> bool:
+        states_own_limit = spec.errors.max != ErrorPolicy().max
+        is_many = self.failed >= MIN_FAILED_TARGETS and self.failed > MAX_FAILED_SHARE * self.targets
+        return is_many and not states_own_limit
+
+    def explain_kept_result(self, earlier_rows: float) -> str:
+        """Say why a run with many failures must not replace so many rows; "" if it may."""
+        # The same targets may have failed in the earlier run too, as the dead URLs of an old list do.
+        if self.rows >= (1 - MAX_FAILED_SHARE) * earlier_rows:
+            return ""
+        return (
+            f"{self.failed:,} of {self.targets:,} targets have failed, so the earlier result stays; "
+            f"run it again when they work, or {SetOption('errors.max', self.failed)} to accept so many"
+        )
+
+
+async def refuse_many_failed_targets(run: FinishedRun) -> None:
+    """Raise Permanent if many targets have failed, and the result would replace a larger one."""
+    facts = run.plugins.facts
+    results = facts.job.results
+    if not facts.spec.has_one_result or facts.job.replay or results is None:
+        return
+    counts = ResultCounts(count_shard_targets(results.shards), run.counts.dead, run.counts.written)
+    if not (counts.has_many_failures(facts.spec) and await would_lose_rows(run.plugins, 0)):
+        return
+    if reason := counts.explain_kept_result(await _count_earlier_rows(run.plugins)):
+        raise Permanent(reason, code=FAILED_TARGETS)
+
+
+async def _count_earlier_rows(plugins: JobPlugins) -> float:
+    """Return infinity if the sink cannot tell."""
+    task = plugins.facts.job.key.task
+    async with plugins.open_sink(0) as sink:
+        records = (await sink.read_content(task)).records if isinstance(sink, Verifiable) else None
+        if records is None and isinstance(sink, Comparable):
+            records = await sink.count_copy(CopyContext(task=task))
+    return math.inf if records is None else records

@@ -1,0 +1,57 @@
+"""Tells the node for which targets a worker calls a function, so that a crash costs only the target that causes it.
+
+`node.execution.workers.crashed_targets` judges the crashes, and gives its verdicts to the next job as hints.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+from collect_node.plugin import Permanent
+from node.core.protocol.jobs import WORKER_DIED, JobKey
+from node.execution.host.facts import JobFacts
+from plugins.traits import TRAITS
+
+SUSPECTS_HINT = "suspect_targets"
+CULPRITS_HINT = "crashed_targets"
+"""The ids of targets that were running during a crash, and those that have then caused one alone, with its reason."""
+
+
+class RunningTargets:
+    """The targets of one process. `report(job, target, change)` gets 1 or -1, and returns once the node will get it."""
+
+    def __init__(self, report: Callable[[JobKey, str, int], Awaitable[None]] | None = None) -> None:
+        self._report = report
+        self._count = 0
+        self._entrance = asyncio.Lock()
+        self._is_idle = asyncio.Event()
+        self._is_idle.set()
+
+    @contextlib.asynccontextmanager
+    async def track_target(self, facts: JobFacts, target: str) -> AsyncIterator[None]:
+        """Run a target in the block. A suspect runs alone. Raises Permanent for one that crashes its process."""
+        if self._report is None or not TRAITS[facts.source].runs_function:
+            yield
+            return
+        hints = facts.job.hints
+        if reason := hints.get(CULPRITS_HINT, {}).get(target):
+            raise Permanent(f"the function has crashed its process ({reason}); check this input", code=WORKER_DIED)
+
+        async with contextlib.AsyncExitStack() as alone:
+            if target in hints.get(SUSPECTS_HINT, ()):
+                await alone.enter_async_context(self._entrance)
+                await self._is_idle.wait()
+            else:
+                async with self._entrance:
+                    pass
+
+            self._count += 1
+            self._is_idle.clear()
+            try:
+                await self._report(facts.job.key, target, 1)
+                yield
+            finally:
+                self._count -= 1
+                if not self._count:
+                    self._is_idle.set()
+                await self._report(facts.job.key, target, -1)

@@ -1,0 +1,68 @@
+"""Finds the target whose input crashes a worker, as a damaged file does in a C library.
+
+The targets that ran during a crash are *suspects*, and run alone from then on. One that has the worker to itself during
+another crash is the *culprit*, and fails without being run again. Neither crash counts against the task.
+
+Each node does that for itself, and only for the current run of a task. So a retry tries every target again.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from msgspec.structs import replace
+
+from node.core.protocol.jobs import Job, JobKey
+from node.execution.host.running_targets import CULPRITS_HINT, SUSPECTS_HINT
+
+MAX_CULPRITS = 100
+CRASHES_PER_CULPRIT = 4
+"""Beyond these limits, the function itself is probably broken, and the task is blamed."""
+MAX_TASKS = 100
+
+
+@dataclass
+class _Findings:
+    """`culprits`: target -> the reason of its crash."""
+
+    run: str
+    crashes: int = 0
+    suspects: set[str] = field(default_factory=set)
+    culprits: dict[str, str] = field(default_factory=dict)
+
+
+class CrashedTargets:
+    def __init__(self) -> None:
+        self._by_task: dict[str, _Findings] = {}
+
+    def add_hints(self, job: Job) -> Job:
+        findings = self._by_task.get(job.key.task)
+        if findings is None or findings.run != job.key.run:
+            return job
+        return replace(
+            job, hints={**job.hints, SUSPECTS_HINT: sorted(findings.suspects), CULPRITS_HINT: findings.culprits}
+        )
+
+    def record_crash(self, running: Iterable[tuple[JobKey, str]], reason: str, *, is_only_task: bool) -> bool:
+        """Record the crash of a worker with these targets. Returns whether one of them may explain it."""
+        crashed = list(running)
+        for job, target in crashed:
+            findings = self._ensure_findings(job)
+            if is_only_task and len(crashed) == 1 and target in findings.suspects:
+                findings.culprits[target] = reason
+            findings.suspects.add(target)
+        if not (crashed and is_only_task):
+            return False
+
+        findings = self._ensure_findings(crashed[0][0])
+        findings.crashes += 1
+        culprits = len(findings.culprits)
+        return culprits <= MAX_CULPRITS and findings.crashes <= CRASHES_PER_CULPRIT * (culprits + 1)
+
+    def _ensure_findings(self, job: JobKey) -> _Findings:
+        findings = self._by_task.pop(job.task, None)
+        if findings is None or findings.run != job.run:
+            findings = _Findings(job.run)
+        self._by_task[job.task] = findings
+        if len(self._by_task) > MAX_TASKS:
+            del self._by_task[next(iter(self._by_task))]
+        return findings

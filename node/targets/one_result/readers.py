@@ -1,0 +1,123 @@
+"""Reads one target to its end, with the ordinary plugin of its source."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from collect_node.plugin import Batch, CollectContext, Permanent, Retryable, Schema, ShardPlan, Source
+from collect_node.plugin.context import TARGET, Scope
+from collect_node.plugin.data import list_batch_fields
+from node.core.protocol.jobs import CONCURRENCY_HINT
+from node.execution.host.plugins import JobPlugins, PluginAccess
+from node.execution.host.records import close_stream
+from node.execution.jobs.job import JobFailure, build_failure_report
+from node.execution.pipeline.transforms import check_batch_type
+from node.execution.stages.scoping import add_scope
+from node.spec.targets import Target, has_variable_connection
+from node.targets.lists import render_spec
+from node.targets.scope import limit_target_rate
+from plugins.capabilities import VisitsSites
+from plugins.shared.tables.scopes import is_scope_field
+
+MAX_TARGET_BYTES = 64 << 20
+"""The rows of a target wait in memory until it has ended."""
+_ONLY_SHARD = ShardPlan(key="0")
+
+
+class TargetReader:
+    """Reads the targets of one job. `task`: its plugins. `connections`: how many a process may open to one host."""
+
+    def __init__(self, task: JobPlugins, *, connections: int = 1) -> None:
+        self._task = task
+        self._connections = connections
+        self._first: tuple[JobPlugins, PluginAccess] | None = None
+        """The plugins of the first target, and what they may reach. That is the same for all others."""
+        self._sites: dict[str, Any] = {}
+
+    @contextlib.asynccontextmanager
+    async def open_source(self, target: Target) -> AsyncIterator[Source]:
+        """Create the source of a target. Raises CollectError, which concerns only that target."""
+        task = self._task
+        spec = render_spec(task, target)
+        spec.limits = replace(spec.limits, concurrency=self._connections)
+        hints = {"shards": 1, CONCURRENCY_HINT: 1}
+        job = replace(task.facts.job, spec=msgspec.json.encode(spec), hints=hints, replay=None, stream=None)
+        plugins = JobPlugins(job, task.process_host, task.credentials.used)
+        plugins.notices = task.notices
+        plugins.budget = limit_target_rate(task)
+
+        if not has_variable_connection(task.facts.spec.source):
+            self._first = self._first or (plugins, await plugins.build_source_access())
+            plugins.join_lease(*self._first)
+        async with plugins.open_source() as source:
+            if isinstance(source, VisitsSites):
+                source.join_list(self._sites)
+            yield source
+
+    async def read_target(self, target: Target, context: CollectContext) -> Batch | JobFailure:
+        """Return all that a target has as one batch without positions, or else its error. `context`: of the shard."""
+        task = self._task
+        seconds = task.facts.spec.limits.timeout
+        try:
+            async with task.process_host.running_targets.track_target(task.facts, target.id):
+                try:
+                    async with asyncio.timeout(seconds), self.open_source(target) as source:
+                        return _join_batches(await self._read_batches(source, context), target)
+                except TimeoutError:
+                    if seconds is None:
+                        raise
+                    raise Retryable(f"took longer than limits.timeout ({seconds:g} s)", code="timeout") from None
+        except Exception as error:  # noqa: BLE001 -- the other targets continue
+            report = build_failure_report(error, "", task)
+            return JobFailure(report.code, report.error, report.retryable, report.after, report.give_up_after)
+
+    async def _read_batches(self, source: Source, context: CollectContext) -> list[Batch]:
+        request = replace(context.request, hints={"shards": 1}, schema=Schema(), source_state={})
+        plans: Sequence[ShardPlan] = [_ONLY_SHARD]
+        if source.sharded:
+            plans = await source.plan(request)
+            request = replace(request, schema=source.schema)
+
+        batches = []
+        size = 0
+        for plan in plans:
+            stream = source.collect(
+                replace(context, request=request, shard=plan, resume=None, interrupted=False, accepts_encoding="")
+            )
+            try:
+                async for batch in stream:
+                    check_batch_type(batch)
+                    batches.append(batch)
+                    size += 0 if source.writes_paths else batch.bytes  # downloads are not held in memory
+                    if size > MAX_TARGET_BYTES:
+                        raise Permanent(
+                            f"it has more than {MAX_TARGET_BYTES >> 20} MB, the most for a target of one result",
+                            remedy="write into an SQL database or a folder, without targets.one_result",
+                            code="target",
+                        )
+            finally:
+                await close_stream(stream)
+        return batches
+
+
+def _join_batches(batches: Sequence[Batch], target: Target) -> Batch:
+    schemas = [batch.schema for batch in batches if batch.records]
+    joined = Batch(
+        stream="",
+        records=[{**record} for batch in batches for record in batch.records],
+        start=None,
+        end=None,
+        bytes=sum(batch.bytes for batch in batches),
+        rejected=[rejected for batch in batches for rejected in batch.rejected],
+        dropped=[dropped for batch in batches for dropped in batch.dropped],
+        # If they differ, the sink takes the types from the values.
+        schema=schemas[0] if schemas and all(schema == schemas[0] for schema in schemas) else Schema(),
+    )
+    for name in list_batch_fields(joined):
+        if is_scope_field(name, TARGET):
+            raise Permanent(f"it has a column {name}, but that name is needed for the id of the target", code="column")
+    return add_scope(joined, Scope(TARGET, target.id))

@@ -1,0 +1,193 @@
+"""`collect copy --targets` writes pages, files, feeds and API calls as one result. Other readers judge the output."""
+
+import csv
+import json
+import random
+import shlex
+import subprocess
+import tomllib
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import duckdb
+import pymongo
+import pytest
+
+from collect_node.schema.copy import CopyResult
+from tests.node.copy.conftest import COMMAND, read_error, read_result, read_tree, run_copy
+from tests.node.targets.sites import Sites, build_image, build_product, sites
+from tests.plugins.databases import query_sqlite
+from tests.support.waiting import block_until
+
+__all__ = ["sites"]
+pytestmark = pytest.mark.slow
+
+LIST = ("--targets", "list.txt", "--set", "retry.attempts=1")
+CRAWL = ("--source-format", "crawl", "--set", "source.delay=0")
+DEAD_HOST = "http://127.0.0.4:9"
+
+
+def write_list(lines: Iterable[str], name: str = "list.txt") -> None:
+    Path(name).write_text("".join(f"{line}\n" for line in lines))
+
+
+def select_rows(columns: str, table: str) -> list[Any]:
+    return duckdb.execute(f"SELECT {columns} FROM '{table}' ORDER BY ALL").fetchall()
+
+
+def find_retry_options(result: CopyResult) -> list[str]:
+    (note,) = (text for text in result.notes if "failed targets" in text)
+    return shlex.split(note.partition("repeat the command with ")[2])
+
+
+@pytest.mark.parametrize("sink", [pytest.param("out.parquet", marks=pytest.mark.core), "out.csv", "-", "mongodb"])
+def test_api_calls_give_one_result(sites: Sites, sink: str, request: pytest.FixtureRequest) -> None:
+    chance = random.Random(sink)
+    customers = {f"p{number}": chance.choice(["acme", "Müller, Ulm", 'a "b"']) for number in range(300)}
+    with Path("list.csv").open("w", newline="") as file:
+        csv.writer(file).writerows([("sku", "customer"), *customers.items(), (), ("p0", customers["p0"])])
+    sites.broken = set(chance.sample(sorted(customers), 5))
+
+    arguments = [f"{sites.urls[0]}/api/{{target.sku}}", sink, "--targets", "list.csv", "--set", "retry.attempts=1"]
+    arguments += ["--set", "source.add_fields.customer={target.customer}"]
+    if sink == "mongodb":
+        server = urlsplit(request.getfixturevalue("mongodb"))._replace(path="/lists").geturl()
+        arguments[1:2] = [server, "--sink-table", "products"]
+    done = run_copy(*arguments)
+    assert (done.returncode, "5 of 300 targets failed" in done.stderr) == (3, True), done.stderr
+
+    columns = ("_target", "price", "customer")
+    if sink == "mongodb":
+        with pymongo.MongoClient[dict[str, Any]](server) as client:
+            stored = sorted(tuple(map(row.get, columns)) for row in client.lists.products.find())
+    elif sink == "-":
+        stored = sorted(tuple(map(json.loads(line).get, columns)) for line in done.stdout.splitlines())
+    else:
+        stored = select_rows(", ".join(columns), sink)
+    good = sorted(customers.keys() - sites.broken)
+    assert stored == [(sku, build_product(sku)["price"], customers[sku]) for sku in good]
+    assert sites.count_requests() == dict.fromkeys(customers, 1)
+
+
+@pytest.mark.core
+def test_a_bad_line_among_pages_costs_only_itself(sites: Sites) -> None:
+    first, second, last = sites.urls
+    pages = [f"{url}/page/{url[-1]}{number}" for url in sites.urls for number in range(10)]
+    pages.append(f"{first}/page/{'long' * 500}")
+    bad = [f"{DEAD_HOST}/page/a", f"{second}/gone/a", f"{second}/private/a", f"{second}/page/broken", "no address"]
+    sites.broken = {"broken"}
+    write_list([*bad, *pages, "", pages[0], f"{first}/moved/away"])
+
+    result = read_result("{target.url}", "out.csv", *LIST, *CRAWL, "--set", "source.fields.title=h1", code=3)
+    assert (result.failed_targets.keys(), result.targets, result.warnings) == (set(bad), len(pages) + 1, [])
+    rows = [(url, url, url.rpartition("/")[2]) for url in pages]
+    rows.append((f"{first}/moved/away", f"{last}/page/away", "away"))
+    assert select_rows("requested_url, url, title", "out.csv") == sorted(rows)
+    assert "more" not in sites.count_requests(), "it follows links unasked"
+
+
+def test_each_file_has_a_row_that_names_it(sites: Sites) -> None:
+    images = {f"{url}/image/{name}": name for url in sites.urls for name in ("a.jpg", "b.jpg", "plain")}
+    write_list([*images, missing := f"{sites.urls[0]}/gone/c.jpg"])
+    result = read_result("{target.url}", "out.csv", *LIST, *CRAWL, "--set", "source.download.path=images", code=3)
+    assert [*result.failed_targets] == [missing]
+    stored = {url: Path(path).read_bytes() for url, path in select_rows("url, url_path", "out.csv")}
+    assert stored == {url: build_image(name) for url, name in images.items()}
+
+
+def test_feeds_give_their_entries(sites: Sites) -> None:
+    feeds = [(f"{url}/feed/{name}", name) for url in sites.urls for name in "ab"]
+    write_list(url for url, _ in feeds)
+    read_result("{target.url}", "out.parquet", *LIST, "--source-format", "feed")
+    assert select_rows("_target, title", "out.parquet") == sorted(feeds)
+
+
+@pytest.mark.parametrize("sink", ["out.db", "lake/"])
+def test_the_printed_retry_reads_only_the_failed_lines(sites: Sites, sink: str) -> None:
+    names = [f"p{number:02}" for number in range(40)]
+    write_list(f"{sites.urls[0]}/api/{name}" for name in names)
+    sites.broken = {"p07", "p08"}
+    arguments = ("{target.url}", sink, "--sink-table", "t", "--set", "targets.one_result=true")
+    retry = find_retry_options(read_result(*arguments, *LIST, code=3))
+
+    sites.broken = set()
+    sites.count_requests()
+    read_result(*arguments, *retry)
+    assert sites.count_requests() == {"p07": 1, "p08": 1}
+    if sink == "lake/":
+        assert select_rows("name", "lake/t/*.parquet") == [(name,) for name in names]
+    else:
+        assert query_sqlite(Path(sink), "SELECT name FROM t ORDER BY 1") == [(name,) for name in names]
+
+
+@pytest.mark.parametrize("sink", ["out.parquet", "out.db"])
+def test_a_good_result_outlasts_many_failures_and_an_empty_list(sites: Sites, sink: str) -> None:
+    def count_rows() -> int:
+        rows = query_sqlite(Path(sink), "SELECT name FROM t") if sink == "out.db" else select_rows("name", sink)
+        return len(rows)
+
+    names = [f"p{number}" for number in range(20)]
+    write_list(f"{sites.urls[0]}/api/{name}" for name in names)
+    table = ("--sink-table", "t") if sink == "out.db" else ()
+    arguments = ("{target.url}", sink, *table, *LIST, "--set", "targets.one_result=true")
+    read_result(*arguments)
+
+    sites.broken = set(names[:10])
+    assert "10 of 20 targets have failed" in read_error(*arguments)[1]
+    assert count_rows() == 20
+    read_result(*arguments, "--set", "errors.max=10", code=3)
+    assert count_rows() == 10
+    read_result(*arguments, code=3)  # the same lines have failed before
+
+    write_list([])
+    assert read_result(*arguments).warnings == ["the list of targets is empty, so nothing was changed"]
+    assert count_rows() == 10
+
+
+def test_a_parameter_named_like_a_credential_must_be_declared(sites: Sites) -> None:
+    write_list(f"{sites.urls[0]}/api/{path}" for path in ("a", "b?key=shoes", "c?token=hunter2"))
+    done = run_copy("{target.url}", "out.csv", *LIST)
+    assert ("targets.public_params" in done.stderr, select_rows("name", "out.csv")) == (True, [("a",)])
+    assert "shoes" not in done.stderr
+
+    done = run_copy("{target.url}", "out.csv", *LIST, "--set", 'targets.public_params=["key"]')
+    assert select_rows("name", "out.csv") == [("a",), ("b",)]
+    assert "hunter2" not in f"{done.stderr} {read_tree(Path.home())}"
+
+
+def test_a_page_given_to_the_http_source_gets_a_hint(sites: Sites) -> None:
+    assert "--source-format crawl" in read_error(f"{sites.urls[0]}/page/a", "out.csv")[1]
+
+
+def test_an_input_that_crashes_the_function_costs_only_itself() -> None:
+    Path("rows.py").write_text(
+        "import os\ndef read(config):\n    if config['n'] == '7':\n        os.abort()\n    yield config\n"
+    )
+    write_list(map(str, range(10)))
+    result = read_result("rows.py:read", "out.csv", *LIST, "--set", "source.config.n={target.id}", code=3)
+    assert ([*result.failed_targets], "crashed" in result.failed_targets["7"]) == (["7"], True)
+    assert select_rows("n", "out.csv") == [(number,) for number in range(10) if number != 7]
+
+
+def test_a_saved_task_keeps_its_one_file() -> None:
+    write_list(["a"])
+    assert run_copy("https://example.org/{target.id}", "out.csv", *LIST, "--save", "task.toml").returncode == 0
+    assert tomllib.loads(Path("task.toml").read_text())["targets"]["one_result"] is True
+
+
+def test_an_interrupted_copy_continues(sites: Sites) -> None:
+    names = [f"p{number:03}" for number in range(200)]
+    write_list(f"{sites.urls[0]}/api/{name}" for name in names)
+    sites.held = {"p150"}
+    arguments = ("{target.url}", "out.parquet", *LIST)
+    with subprocess.Popen([*COMMAND, *arguments]) as process:
+        block_until(lambda: len(sites.requests) == len(names))
+        process.terminate()
+
+    sites.held = set()
+    sites.count_requests()
+    assert read_result(*arguments).resumed
+    assert select_rows("name", "out.parquet") == [(name,) for name in names]
+    assert len(sites.count_requests()) < len(names)

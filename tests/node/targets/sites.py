@@ -1,0 +1,92 @@
+"""Sites on several loopback addresses, whose answers follow from the path. They count their requests."""
+
+import contextlib
+import json
+import threading
+from collections import Counter
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+import pytest
+
+FEED = '<rss version="2.0"><channel><title>News</title><item><guid>{0}</guid><title>{0}</title></item></channel></rss>'
+
+
+def build_product(name: str) -> dict[str, Any]:
+    return {"name": name, "price": sum(name.encode())}
+
+
+def build_image(name: str) -> bytes:
+    return b"\xff\xd8" + name.encode() * 100
+
+
+class Sites:
+    """`urls`: the address of each. Names in `broken` get a 500, and those in `held` wait until they are removed."""
+
+    def __init__(self) -> None:
+        self.urls: list[str] = []
+        self.requests: list[str] = []
+        self.broken: set[str] = set()
+        self.held: set[str] = set()
+
+    def count_requests(self) -> Counter[str]:
+        """Return the requests since the last call by the last part of their path, without those for robots.txt."""
+        requests, self.requests = self.requests, []
+        return Counter(name for name in requests if name != "robots.txt")
+
+    def build_answer(self, path: str) -> tuple[int, dict[str, str], bytes]:
+        kind, _, name = path.partition("?")[0].removeprefix("/").rpartition("/")
+        self.requests.append(name)
+        while name in self.held:
+            threading.Event().wait(0.05)
+
+        if name == "robots.txt":
+            return 200, {"Content-Type": "text/plain"}, b"User-agent: *\nDisallow: /private/\n"
+        if name in self.broken:
+            return 500, {}, b""
+        match kind:
+            case "api":
+                return 200, {"Content-Type": "application/json"}, json.dumps(build_product(name)).encode()
+            case "page":
+                return 200, {"Content-Type": "text/html"}, f"<!doctype html><h1>{name}</h1><a href=more>a</a>".encode()
+            case "image":
+                return 200, {"Content-Type": "image/jpeg"}, build_image(name)
+            case "feed":
+                return 200, {"Content-Type": "application/rss+xml"}, FEED.format(name).encode()
+            case "moved":
+                return 301, {"Location": f"{self.urls[-1]}/page/{name}"}, b""
+        return 404, {}, b""
+
+
+@pytest.fixture
+def sites() -> Iterator[Sites]:
+    sites = Sites()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            status, headers, body = sites.build_answer(self.path)
+            with contextlib.suppress(ConnectionError):  # the client may have been killed
+                self.send_response(status)
+                for name, value in (headers | {"Content-Length": str(len(body))}).items():
+                    self.send_header(name, value)
+                self.end_headers()
+                self.wfile.write(body)
+
+        def log_message(self, *_: Any) -> None:
+            pass
+
+    class Server(ThreadingHTTPServer):
+        request_queue_size = 256
+
+    with contextlib.ExitStack() as stack:
+        for host in ("127.0.0.1", "127.0.0.2", "127.0.0.3"):
+            try:
+                server = stack.enter_context(Server((host, 0), Handler))
+            except OSError:
+                pytest.skip(f"this host has no address {host}")
+            threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+            stack.callback(server.shutdown)
+            sites.urls.append(f"http://{host}:{server.server_port}")
+        stack.callback(sites.held.clear)
+        yield sites
