@@ -25,6 +25,7 @@ from node.copy import files
 from node.copy.arguments import DraftTask, Table, find_default_schema
 from node.copy.functions import allow_functions, list_digests, locate_source
 from node.copy.messages import CopyFailed, format_problems
+from node.copy.report import describe_sink
 from node.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.copy.steps import allow_step_programs
 from node.copy.target_lists import confine_network, export_logins
@@ -130,7 +131,10 @@ class CopyJob:
 
         It names the state folder of the last call that has succeeded, which is a digest of its options.
         """
-        return files.locate_state_folder() / "names" / str(self.task.name)
+        name = str(self.task.name)
+        if self.task.spec.has_one_result:  # all copies of lists have the same default name
+            name += f"-{files.hash_value([describe_sink(sink) for sink in self.task.spec.sink])}"
+        return files.locate_state_folder() / "names" / name
 
     @property
     def call_mark(self) -> Path:

@@ -10,9 +10,10 @@ from collect_node.schema.tasks import Task
 from node.copy import files
 from node.copy.call import CopyCall
 from node.copy.messages import CopyFailed
-from node.core.protocol.jobs import JobCounts
+from node.copy.summary import describe_failed_share
+from node.core.protocol.jobs import FAILED_TARGETS, JobCounts
 from node.execution.checks.empty_input import EMPTY_INPUT, explain_empty_result
-from node.execution.checks.failed_targets import FAILED_TARGETS, ResultCounts
+from node.execution.checks.failed_targets import ResultCounts
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink
 from node.execution.jobs.sink_changes import DiscardJob
@@ -103,9 +104,11 @@ class CopyOutputs:
     def _check_failed_targets(self, task: Task) -> None:
         """Raise FileRefused if so many targets have failed that a single file must not replace its destination."""
         job = self._call.job
-        if not job.task.spec.has_one_result or job.adds_records or task.run is None:
+        if not (job.task.spec.has_one_result and job.list_single_files()) or job.adds_records or task.run is None:
             return
         counts = ResultCounts(self._call.count_targets(), task.run.records.dead, task.run.records.written)
+        if counts.failed >= counts.targets and not counts.rows:  # a file without columns cannot be read
+            raise FileRefused(describe_failed_share(counts.targets, counts.targets), FAILED_TARGETS)
         if not counts.has_many_failures(job.task.spec):
             return
         for _, destination in job.list_single_files():

@@ -8,13 +8,11 @@ from node.spec.targets import FAILED_MARK, is_failed_entry
 
 def describe_failed_targets(reader: TaskReader) -> list[TargetItem]:
     """List each once, without the values that the task hides."""
-    section = reader.effective.spec.targets
-    assert section is not None
     failed = {}
     for letter in reader.list_dead_letters():
         if is_failed_entry(letter.record):
             entry = {name: value for name, value in letter.record.items() if name != FAILED_MARK}
-            name = str(entry.get(section.key))
+            name = str(letter.record[FAILED_MARK])
             item = TargetItem(id=name, state="failed", error=letter.reason, fault=Fault(code=letter.code), entry=entry)
-            failed[str(entry)] = item
+            failed[str(letter.record)] = item
     return list(failed.values())

@@ -27,8 +27,8 @@ from plugins.shared.options.decoding import OptionErrors, decode_options
 DEFAULT_KEY = "id"
 LINE_FIELD = "line"
 """The only field of a text file. Its value is also the `id` and the `url` of the target."""
-FAILED_MARK = "_is_target"
-"""The field by which a dead letter says that it is an entry of the list, and not a row of the result."""
+FAILED_MARK = "_failed_target"
+"""The field by which a dead letter says that it is an entry of the list, and not a row. It has the target's id."""
 MAX_TARGETS = 1_000_000
 MAX_LOGS = 64
 """The targets whose changes one task follows. Each keeps connections open, and may have a replication slot."""
@@ -189,7 +189,7 @@ def build_list_entry(spec: TaskSpec, target: Target) -> dict[str, Scalar | None]
 
 def build_failed_entry(spec: TaskSpec, target: Target) -> dict[str, Scalar | None]:
     """Return the record of the dead letter for a target that has failed."""
-    return build_list_entry(spec, target) | {FAILED_MARK: True}
+    return build_list_entry(spec, target) | {FAILED_MARK: target.id}
 
 
 def is_failed_entry(record: object) -> TypeGuard[dict[str, Any]]:

@@ -66,6 +66,8 @@ NO_SINK_NODE = "none"
 """In `Job.sink_nodes`: no node can run the sink now, so the job fails and is retried."""
 WORKER_DIED = "worker-died"
 """The error code of a job whose worker process has crashed or was killed."""
+FAILED_TARGETS = "failed-targets"
+"""One result was not published, because many of its targets have failed."""
 SNAPSHOT_LOST = "snapshot-lost"
 """The error code of a shard that asks for its run to start again; see `ShardPlan.restarts`."""
 

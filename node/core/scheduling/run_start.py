@@ -11,6 +11,7 @@ from collect_node.schema.spec import Limits, RangeSpec
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.protocol.jobs import (
     CONCURRENCY_HINT,
+    FAILED_TARGETS,
     PUBLISHED_STREAMS_HINT,
     RETRIED_RUN_HINT,
     SOURCE_FAILED_HINT,
@@ -321,6 +322,8 @@ def _is_retry_obsolete(task: LiveTask, run: LiveRun) -> bool:
     if (failed := facts.get(name)) is None:
         return is_run_pruned(task.facts.summaries, name)
     if failed.revision < task.desired.cursor_revision:  # the user has set the cursor since
+        return True
+    if failed.error_code == FAILED_TARGETS:  # its shards have ended, so continuing them would read nothing
         return True
 
     plan = merge.pick_plan(task.facts.runs[name])

@@ -7,12 +7,12 @@ from collect_node.plugin import Comparable, Permanent, Verifiable
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.remedies import SetOption
 from collect_node.schema.spec import ErrorPolicy, TaskSpec
+from node.core.protocol.jobs import FAILED_TARGETS
 from node.execution.checks.empty_input import would_lose_rows
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.plugins import JobPlugins
 from node.spec.targets import count_shard_targets
 
-FAILED_TARGETS = "failed-targets"
 MAX_FAILED_SHARE = 0.1
 """Of the targets, and of the earlier rows that the new result lacks."""
 MIN_FAILED_TARGETS = 3

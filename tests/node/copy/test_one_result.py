@@ -171,10 +171,21 @@ def test_an_input_that_crashes_the_function_costs_only_itself() -> None:
     assert select_rows("n", "out.csv") == [(number,) for number in range(10) if number != 7]
 
 
-def test_a_saved_task_keeps_its_one_file() -> None:
+def test_invalid_lines_are_named_and_give_no_file(sites: Sites) -> None:
+    Path("list.csv").write_text("id,customer\n1,a\n1,b\n,c\nbroken,d\n")
+    sites.broken = {"broken"}
+    arguments = (f"{sites.urls[0]}/api/{{target.id}}", "out.parquet", "--targets", "list.csv", *LIST[2:])
+    result = read_result(*arguments, "--set", "source.add_fields.customer={target.customer}", code=1)
+    assert (result.failed_targets.keys(), Path("out.parquet").exists()) == ({"1", "(row 3)", "broken"}, False)
+
+
+def test_a_saved_task_keeps_its_one_file(sites: Sites) -> None:
     write_list(["a"])
-    assert run_copy("https://example.org/{target.id}", "out.csv", *LIST, "--save", "task.toml").returncode == 0
-    assert tomllib.loads(Path("task.toml").read_text())["targets"]["one_result"] is True
+    source = f"{sites.urls[0]}/api/{{target.id}}"
+    read_result(source, "other.csv", *LIST)
+    assert run_copy(source, "out.csv", *LIST, "--save", "prices.toml").returncode == 0
+    task = tomllib.loads(Path("prices.toml").read_text())
+    assert (task["name"], task["targets"]["one_result"]) == ("prices", True)
 
 
 def test_an_interrupted_copy_continues(sites: Sites) -> None:

@@ -105,6 +105,9 @@ def test_many_failures_and_an_empty_list_leave_the_result(task: ListTask, sites:
     assert task.read_names() == NAMES
 
     sites.broken = set()
+    task.collect("task retry NAME --wait")
+    assert (task.read_names(), task.list_failed()) == (NAMES, [])
+
     task.write_list([])
     task.collect("run NAME --wait")
     assert "list of targets is empty" in task.collect("show NAME --runs")
