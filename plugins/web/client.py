@@ -48,6 +48,8 @@ MAX_SHORT_WAIT = 30.0
 """Seconds. If a server asks for a longer wait, the shard ends its attempt and frees its worker."""
 MAX_WAITS = 5
 """The most short waits for one request."""
+SEND_TURNS = 3
+"""Turns of the event loop within which a request is written to an open connection."""
 FORBIDDEN_REASON = "robots.txt forbids it"
 
 Result = TypeVar("Result")
@@ -111,7 +113,13 @@ class _Server:
                 while (left := self.next_request_at - time.monotonic()) > 0:
                     await asyncio.sleep(left)
         if self.delay:
-            self.next_request_at = time.monotonic() + self.delay * crawls
+            self._start_delay(self.delay * crawls, SEND_TURNS)
+
+    def _start_delay(self, seconds: float, turns: int) -> None:
+        """Start it again in each of the next turns. If the loop stalls before the request has left, it still holds."""
+        self.next_request_at = time.monotonic() + seconds
+        if turns:
+            asyncio.get_running_loop().call_soon(self._start_delay, seconds, turns - 1)
 
 
 class SiteClient:
