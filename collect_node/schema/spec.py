@@ -361,8 +361,7 @@ class TargetsSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     key: Annotated[
         str,
         about(
-            "The field that identifies a target: a unique text or number. A list without `id` uses `url`, or the only "
-            "field that the source names.",
+            "The field that identifies a target. Without `id`, that is `url`, or the only field in use.",
             "sku",
             min_length=1,
         ),
@@ -370,8 +369,7 @@ class TargetsSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     one_result: Annotated[
         bool | None,
         about(
-            "Write all targets as one result, with a dead letter for each that fails. They cannot have a cursor. By "
-            "default, a crawl does that, and any source whose sink is neither an SQL database nor files.",
+            "Write all targets as one result. Default: only for a crawl, or a sink other than SQL and files.",
             True,
         ),
     ] = None

@@ -50,6 +50,9 @@ EXPLAINED = (
     r"(?<=\n)\*\*Commands\*\*:\n\n(\* [^\n]*\n)+",
     r"\*\*(Arguments|Parameters)\*\*:\n",
     r"\s+For example:(?=\n)",
+    r"\* `--yes, -y`: Do not ask for confirmation\.\n",
+    r"\* `--tenant STR`: The tenant (of a task that is given by name|that owns the connection)\.\n",
+    r"\* `--(data-dir|config) PATH`: The [^\n]* of the node\. Implies --local\.\n",
     r' \*\[default: ""\]\*',
 )
 """Parts of the help that docs/commands.md says once, such as how to choose a node, or that its layout shows."""
@@ -219,8 +222,16 @@ def _render_options(options: Sequence[OptionDoc], types: Mapping[str, str]) -> s
     for option in options:
         if not option.meaning:
             raise LookupError(f"describe {option.key!r} with `about`, or in the docstring of its table")
-    rows = [(f"`{option.key}`", types.get(option.table) or _format_type(option), *option[2:5]) for option in options]
+    rows = [
+        (f"`{option.key}`", types.get(option.table) or _format_type(option), *option[2:4], _select_example(option))
+        for option in options
+    ]
     return _render_table(("key", "type", "default", "meaning", "example"), rows) if rows else "It has no options."
+
+
+def _select_example(option: OptionDoc) -> str:
+    """That of a switch would only repeat its key and its type."""
+    return "" if option.type == "`true` or `false`" else option.example
 
 
 def _format_type(option: OptionDoc) -> str:

@@ -92,7 +92,8 @@ class TargetReader:
                 async for batch in stream:
                     check_batch_type(batch)
                     batches.append(batch)
-                    size += 0 if source.writes_paths else batch.bytes  # downloads are not held in memory
+                    if not source.writes_paths:  # downloads are not held in memory
+                        size += batch.bytes
                     if size > MAX_TARGET_BYTES:
                         raise Permanent(
                             f"it has more than {MAX_TARGET_BYTES >> 20} MB, the most for a target of one result",

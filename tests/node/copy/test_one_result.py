@@ -81,7 +81,7 @@ def test_a_bad_line_among_pages_costs_only_itself(sites: Sites) -> None:
     write_list([*bad, *pages, "", pages[0], f"{first}/moved/away"])
 
     result = read_result("{target.url}", "out.csv", *LIST, *CRAWL, "--set", "source.fields.title=h1", code=3)
-    assert (result.failed_targets.keys(), result.targets, result.warnings) == (set(bad), len(pages) + 1, [])
+    assert (set(result.failed_targets), result.targets, result.warnings) == (set(bad), len(pages) + 1, [])
     rows = [(url, url, url.rpartition("/")[2]) for url in pages]
     rows.append((f"{first}/moved/away", f"{last}/page/away", "away"))
     assert select_rows("requested_url, url, title", "out.csv") == sorted(rows)
@@ -176,7 +176,7 @@ def test_invalid_lines_are_named_and_give_no_file(sites: Sites) -> None:
     sites.broken = {"broken"}
     arguments = (f"{sites.urls[0]}/api/{{target.id}}", "out.parquet", "--targets", "list.csv", *LIST[2:])
     result = read_result(*arguments, "--set", "source.add_fields.customer={target.customer}", code=1)
-    assert (result.failed_targets.keys(), Path("out.parquet").exists()) == ({"1", "(row 3)", "broken"}, False)
+    assert (set(result.failed_targets), Path("out.parquet").exists()) == ({"1", "(row 3)", "broken"}, False)
 
 
 def test_a_saved_task_keeps_its_one_file(sites: Sites) -> None:
