@@ -74,17 +74,18 @@ class CopySummary:
         add_run(self._call.result, task, self._call.streams, rows, is_printed=job.spool is not None)
         self._warn_of_earlier_rejections(task, rows)
         if job.task.spec.has_one_result:
-            self._count_targets()
+            self._count_targets(rejected_rows=len(rows))
 
-    def _count_targets(self) -> None:
+    def _count_targets(self, *, rejected_rows: int) -> None:
         """Report the failed targets of one result as those of scopes are: as an error, and not as rejected rows."""
         result = self._call.result
         listed = self._call.count_targets()
         failed = self._failed_targets
         result.targets = listed - failed
         if failed:
-            result.dead_letters -= failed
-            result.tables[0].dead_letters -= failed
+            # The counter of the run may have a target twice, if it failed before and after an interruption.
+            result.dead_letters = min(rejected_rows, max(0, result.dead_letters - failed))
+            result.tables[0].dead_letters = result.dead_letters
             result.error = CopyFailure(code="targets", message=describe_failed_share(failed, listed))
 
     def add_failed_targets(self, failed: Sequence[TargetItem]) -> None:

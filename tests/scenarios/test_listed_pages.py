@@ -89,14 +89,15 @@ async def test_each_page_arrives_once_and_the_delay_holds(pages: list[Path], por
         assert len(set(executors)) == len(mesh.nodes)
         await mesh.get_node(executors[0]).kill()
         survivor = next(node for node in mesh.nodes if node.running)
-        task = await wait_for_end(survivor, "manual", 900)
+        await wait_for_end(survivor, "manual", 900)
+        async with survivor.open_client() as client:
+            failed = await client.list_targets("manual", state="failed")
 
     good = {url: page for url, (host, page) in urls.items() if host not in DEAD_HOSTS and page != pages[0]}
     titles = {page: read_title(page) for page in pages}
     stored = duckdb.execute(f"SELECT url, title FROM '{mesh.root}/out/*.parquet' ORDER BY 1").fetchall()
     assert stored == sorted((url, titles[page]) for url, page in good.items())
-    assert task.run is not None
-    assert task.run.records.dead == len(urls) - len(good)
+    assert failed.states == {"failed": len(urls) - len(good)}
 
     requests = [line.split() for line in log.read_text().splitlines()]
     assert not any(path == f"/{pages[0].name}" for _, _, path in requests)
