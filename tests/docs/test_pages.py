@@ -29,7 +29,7 @@ from plugins.shared.network.policy import CALLER_POLICY, NODE_POLICY
 from plugins.shared.options.decoding import OptionErrors, build_schema, decode_options
 from plugins.shared.options.reference import describe_tables
 from tests.docs.blocks import ALL_PAGES, DOCS, PLUGIN, read_blocks, read_examples
-from tests.tools.reference import PAGES, PART, ROOT, load_project_plugins, regenerate_page
+from tests.tools.reference import PAGES, PART, ROOT, load_project_plugins, regenerate_page, render_full_help
 
 TOML = {
     f"{page.relative_to(ROOT)} {number}": text
@@ -199,6 +199,9 @@ def test_the_commands_that_sentences_name_exist() -> None:
     text = " ".join("".join(page.read_text() for page in ALL_PAGES).split())
     parts = (DOCS / "commands.md").read_text().split("## ")[1:]
     helps = {part.partition("\n")[0]: part for part in parts}
+    for part in render_full_help().split("## ")[1:]:  # the page names some options only once
+        if (name := part.partition("\n")[0]) in helps:
+            helps[name] += part
     for line in re.findall(r"`(collect(?:-node)? [^`]+)`", text):
         names = [name for name in helps if f"{line} ".startswith(f"{name} ")]
         assert names, line

@@ -344,10 +344,14 @@ def _format_names(names: Sequence[str]) -> str:
 # ---- commands
 
 
+def render_full_help() -> str:
+    with patch.object(sys, "argv", ["collect"]):  # cyclopts shows how the program was started
+        return build_app([]).generate_docs()
+
+
 def _render_commands() -> str:
     """The help of every command, without the options that the page explains for all."""
-    with patch.object(sys, "argv", ["collect"]):  # cyclopts shows how the program was started
-        text = build_app([]).generate_docs()
+    text = render_full_help()
     for pattern in EXPLAINED:
         text = re.sub(pattern, "", text, flags=re.DOTALL)
     text = re.sub(r"(?m)^(\* .*\n(?:    .*\n)*)\n+(?=\* )", r"\1", text)  # arguments and options form one list
