@@ -28,7 +28,6 @@ from node.copy.messages import CopyFailed, format_problems
 from node.copy.report import describe_sink
 from node.copy.samples import SAMPLE_SUFFIX, check_sample
 from node.copy.steps import allow_step_programs
-from node.copy.target_lists import confine_network, export_logins
 from node.core.scheduling.eligibility import find_secret_names
 from node.execution.host.programs import check_local_configs, list_programs
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets, build_connection_variable
@@ -254,6 +253,8 @@ def _prepare_targets(source: Table, *, is_streamed: bool) -> None:
 
     `is_streamed`: the rows pass through a pipe or the socket of a Python program.
     """
+    from node.copy.target_lists import export_logins  # most copies have no targets
+
     if is_streamed:
         raise UsageError("--targets needs a source that each target can read, with {target.FIELD} in its address")
     export_logins(source)
@@ -353,7 +354,11 @@ def _build_config(draft: DraftTask) -> Config:
     config = load_node_config(None) if draft.file else load_config(None, {}, {}, cwd=FOLDER_WITHOUT_FILES)
     config = replace(config, exec=allow_step_programs(config.exec, draft.table))
     config = replace(config, exec=allow_functions(config.exec, draft.table, draft.served))
-    network = confine_network(_build_open_network(config.network), draft.table, config.network.deny)
+    network = _build_open_network(config.network)
+    if "targets" in draft.table:
+        from node.copy.target_lists import confine_network
+
+        network = confine_network(network, draft.table, config.network.deny)
 
     roots = {name: RootConfig(path=root.path) for name, root in config.roots.items() if draft.file}
     roots = {"default": RootConfig(path=Path.cwd())} | roots | {files.HOST_ROOT: RootConfig(path=FILE_SYSTEM_ROOT)}

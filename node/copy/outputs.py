@@ -13,7 +13,6 @@ from node.copy.messages import CopyFailed
 from node.copy.summary import describe_failed_share
 from node.core.protocol.jobs import FAILED_TARGETS, JobCounts
 from node.execution.checks.empty_input import EMPTY_INPUT, explain_empty_result
-from node.execution.checks.failed_targets import ResultCounts
 from node.execution.host.roots import FolderRoots
 from node.execution.jobs.inspection import InspectedSink
 from node.execution.jobs.sink_changes import DiscardJob
@@ -106,6 +105,8 @@ class CopyOutputs:
         job = self._call.job
         if not (job.task.spec.has_one_result and job.list_single_files()) or job.adds_records or task.run is None:
             return
+        from node.execution.checks.failed_targets import ResultCounts  # most copies have no targets
+
         counts = ResultCounts(self._call.count_targets(), task.run.records.dead, task.run.records.written)
         if counts.failed >= counts.targets and not counts.rows:  # a file without columns cannot be read
             raise FileRefused(describe_failed_share(counts.targets, counts.targets), FAILED_TARGETS)

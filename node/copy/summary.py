@@ -3,20 +3,19 @@
 import contextlib
 import shlex
 from collections.abc import Sequence
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from collect_node.plugin.notices import WIDENED_COLUMN
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopyFailure
-from collect_node.schema.targets import TargetItem
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.copy.call import CopyCall
 from node.copy.messages import format_message
 from node.copy.notes import select_new_notes, suggest_remedies
 from node.copy.rejections import describe_earlier_rejections
 from node.copy.report import add_run
-from node.core.failed_targets import describe_failed_targets
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.omissions import OmissionsJob
 from node.spec.streams import REPEATED_ROWS
@@ -24,6 +23,9 @@ from node.spec.targets import is_failed_entry
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions
 from state.storage.durable import replace_file
+
+if TYPE_CHECKING:
+    from collect_node.schema.targets import TargetItem
 
 MAX_FAILURES = 1000
 """The failed targets that the result names."""
@@ -56,6 +58,8 @@ class CopySummary:
         """Add the dead letters, the alerts and the widened columns of a run, whether or not it has succeeded."""
         self.save_dead_letters()
         if self._call.job.task.spec.has_one_result and task.run and task.run.records.dead:
+            from node.core.failed_targets import describe_failed_targets  # most copies have no targets
+
             self.add_failed_targets(describe_failed_targets(self._call.node.open_task()))
         self._note_widened_columns(task)
         reported = task.run.warnings if task.run else ()  # they may begin with their target
@@ -88,7 +92,7 @@ class CopySummary:
             result.tables[0].dead_letters = result.dead_letters
             result.error = CopyFailure(code="targets", message=describe_failed_share(failed, listed))
 
-    def add_failed_targets(self, failed: Sequence[TargetItem]) -> None:
+    def add_failed_targets(self, failed: "Sequence[TargetItem]") -> None:
         """Name the failed targets in the result, and write their list."""
         if not failed:
             return

@@ -20,7 +20,7 @@ def confine_network(network: NetworkConfig, task: Table, denied: tuple[str, ...]
 
     Otherwise a command reaches all addresses.
     """
-    if "targets" in task and has_variable_host(task.get("source")):
+    if has_variable_host(task.get("source")):
         return replace(network, deny=(*denied, *METADATA_NETWORKS))
     return network
 

@@ -5,7 +5,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from node.execution.checks import (
     cursor_gaps,
     empty_input,
-    failed_targets,
     missing_cursor,
     partial_partitions,
     plan_size,
@@ -16,6 +15,14 @@ from node.execution.checks import (
     unusable_run,
 )
 from node.execution.checks.subjects import FinishedRun, PlannedRun
+
+
+async def _check_failed_targets(run: FinishedRun) -> None:
+    if run.plugins.facts.spec.has_one_result:
+        from node.execution.checks import failed_targets  # other copies start faster without it
+
+        await failed_targets.refuse_many_failed_targets(run)
+
 
 BEFORE_RUN: Sequence[Callable[[PlannedRun], None]] = (
     sample_parts.check_sample_parts,
@@ -29,7 +36,7 @@ BEFORE_PUBLICATION: Sequence[Callable[[FinishedRun], Awaitable[None]]] = (
     unusable_run.refuse_unusable_run,
     missing_cursor.refuse_missing_cursor,
     empty_input.refuse_empty_result,
-    failed_targets.refuse_many_failed_targets,
+    _check_failed_targets,
     partial_partitions.refuse_partial_partitions,
 )
 

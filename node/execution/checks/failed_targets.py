@@ -43,10 +43,10 @@ class ResultCounts(NamedTuple):
 
 
 async def refuse_many_failed_targets(run: FinishedRun) -> None:
-    """Raise Permanent if many targets have failed, and the result would replace a larger one."""
+    """Raise Permanent if many targets of one result have failed, and it would replace a larger one."""
     facts = run.plugins.facts
     results = facts.job.results
-    if not facts.spec.has_one_result or facts.job.replay or results is None:
+    if facts.job.replay or results is None:
         return
     counts = ResultCounts(count_shard_targets(results.shards), run.counts.dead, run.counts.written)
     if not (counts.has_many_failures(facts.spec) and await would_lose_rows(run.plugins, 0)):

@@ -25,7 +25,7 @@ If a worker hangs or crashes while it serves several tasks, their jobs report "s
 import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -41,7 +41,6 @@ from node.core.protocol.jobs import (
 )
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.job import build_refusal_report, build_unstarted_report
-from node.execution.workers.crashed_targets import CrashedTargets
 from node.execution.workers.watchdog import (
     MAX_STEP,
     KillReason,
@@ -53,6 +52,9 @@ from node.execution.workers.watchdog import (
 )
 from node.execution.workers.worker_process import Worker, WorkerOwner
 from node.execution.workers.worker_protocol import SetWorkerRate
+
+if TYPE_CHECKING:
+    from node.execution.workers.crashed_targets import CrashedTargets
 
 IDLE_TIMEOUT = 60.0
 """Seconds without a job until a worker exits. Longer ties up memory; shorter means more starts (0.3 s each)."""
@@ -116,7 +118,7 @@ class WorkerPool:
         self.size = size
         self._memory = memory
         self.suspects = Suspects()
-        self._crashed_targets = CrashedTargets()
+        self._crashed_targets: CrashedTargets | None = None
         self.cpu_seconds = 0.0
         self._workers: list[Worker] = []
         """All workers that are not reaped yet."""
@@ -245,7 +247,9 @@ class WorkerPool:
         if probation and not worker.load:
             worker.reserved_for = task
             worker.probation = probation
-        worker.start_job(self._crashed_targets.add_hints(job), timeout)
+        if self._crashed_targets is not None:
+            job = self._crashed_targets.add_hints(job)
+        worker.start_job(job, timeout)
         return True
 
     def _find_planner(self, job: Job) -> Worker | None:
@@ -429,7 +433,10 @@ class WorkerPool:
         blamed = verdict.fault in ("crash", "hang") and len(tasks) == 1
         if verdict.fault in ("crash", "hang", "memory"):
             self.suspects.record_incident(tasks, _get_loop_time(), isolate=blamed or verdict.fault == "hang")
-        if verdict.fault == "crash":
+        if verdict.fault == "crash" and worker.running_targets:
+            from node.execution.workers.crashed_targets import CrashedTargets  # few commands need it
+
+            self._crashed_targets = self._crashed_targets or CrashedTargets()
             blames_target = self._crashed_targets.record_crash(
                 worker.running_targets, verdict.reason, is_only_task=blamed
             )
