@@ -270,7 +270,7 @@ class Source(Plugin[OptionsT]):
         return False
 
     def list_selector_matches(self) -> list[SelectorMatches]:
-        """For `collect try`: tell what each selector of the options has found since `collect` was last called."""
+        """Tell what each selector of the options has found since `collect` was last called."""
         return []
 
     async def list_streams(self) -> list[str]:

@@ -555,13 +555,17 @@ class Stream(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SelectorMatches(msgspec.Struct):
-    """What a selector has found. `name`: its field or option. It has found a value in `hits` of `tried` places."""
+    """What a selector has found. `name`: its field or option. It has found a value in `hits` of `tried` places.
+
+    `optional`: the task says that it may find nothing.
+    """
 
     name: str
     selector: str
     hits: int = 0
     tried: int = 0
     example: str = ""
+    optional: bool = False
 
 
 class Erasure(msgspec.Struct, frozen=True, kw_only=True):

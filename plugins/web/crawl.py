@@ -78,6 +78,7 @@ from plugins.web.visitor import (
     PageFetcher,
     VisitOutcome,
     is_page_gone,
+    read_status,
 )
 
 PREFETCH_FACTOR = 16
@@ -652,11 +653,11 @@ class _Crawl:
         result = CrawlResult("gone" if is_page_gone(why) else "failed", reason)
         if isinstance(why, Dropped):
             if url in self._seeds:
-                fault = Fault(may_be_local=why.example.startswith("403"))  # the site may admit only some addresses
+                fault = Fault(may_be_local=read_status(why) == 403)  # the site may admit only some addresses
                 why = Permanent(f"the crawl cannot start: {reason}; correct urls", code="url", fault=fault)
             elif self._frontier.is_sitemap(url):
                 why = Permanent(f"a sitemap of the index cannot be read: {reason}", code="sitemap")
-            elif _is_page_refused(why) and why.example.startswith(("401", "403")):
+            elif read_status(why) in (401, 403):
                 why = Permanent(f"{reason}; check headers, or set exclude", code="refused")
 
         if isinstance(why, Dropped):
@@ -853,14 +854,13 @@ class _TargetCrawl(_Crawl):
         """Among many sites, some have no such link."""
 
     async def _review_crawl(self) -> list[str]:
-        """A selector that finds nothing in one page is no fault."""
+        """A selector that finds nothing in one page is no fault. The node judges it by the whole list."""
         return []
 
 
 def _explain_unusable_target(url: str, why: Dropped) -> Permanent:
     shown = url.partition("?")[0]
-    status = why.example.partition(" ")[0]
-    if status.isdigit():
+    if status := read_status(why):
         return Permanent(f"{shown} answers {status}: {why.reason}", code=f"http-{status}")
     if why.reason == NOT_HTML_REASON:
         return Permanent(

@@ -322,7 +322,7 @@ def describe_item_selector(extractor: Extractor) -> SelectorMatches | None:
 
 
 class SelectorTally:
-    """Counts what each selector finds, for `collect try`."""
+    """Counts what each selector finds, for `collect try` and for a list of pages."""
 
     def __init__(self, extractor: Extractor) -> None:
         self._extractor = extractor
@@ -334,7 +334,10 @@ class SelectorTally:
             "detail.link", str(expand_selector(options.detail.link)[0]) if options.detail else ""
         )
         self._fields, self._detail_fields = (
-            {name: SelectorMatches(prefix + name, ", ".join(map(str, parts))) for name, parts in fields.items()}
+            {
+                name: SelectorMatches(prefix + name, ", ".join(map(str, parts)), optional=parts[0].optional)
+                for name, parts in fields.items()
+            }
             for prefix, fields in (("", extractor.fields), ("detail.", extractor.detail_fields))
         )
 

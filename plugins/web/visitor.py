@@ -204,5 +204,11 @@ def _may_be_sitemap(response: SiteResponse) -> bool:
     return bool(_SITEMAP_TYPE.search(response.headers.get("Content-Type", ""))) or may_be_start(response.url)
 
 
+def read_status(outcome: Dropped) -> int | None:
+    """Return the HTTP status for which a page was dropped, if that was the reason."""
+    status = outcome.example.partition(" ")[0]
+    return int(status) if status.isdigit() else None
+
+
 def is_page_gone(outcome: VisitOutcome) -> bool:
     return isinstance(outcome, Dropped) and outcome.reason == NOT_FOUND_REASON

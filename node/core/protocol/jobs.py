@@ -170,6 +170,7 @@ class ShardResults(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         complete: No shard has failed.
         had_records: An earlier run has published records.
         related: The jobs that publish the streams with which this one is published together.
+        selectors: Those that the shards of a list of pages have tried and matched; see `run_notes`.
 
     """
 
@@ -181,6 +182,7 @@ class ShardResults(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     complete: bool = True
     had_records: bool = False
     related: "tuple[Job, ...]" = ()
+    selectors: Fields = {}
 
 
 class Replay(msgspec.Struct, frozen=True, array_like=True):

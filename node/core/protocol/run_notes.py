@@ -6,6 +6,9 @@ they are lists in `JobCounts.fields`, under the name of their stream with a suff
 One shard cannot tell that a field is always null, because another one may bring a value. So each reports the fields
 that lack a column (`EMPTY`) and those that have one (`FILLED`), and the note names the difference. Later runs get both
 lists in `Job.known`, and do not report them again.
+
+The shards of a list of pages report their `TRIED` and `MATCHED` selectors in the same way. The job that publishes the
+run warns of the difference.
 """
 
 import json
@@ -20,7 +23,9 @@ FILLED = "\0filled"
 CHOICES = "\0choices"
 TIMES = "\0times"
 PROPOSED_KEY = "\0key"
-_SUFFIXES = (EMPTY, FILLED, CHOICES, TIMES, PROPOSED_KEY)
+TRIED = "\0tried"
+MATCHED = "\0matched"
+_SUFFIXES = (EMPTY, FILLED, CHOICES, TIMES, PROPOSED_KEY, TRIED, MATCHED)
 MAX_NAMES = 50
 """The fields that one note names."""
 
@@ -28,6 +33,10 @@ MAX_NAMES = 50
 def select_source_fields(fields: Fields) -> Fields:
     """Return only the fields that the transforms have found, without the parts of notes."""
     return {stream: names for stream, names in fields.items() if not stream.endswith(_SUFFIXES)}
+
+
+def select_selectors(fields: Fields) -> Fields:
+    return {key: fields[key] for key in (TRIED, MATCHED) if key in fields}
 
 
 def list_notes(fields: Fields) -> list[str]:

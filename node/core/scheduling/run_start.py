@@ -21,7 +21,7 @@ from node.core.protocol.jobs import (
     StepsInput,
     hash_position,
 )
-from node.core.protocol.run_notes import EMPTY, FILLED
+from node.core.protocol.run_notes import EMPTY, FILLED, select_selectors
 from node.core.protocol.streams import narrow_job
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.dead_letters import (
@@ -668,6 +668,7 @@ def _sum_shard_results(task: LiveTask, run: LiveRun) -> ShardResults:
         dead=totals.dead,
         skipped=totals.skipped,
         had_records=not totals.written and _has_published_records(task),
+        selectors=select_selectors(totals.fields),
     )
 
 

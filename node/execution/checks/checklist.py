@@ -17,11 +17,12 @@ from node.execution.checks import (
 from node.execution.checks.subjects import FinishedRun, PlannedRun
 
 
-async def _check_failed_targets(run: FinishedRun) -> None:
+async def _check_one_result(run: FinishedRun) -> None:
     if run.plugins.facts.spec.has_one_result:
-        from node.execution.checks import failed_targets  # other copies start faster without it
+        from node.execution.checks import failed_targets, selectors  # other copies start faster without them
 
         await failed_targets.refuse_many_failed_targets(run)
+        selectors.warn_of_unmatched_selectors(run)
 
 
 BEFORE_RUN: Sequence[Callable[[PlannedRun], None]] = (
@@ -36,7 +37,7 @@ BEFORE_PUBLICATION: Sequence[Callable[[FinishedRun], Awaitable[None]]] = (
     unusable_run.refuse_unusable_run,
     missing_cursor.refuse_missing_cursor,
     empty_input.refuse_empty_result,
-    _check_failed_targets,
+    _check_one_result,
     partial_partitions.refuse_partial_partitions,
 )
 

@@ -10,8 +10,9 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, Permanent, Retryable, Schema, ShardPlan, Source
 from collect_node.plugin.context import TARGET, Scope
-from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.data import SelectorMatches, list_batch_fields
 from node.core.protocol.jobs import CONCURRENCY_HINT
+from node.core.protocol.run_notes import MATCHED, TRIED
 from node.execution.host.plugins import JobPlugins, PluginAccess
 from node.execution.host.records import close_stream
 from node.execution.jobs.job import JobFailure, build_failure_report
@@ -66,7 +67,9 @@ class TargetReader:
             async with task.process_host.running_targets.track_target(task.facts, target.id):
                 try:
                     async with asyncio.timeout(seconds), self.open_source(target) as source:
-                        return _join_batches(await self._read_batches(source, context), target)
+                        batches = await self._read_batches(source, context)
+                        self._report_selectors(source.list_selector_matches())
+                        return _join_batches(batches, target)
                 except TimeoutError:
                     if seconds is None:
                         raise
@@ -74,6 +77,14 @@ class TargetReader:
         except Exception as error:  # noqa: BLE001 -- the other targets continue
             report = build_failure_report(error, "", task)
             return JobFailure(report.code, report.error, report.retryable, report.after, report.give_up_after)
+
+    def _report_selectors(self, selectors: Sequence[SelectorMatches]) -> None:
+        for each in selectors:
+            if each.tried and not each.optional:
+                text = f"{each.name} = {each.selector!r}"
+                self._task.notices.add_note(TRIED, [text])
+                if each.hits:
+                    self._task.notices.add_note(MATCHED, [text])
 
     async def _read_batches(self, source: Source, context: CollectContext) -> list[Batch]:
         request = replace(context.request, hints={"shards": 1}, schema=Schema(), source_state={})

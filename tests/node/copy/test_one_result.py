@@ -88,6 +88,20 @@ def test_a_bad_line_among_pages_costs_only_itself(sites: Sites) -> None:
     assert "more" not in sites.count_requests(), "it follows links unasked"
 
 
+@pytest.mark.parametrize("shards", [1, 3])
+def test_a_selector_that_matches_no_page_is_named(sites: Sites, shards: int) -> None:
+    write_list([*(f"{url}/page/a" for url in sites.urls), f"{sites.urls[0]}/page/lone"])
+    fields = {
+        "price": ".cost",
+        "badge": {"css": ".new", "optional": True},
+        "rare": {"css": "h1", "regex": "^lone$"},  # only one page of one host has it
+    }
+    options = [f"--set=source.fields={json.dumps(fields)}", f"--set=limits.shards={shards}"]
+
+    result = read_result("{target.url}", "out.csv", *LIST, *CRAWL, *options)
+    assert result.warnings == ["the selector price = '.cost' finds nothing in any page; see `collect try`"]
+
+
 def test_each_file_has_a_row_that_names_it(sites: Sites) -> None:
     images = {f"{url}/image/{name}": name for url in sites.urls for name in ("a.jpg", "b.jpg", "plain")}
     write_list([*images, missing := f"{sites.urls[0]}/gone/c.jpg"])

@@ -1,0 +1,17 @@
+"""Warns of a selector that finds nothing in a whole list of pages. In a single page of a list, that is no fault."""
+
+from collect_node.plugin.remedies import Phrase
+from node.core.protocol.run_notes import MATCHED, TRIED
+from node.execution.checks.subjects import FinishedRun
+from state.facts import merge_fields
+
+
+def warn_of_unmatched_selectors(run: FinishedRun) -> None:
+    job = run.plugins.facts.job
+    if job.replay or job.results is None:  # a replay reads only a few of the pages
+        return
+
+    selectors = merge_fields(job.results.selectors, run.counts.fields)
+    for selector in selectors.get(TRIED, ()):
+        if selector not in selectors.get(MATCHED, ()):
+            run.plugins.notices.warn(f"the selector {selector} finds nothing in any page; see {Phrase('preview')}")
