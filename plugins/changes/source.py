@@ -7,7 +7,8 @@ from collect_node.plugin import Batch, CollectContext
 from collect_node.plugin.base import OptionsT
 from collect_node.plugin.changes import CHANGE, ChangeStep
 from collect_node.plugin.copies import RowSelection
-from plugins.changes.follower import LogFollower, build_record_schema
+from plugins.changes.batches import build_record_schema
+from plugins.changes.follower import LogFollower
 from plugins.changes.log import LogSource
 
 
@@ -19,7 +20,8 @@ class ChangeSource(LogSource[OptionsT]):
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the rows of the tables that need a load, and the changes of all, until the log is idle."""
-        self._follower = LogFollower(self, context)
+        self._follower = None  # that of an earlier attempt must not ask for a commit meanwhile
+        self._follower = await LogFollower.open_log(self, context)
         async with contextlib.aclosing(self._follower.read_batches()) as batches:
             async for batch in batches:
                 yield batch

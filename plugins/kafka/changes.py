@@ -33,7 +33,7 @@ from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.options import Idle, InvalidOption, about
 from collect_node.plugin.remedies import Remedy
 from collect_node.plugin.values import to_json_value
-from plugins.changes.follower import build_record_schema
+from plugins.changes.batches import build_record_schema
 from plugins.changes.log import Change, Commit, Event, TableInfo, TablePage, Truncate
 from plugins.changes.source import ChangeSource
 from plugins.kafka import debezium_names as names

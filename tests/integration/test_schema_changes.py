@@ -185,7 +185,7 @@ async def test_a_source_cannot_change_the_position_that_it_resumes_from() -> Non
         raise ConnectionError
 
     with pytest.raises(ConnectionError):
-        await anext(LogFollower(Mock(open_log=open_log), Mock(resume=stored)).read_batches())
+        await LogFollower.open_log(Mock(open_log=open_log), Mock(resume=stored))
     assert stored["origin"] == {"earlier": {"7": [2, "form"]}}
 
 

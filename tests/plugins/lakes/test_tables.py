@@ -44,7 +44,7 @@ from collect_node.plugin.testing import (
     make_records,
 )
 from collect_node.plugin.values import convert_value, to_json_value
-from plugins.changes.follower import build_record_schema
+from plugins.changes.batches import build_record_schema
 from plugins.lakes import merging
 from plugins.lakes.sink import LakeSink
 from tests.plugins.generated_types import TYPES, generate_values

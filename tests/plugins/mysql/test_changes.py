@@ -65,7 +65,7 @@ async def test_each_run_goes_on_where_the_last_one_ended(mysql: ScratchDatabase)
 
 
 async def test_a_shard_resumes_within_a_transaction(mysql: ScratchDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("plugins.changes.follower.WINDOW_EVENTS", 400)
+    monkeypatch.setattr("plugins.changes.reader.WINDOW_EVENTS", 400)
     monkeypatch.setattr("plugins.mysql.changes.EVENTS_PER_READ", 400)
     mysql.run("CREATE TABLE t (id int PRIMARY KEY, v longtext)")
     begin = (await read_changes(mysql, initial_snapshot=False))[-1].end

@@ -16,7 +16,7 @@ import pytest
 from collect_node.plugin import Batch
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.pipeline.change_transforms import create_transforms
-from plugins.changes import follower
+from plugins.changes import reader
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite, use_fields, use_function
 from tests.plugins.databases import ScratchDatabase
 
@@ -162,7 +162,7 @@ def generate_changes(chance: random.Random, keys: set[int], count: int) -> list[
 
 @pytest.fixture
 def open_source(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
-    monkeypatch.setattr(follower, "WAIT_SECONDS", 0.03)
+    monkeypatch.setattr(reader, "WAIT_SECONDS", 0.03)
     sources = []
 
     def open_one(server: str, tables: Sequence[str], *, has_old_rows: bool) -> SqlSource | MongoSource:
