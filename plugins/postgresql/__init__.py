@@ -14,10 +14,14 @@
 
     changes      the source `postgresql-changes`
     slot         keeps the replication slot and the publication
+    resume       checks that the log continues at the position of a task
     catalog      notices changes that the log lacks
+    followed     keeps the descriptions of the followed tables between two looks at the catalogue
     forms        compares the columns that a table has had with those that it has
     replication  receives the log
-    pgoutput     decodes it
+    pgoutput     decodes its messages
+    transactions turns these into events
+    decoders     chooses the columns with which the changes of a table are decoded
     visibility   tells which of its transactions a query sees
     standby      follows it through failovers, and on standbys
 
