@@ -46,7 +46,7 @@ from node.security.keys import compute_boot_floor, increment_boot, load_node_key
 from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
 from node.service import C, Service, ServiceHost
-from node.services.tasks.roots import inspect_plugin
+from node.services.tasks.hosts.roots import inspect_plugin
 from plugins.capabilities import ReadsOffsets
 from plugins.entry_points import read_own_version
 from plugins.registry import Registry

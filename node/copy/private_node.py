@@ -44,9 +44,9 @@ from node.problems import Refused
 from node.runtime.task_logs import TaskLogs
 from node.security.keyring import KeyRing
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
-from node.services.tasks.dead_letters import LetterWrites
-from node.services.tasks.roots import TaskRoots
-from node.services.tasks.store import TaskStore
+from node.services.tasks.hosts.roots import TaskRoots
+from node.services.tasks.storage.dead_letters import LetterWrites
+from node.services.tasks.storage.store import TaskStore
 from node.spec.check import CheckedSpec
 from node.spec.kept_history import dismiss_history
 from plugins.registry import Registry

@@ -17,7 +17,7 @@ from node.core.scheduling.bound_names import collect_bound_names
 from node.core.starts.answers import StartAction
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.jobs.restoring import summarize_streams
-from node.services.tasks.store import explain_acceptance, name_run
+from node.services.tasks.storage.store import explain_acceptance, name_run
 from node.spec.effective import EffectiveSpec
 from node.systems import find_table_option
 from state.commands import AbandonRun, Command, ReplaceSpec, RetryRun, StartRun

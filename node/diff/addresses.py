@@ -31,7 +31,7 @@ from node.execution.jobs.planning import RunPlanner, StreamFailure, collects_sev
 from node.execution.jobs.trial import build_trial_job
 from node.local_job import open_job
 from node.problems import build_refusal
-from node.services.tasks.diffs import choose_state, sum_results
+from node.services.tasks.queries.diffs import choose_state, sum_results
 from node.spec.addresses import STANDARD_STREAM
 from node.spec.companions import REQUESTED, Comparison, build_companion, explain_incomparable
 from node.targets.lists import find_target, read_targets

@@ -21,9 +21,9 @@ from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.tasks import BulkSubmitResult
 from node.app import NodeApp
 from node.clock import read_wall_ms
-from node.services.tasks import batches
-from node.services.tasks.batches import ReadBatch
-from node.services.tasks.bulk_sinks import MANY_TASKS
+from node.services.tasks.batches import progress
+from node.services.tasks.batches.progress import ReadBatch
+from node.services.tasks.create.bulk_sinks import MANY_TASKS
 from sharding.ids import parse_task_id
 from state.replication.replicator import Replicator
 from tests.integration.test_waits import hold_back_jobs
@@ -182,7 +182,7 @@ async def test_a_tenant_sees_only_its_own_batches(app: NodeApp, client: AsyncCli
 async def test_a_wait_ends_by_an_event_and_later_submits_can_be_left_out(
     app: NodeApp, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(batches, "REREAD_INTERVAL", NEVER)
+    monkeypatch.setattr(progress, "REREAD_INTERVAL", NEVER)
     await client.submit_bulk(encode_lines(SPEC), batch="one")
     await finish(client, "one")
     archive_everything(app)
@@ -230,7 +230,7 @@ async def test_a_request_that_the_steward_lacks_keeps_the_batch_open(
 
         # A node is too busy to answer.
         with monkeypatch.context() as patch:
-            patch.setattr(batches, "CALL_TIMEOUT", 0.2)
+            patch.setattr(progress, "CALL_TIMEOUT", 0.2)
             patch.setattr(apps[1].driver.rpc, "handle_message", lambda *_: None)
             patch.setattr(apps[1].driver.rpc, "_send", lambda *_: False)
             assert (await client.get_batch("one")).state == "running"

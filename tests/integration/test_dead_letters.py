@@ -13,7 +13,7 @@ from collect_node.plugin import Retryable
 from node.execution.host.plugin_host import Cadence
 from node.execution.pipeline.progress import ShardProgress
 from node.problems import Refused, build_refusal
-from node.services.tasks.dead_letters import LetterWrites, WriteDeadLetters
+from node.services.tasks.storage.dead_letters import LetterWrites, WriteDeadLetters
 from plugins.registry import Registry
 from tests.node.execution.samples import STORES, CountSource, MemorySink, MemoryStore
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
@@ -154,7 +154,7 @@ async def test_no_commit_while_no_replica_takes_the_letters(
         raise build_refusal(507, "disk", "the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr("node.services.tasks.dead_letters.LetterWrites._write_fact", disk_is_full)
+        patch.setattr("node.services.tasks.storage.dead_letters.LetterWrites._write_fact", disk_is_full)
         task = await submit_task(client, "unsteady")
         async with asyncio.timeout(HANG_TIMEOUT):
             while "the disk is full" not in str(await client.list_errors(task)):

@@ -10,7 +10,7 @@ import pytest
 from collect_node import AsyncClient
 from node.app import NodeApp
 from node.runtime.compaction import BatchExpiry
-from node.services.tasks.listing import SlotSearch
+from node.services.tasks.queries.listing import SlotSearch
 from node.services.tasks.service import TaskService
 from sharding.slots import digest_to_slot, hash_name
 from state.storage.archive_index import RowSearch
@@ -140,7 +140,7 @@ async def test_a_search_ends_on_all_nodes_when_its_client_leaves(
             searching.remove(search)
 
     monkeypatch.setattr(SlotSearch, "_describe_by_id", search_without_end)
-    monkeypatch.setattr("node.services.tasks.listing.CALL_TIMEOUT", NEVER)
+    monkeypatch.setattr("node.services.tasks.queries.listing.CALL_TIMEOUT", NEVER)
     async with start_mesh(tmp_path, 2) as apps:
         await wait_until(lambda: len(set(apps[0].core.list_region_stewards("local")) - {None}) == 2)
         async with AsyncClient(apps[0].url) as client:

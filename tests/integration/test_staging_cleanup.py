@@ -14,9 +14,9 @@ from collect_node import AsyncClient
 from collect_node.schema.connections import ConnectionSpec
 from node.app import NodeApp
 from node.core.counts import find_submission_end
-from node.services.tasks import staging_cleanup
-from node.services.tasks.staged_runs import StagedRun
-from node.services.tasks.staging_cleanup import ALERT, StagingCleanup
+from node.services.tasks.cleanup import staging_cleanup
+from node.services.tasks.cleanup.staged_runs import StagedRun
+from node.services.tasks.cleanup.staging_cleanup import ALERT, StagingCleanup
 from tests.integration.destinations import (
     DatabaseServerDestination,
     Destination,

@@ -15,7 +15,8 @@ from collect_node.client import runs
 from collect_node.schema.tasks import Task
 from node.app import NodeApp
 from node.core.protocol.jobs import Job
-from node.services.tasks import dependencies, waiting
+from node.services.tasks.create import dependencies
+from node.services.tasks.queries import waiting
 from plugins.shared.concurrency import wait_for_event
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until

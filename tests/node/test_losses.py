@@ -23,7 +23,7 @@ from collect_node.site_status import list_backlog_losses
 from node.cli.app import run_command
 from node.cli.commands import COMMANDS, EFFECTS
 from node.execution.jobs.trial import Sample
-from node.services.tasks.store import TaskStore
+from node.services.tasks.storage.store import TaskStore
 from node.spec.effective import drop_operational_options
 from node.spec.toml import format_task_file
 from plugins.registry import Registry

@@ -10,8 +10,8 @@ from node.calls import ListSortedTasks
 from node.core.task_view import FAILING, TaskReader
 from node.error_summary import normalize_error
 from node.runtime.task_index import TaskIndex
-from node.services.tasks.listing import SORT_ORDERS, SlotSearch, SummarizeFailures, sort_tasks
-from node.services.tasks.replicas import ListTasks
+from node.services.tasks.queries.listing import SORT_ORDERS, SlotSearch, SummarizeFailures, sort_tasks
+from node.services.tasks.storage.replicas import ListTasks
 from node.spec.companions import is_companion_name
 from sharding.ids import TaskId
 
@@ -64,7 +64,7 @@ def compare_index(index: TaskIndex, slots: list[int]) -> Counter[tuple[str, str]
         filters.append(({"state": (state,)}, [task for task in tasks if task.state == state]))
 
     search = SlotSearch(index)
-    with patch("node.services.tasks.listing.read_wall_ms", lambda: index.core.scheduler.wall_ms):
+    with patch("node.services.tasks.queries.listing.read_wall_ms", lambda: index.core.scheduler.wall_ms):
         for selection, expected in filters:
             call = ListSortedTasks(slots=slots, limit=len(tasks), sort="state", keys_only=True, **selection)
             found = {task_id for _, task_id in _run_to_end(search.list_sorted(call)).keys}

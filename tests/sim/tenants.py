@@ -7,8 +7,8 @@ of one tenant has its tasks, all of them and no others. HTTP is not in the simul
 
 from typing import TYPE_CHECKING
 
-from node.services.tasks.listing import SlotSearch
-from node.services.tasks.replicas import ListTasks
+from node.services.tasks.queries.listing import SlotSearch
+from node.services.tasks.storage.replicas import ListTasks
 from tests.sim.sessions import read_desired
 from tests.sim.workload import SECOND_TENANT
 

@@ -2,7 +2,7 @@
 
 The decision depends only on stored facts: the last successful run of each upstream task, and the runs of the task
 itself. No event can be lost, and a new steward derives the same run with the same id.
-`node.services.tasks.dependencies` reads the upstream tasks, because they are in other slots.
+`node.services.tasks.create.dependencies` reads the upstream tasks, because they are in other slots.
 
 A run that `after` has started records the upstream runs that it follows, so no clocks are compared. For any other run,
 its start is compared with the end of the upstream runs. Retries and replays complete an earlier run, and do not count.

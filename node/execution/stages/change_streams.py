@@ -13,7 +13,6 @@ from collect_node.plugin.errors import SHARED_CODES
 from node.execution.checks.shared_names import bind_shared_names
 from node.execution.pipeline.owner_names import insert_owner_name
 from node.execution.pipeline.stage import Stage
-from node.execution.stages.mirror_alterations import MirrorAlterations
 from node.execution.stages.mirror_counts import MirrorCounts
 from plugins.changes.stops import StopsTables, TableStops
 
@@ -40,6 +39,8 @@ class MirrorStage(Stage):
     def prepare_source(self, context: CollectContext) -> CollectContext:
         if not context.changes.mirrors:
             return context
+        from node.execution.stages.mirror_alterations import MirrorAlterations  # other copies start faster without it
+
         self._counts = MirrorCounts(self.plugins, lambda: self.progress.letters.count)
         editor = MirrorAlterations(self.plugins, self.sinks, self.control)
         return replace(context, changes=replace(context.changes, counter=self._counts, editor=editor))

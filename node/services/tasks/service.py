@@ -12,47 +12,47 @@ from node.core.scheduling.results import RunCounters
 from node.problems import build_refusal
 from node.replication_slots import SourceReleases
 from node.service import Metric, Service, ServiceHost
-from node.services.tasks.assigned import AssignedTaskCalls
-from node.services.tasks.backlog_age import measure_backlog_ages
-from node.services.tasks.batch_retention import BatchRetention
-from node.services.tasks.batches import BatchReads
-from node.services.tasks.bulk_routes import BulkSubmits
-from node.services.tasks.code_usage import CodeUsage
-from node.services.tasks.control import TaskControls
-from node.services.tasks.control_bulk import BulkWriter
-from node.services.tasks.control_changer import TaskChanger
-from node.services.tasks.control_losses import LossQueries
-from node.services.tasks.control_many import BulkControls
-from node.services.tasks.control_tenants import TenantPauses
-from node.services.tasks.dead_letters import LetterWrites
-from node.services.tasks.diffs import TaskDiffs
-from node.services.tasks.editing import TaskEdits
-from node.services.tasks.export import Exporter, TaskExports
-from node.services.tasks.home_node import TaskHomes
-from node.services.tasks.home_region import HomeRegions, LatencyProbe, NearestRegions
-from node.services.tasks.inheritance import Inheritances
-from node.services.tasks.listing import SlotSearch, TaskLists
-from node.services.tasks.local_paths import PathLocator
-from node.services.tasks.log_expiry import LogExpiry
-from node.services.tasks.log_reads import LogReads
-from node.services.tasks.losses import CopyInspections
-from node.services.tasks.node_dependents import DependentTasks
-from node.services.tasks.path_index import PathIndex
-from node.services.tasks.preview import TaskPreviews
-from node.services.tasks.read import TaskReads
-from node.services.tasks.replicas import Replicas
-from node.services.tasks.report import RunReports
-from node.services.tasks.roots import TaskRoots
-from node.services.tasks.staging_cleanup import StagingCleanup
-from node.services.tasks.store import TaskStore
-from node.services.tasks.streams import StreamLists, TaskStreams
-from node.services.tasks.submit import TaskCreator, TaskSubmits
-from node.services.tasks.takeover import CopyTakeovers
-from node.services.tasks.targets import TaskTargets
-from node.services.tasks.task_text import TaskTexts
-from node.services.tasks.transfer import HistoryTransfer
-from node.services.tasks.waiting import RunWaits
-from node.services.tasks.watches import TaskWatches
+from node.services.tasks.batches.progress import BatchReads
+from node.services.tasks.batches.retention import BatchRetention
+from node.services.tasks.cleanup.log_expiry import LogExpiry
+from node.services.tasks.cleanup.staging_cleanup import StagingCleanup
+from node.services.tasks.control.assigned import AssignedTaskCalls
+from node.services.tasks.control.bulk import BulkWriter
+from node.services.tasks.control.changer import TaskChanger
+from node.services.tasks.control.loss_checks import LossQueries
+from node.services.tasks.control.many import BulkControls
+from node.services.tasks.control.routes import TaskControls
+from node.services.tasks.control.target_routes import TaskTargets
+from node.services.tasks.control.tenants import TenantPauses
+from node.services.tasks.create.bulk_routes import BulkSubmits
+from node.services.tasks.create.inheritance import Inheritances
+from node.services.tasks.create.losses import CopyInspections
+from node.services.tasks.create.submit import TaskCreator, TaskSubmits
+from node.services.tasks.create.takeover import CopyTakeovers
+from node.services.tasks.create.transfer import HistoryTransfer
+from node.services.tasks.hosts.home_node import TaskHomes
+from node.services.tasks.hosts.home_region import HomeRegions, LatencyProbe, NearestRegions
+from node.services.tasks.hosts.local_paths import PathLocator
+from node.services.tasks.hosts.path_index import PathIndex
+from node.services.tasks.hosts.roots import TaskRoots
+from node.services.tasks.previews.edits import TaskEdits
+from node.services.tasks.previews.submits import TaskPreviews
+from node.services.tasks.queries.backlog_age import measure_backlog_ages
+from node.services.tasks.queries.code_usage import CodeUsage
+from node.services.tasks.queries.diffs import TaskDiffs
+from node.services.tasks.queries.export import Exporter, TaskExports
+from node.services.tasks.queries.listing import SlotSearch, TaskLists
+from node.services.tasks.queries.log_reads import LogReads
+from node.services.tasks.queries.node_dependents import DependentTasks
+from node.services.tasks.queries.read import TaskReads
+from node.services.tasks.queries.report import RunReports
+from node.services.tasks.queries.streams import StreamLists, TaskStreams
+from node.services.tasks.queries.task_text import TaskTexts
+from node.services.tasks.queries.waiting import RunWaits
+from node.services.tasks.storage.dead_letters import LetterWrites
+from node.services.tasks.storage.replicas import Replicas
+from node.services.tasks.storage.store import TaskStore
+from node.services.tasks.storage.watches import TaskWatches
 
 RETRY = Setting(
     "tasks.retry",

@@ -13,7 +13,6 @@ from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.inputs import FileLocation, LocalFiles
 from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.files.stores.sftp import Sftp, SftpFiles, open_server, parse_sftp_url
-from plugins.files.stores.sftp_store import SftpStore
 from plugins.files.stores.store import FileStore, FolderStore
 
 _BUCKET = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}")
@@ -118,6 +117,8 @@ async def open_store(context: PluginContext, path: str) -> FileStore:
     if not is_url(path):
         return FolderStore(context.roots, path)
     if isinstance(access := resolve_access(context.options), Sftp):
+        from plugins.files.stores.sftp_store import SftpStore  # other copies start faster without it
+
         return SftpStore(await open_server(context, path, access))
     return BucketStore(Bucket(path, access, await check_network(context, access), await find_role(context, access)))
 

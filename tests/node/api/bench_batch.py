@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from collect_node import AsyncClient
-from node.services.tasks.submit import Submitted, TaskSubmits
+from node.services.tasks.create.submit import Submitted, TaskSubmits
 from node.spec.check import CheckedSpec
 from tests.node.running import RunningNode
 

@@ -13,8 +13,8 @@ from aiohttp import ClientSession
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Problem, Task, VerifyLine
-from node.services.tasks.bulk_routes import MAX_CONCURRENT_SUBMITS
-from node.services.tasks.submit import TaskSubmits
+from node.services.tasks.create.bulk_routes import MAX_CONCURRENT_SUBMITS
+from node.services.tasks.create.submit import TaskSubmits
 from tests.node.running import RunningNode, wait_for_task
 from tests.support.waiting import HANG_TIMEOUT
 
@@ -411,7 +411,7 @@ async def test_shards_come_in_pages(
     async with http.get(following) as last:
         assert [shard["id"] for shard in await last.json()] == [whole[3].id]
         assert not last.links
-    monkeypatch.setattr("node.services.tasks.read.MAX_LIMIT", 2)
+    monkeypatch.setattr("node.services.tasks.queries.read.MAX_LIMIT", 2)
     monkeypatch.setattr("collect_node.client.client.SHARDS_PER_PAGE", 2)
     assert await client.list_shards(partial.id) == whole
 

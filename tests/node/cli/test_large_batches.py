@@ -18,7 +18,7 @@ from collect_node.schema.batches import BatchStatus
 from node.cli.session import call_mesh
 from node.cli.tasks.batches import SteadyCounts
 from node.problems import build_refusal
-from node.services.tasks.bulk_routes import BulkSubmit
+from node.services.tasks.create.bulk_routes import BulkSubmit
 from tests.node.cli.test_commands import Capture, run_cli, write_file
 from tests.node.running import RunningNode
 

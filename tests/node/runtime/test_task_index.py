@@ -16,9 +16,9 @@ from node.core.user_facts import build_bulk_command_fact
 from node.runtime import task_index
 from node.runtime.compaction import Compactor
 from node.runtime.task_index import TaskCounts, TaskIndex
-from node.services.tasks import listing
-from node.services.tasks.listing import SlotSearch, SummarizeFailures
-from node.services.tasks.replicas import ListTasks
+from node.services.tasks.queries import listing
+from node.services.tasks.queries.listing import SlotSearch, SummarizeFailures
+from node.services.tasks.storage.replicas import ListTasks
 from sharding.ids import parse_task_id
 from state.commands import COMMAND_TYPES
 from state.storage.archive import ArchiveRow, compress_facts

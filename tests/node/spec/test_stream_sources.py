@@ -11,7 +11,7 @@ from yarl import URL
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
 from node.core.scheduling.task import derive_requirements
-from node.services.tasks.control_edits import list_stream_warnings
+from node.services.tasks.control.edits import list_stream_warnings
 from node.spec.check import SpecChecker
 from node.spec.connections import list_requests
 from node.spec.problems import InvalidSpec

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from collect_node import Client
-from node.services.tasks.dependencies import ReadUpstream
+from node.services.tasks.create.dependencies import ReadUpstream
 from tests.node.running import RunningNode, module_node
 
 __all__ = ["module_node"]

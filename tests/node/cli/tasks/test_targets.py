@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from collect_node import AsyncClient
-from node.services.tasks.targets import TIMEOUTS
+from node.services.tasks.control.target_routes import TIMEOUTS
 from node.terminal.failures import FAILED, OK, PARTLY, USAGE
 from tests.node.cli.tasks.test_streams import INCREMENTAL, SHOP, TO_FOLDER, TO_TABLES, Shop
 from tests.node.running import RunningNode, module_node
@@ -132,7 +132,7 @@ def test_an_unusable_list_raises_an_alert(chain: Chain, mesh: RunningNode) -> No
 
 @pytest.mark.core
 def test_a_refresh_asks_and_replaces_one_target(chain: Chain, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.services.tasks.targets.CHECK_TIMEOUT", None)
+    monkeypatch.setattr("node.services.tasks.control.target_routes.CHECK_TIMEOUT", None)
     monkeypatch.setitem(TIMEOUTS, "list-targets", HANG_TIMEOUT)
     chain.start(INCREMENTAL + TO_TABLES)
     for name in ("acme", "birch"):

@@ -4,7 +4,7 @@ import pytest
 
 from node.core.protocol.jobs import DeadLetter, JobCounts
 from node.core.task_view import TaskReader
-from node.services.tasks.dead_letters import is_lease_lost
+from node.services.tasks.storage.dead_letters import is_lease_lost
 from sharding.ids import parse_task_id
 from sharding.ownership import Token
 from state.merge import list_dead_letters

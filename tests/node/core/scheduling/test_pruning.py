@@ -9,7 +9,7 @@ from gossip.member import MemberState
 from node.core.history import SubmissionHistory
 from node.core.protocol.jobs import DeadLetter
 from node.core.scheduling import pruning
-from node.services.tasks.read import list_abandoned_runs
+from node.services.tasks.queries.read import list_abandoned_runs
 from node.services.verify.findings import report_folder_problems
 from node.services.verify.outputs import _count_written_records
 from plugins.registry import Registry

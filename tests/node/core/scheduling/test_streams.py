@@ -12,7 +12,7 @@ from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
 from node.services.alerts.messages import summarize_alert
 from node.services.alerts.symptoms import find_symptoms, group_symptoms
-from node.services.tasks.streams import describe_streams
+from node.services.tasks.queries.streams import describe_streams
 from plugins.registry import Registry
 from state.facts import SinkSettings, StreamPlan, make_publish_key, make_shard_key
 from tests.node.core.harness import CoreHarness, advance_all, make_spec

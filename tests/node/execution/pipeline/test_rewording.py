@@ -14,7 +14,7 @@ from node.core.protocol.wire import WireReport
 from node.error_summary import normalize_error
 from node.execution.host.notices import JobNotices
 from node.services.alerts.symptoms import _list_findings
-from node.services.tasks.streams import _find_changed_table
+from node.services.tasks.queries.streams import _find_changed_table
 from node.sites.uplink.reports import _find_rewinds
 from state.facts import Totals
 from tests.node.execution.pipeline.real_jobs import RealTask, query_sqlite

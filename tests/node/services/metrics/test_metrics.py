@@ -21,7 +21,7 @@ from node.core.scheduling.results import MAX_COUNTED_CAUSES, RunCounters
 from node.service import Metric, Service
 from node.services.catalog import SERVICES
 from node.services.metrics import MAX_LABEL_VALUES, Exposition, build_registry
-from node.services.tasks.backlog_age import measure_backlog_ages
+from node.services.tasks.queries.backlog_age import measure_backlog_ages
 from node.services.tasks.service import collect_run_metrics
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host

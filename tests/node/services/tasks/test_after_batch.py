@@ -13,7 +13,8 @@ from msgspec.json import Encoder
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.connections import ConnectionSpec
 from node.clock import read_wall_ms
-from node.services.tasks import after_batch, store
+from node.services.tasks.batches import after_batch
+from node.services.tasks.storage import store
 from tests.node.running import wait_for_task
 from tests.node.services.external_stores.test_stores import SMALL_TASK, run_node
 from tests.node.services.tenants.conftest import create_tenant

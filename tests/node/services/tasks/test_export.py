@@ -12,7 +12,7 @@ import pytest
 from collect_node.plugin.data import ExportPiece
 from node.execution.host.roots import FolderRoots
 from node.problems import Refused
-from node.services.tasks.export import Exporter, ReadExportPiece, stream_export
+from node.services.tasks.queries.export import Exporter, ReadExportPiece, stream_export
 from plugins.files.writing.export import PIECE_BYTES
 from plugins.registry import Registry
 

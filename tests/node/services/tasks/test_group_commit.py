@@ -9,10 +9,10 @@ import pytest
 
 from collect_node.schema.access import TenantPolicy
 from node.problems import Refused
-from node.services.tasks.group_commit import MAX_GROUP_SIZE
-from node.services.tasks.replicas import TaskRef
+from node.services.tasks.create.group_commit import MAX_GROUP_SIZE
+from node.services.tasks.create.submit import Submitted
 from node.services.tasks.service import TaskService
-from node.services.tasks.submit import Submitted
+from node.services.tasks.storage.replicas import TaskRef
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from tests.node.host import archive_submission

@@ -15,7 +15,7 @@ from gossip.member import Member
 from node.calls import CallHandler
 from node.problems import Refused, build_refusal
 from node.runtime.calls import run_concurrently
-from node.services.tasks.home_region import (
+from node.services.tasks.hosts.home_region import (
     MAX_SERVERS,
     MEASURE_INTERVAL,
     HomeRegions,
@@ -26,7 +26,7 @@ from node.services.tasks.home_region import (
     find_common_server,
     get_pinned_region,
 )
-from node.services.tasks.replicas import Replicas
+from node.services.tasks.storage.replicas import Replicas
 from node.spec.check import CheckedSpec
 from plugins.shared.network.net import NetworkRules
 from sharding.ids import parse_task_id

@@ -16,9 +16,9 @@ from node.runtime import task_index
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.storage import Storage
 from node.runtime.task_index import TaskIndex
-from node.services.tasks.listing import SlotSearch
-from node.services.tasks.read import NO_STEWARD, TaskPlacement, explain_task
-from node.services.tasks.replicas import ListTasks
+from node.services.tasks.queries.listing import SlotSearch
+from node.services.tasks.queries.read import NO_STEWARD, TaskPlacement, explain_task
+from node.services.tasks.storage.replicas import ListTasks
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import archive_submission
@@ -98,7 +98,7 @@ async def test_a_long_scan_without_matches_yields_to_the_event_loop(
     harness: CoreHarness, compactor: Compactor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(task_index, "YIELD_AFTER", 0)
-    monkeypatch.setattr("node.services.tasks.candidates.ENTRIES_PER_STEP", 2)
+    monkeypatch.setattr("node.services.tasks.queries.candidates.ENTRIES_PER_STEP", 2)
     for _ in range(8):
         harness.submit(make_spec("solo"))
     listed, turns = await count_loop_turns(list_task_ids(harness, compactor, tenant="nobody"))

@@ -15,10 +15,10 @@ from node.calls import CallHandler
 from node.problems import Refused, build_refusal
 from node.security.roster import RosterEntry
 from node.service import ServiceHost
-from node.services.tasks.listing import TaskSelector
-from node.services.tasks.read import ReadRuns
-from node.services.tasks.replicas import TaskRef
+from node.services.tasks.queries.listing import TaskSelector
+from node.services.tasks.queries.read import ReadRuns
 from node.services.tasks.service import TaskService
+from node.services.tasks.storage.replicas import TaskRef
 from sharding.ids import TaskId
 from tests.node.core.harness import CoreHarness, deliver_messages, make_member, make_spec
 from tests.node.host import open_host

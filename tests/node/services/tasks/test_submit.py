@@ -12,11 +12,11 @@ from collect_node.schema.tasks import Task
 from node.core import user_facts
 from node.problems import Refused
 from node.service import ServiceHost
-from node.services.tasks.control_changer import ControlTask
-from node.services.tasks.control_options import ControlOptions
-from node.services.tasks.read import TaskPlacement, explain_task
-from node.services.tasks.replicas import ReadTask
-from node.services.tasks.submit import CreateTasks
+from node.services.tasks.control.changer import ControlTask
+from node.services.tasks.control.options import ControlOptions
+from node.services.tasks.create.submit import CreateTasks
+from node.services.tasks.queries.read import TaskPlacement, explain_task
+from node.services.tasks.storage.replicas import ReadTask
 from state.facts import CommandFact
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.node.host import open_host

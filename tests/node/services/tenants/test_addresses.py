@@ -6,7 +6,7 @@ import pytest
 from msgspec.json import encode
 
 from collect_node import AsyncClient
-from node.services.tasks.addresses import MAX_BULK_HOSTS, AddressChecks
+from node.services.tasks.hosts.addresses import MAX_BULK_HOSTS, AddressChecks
 from tests.node.running import RunningNode
 from tests.node.services.tenants.conftest import change_tenant, create_tenant
 

@@ -10,7 +10,7 @@ from redis import Redis
 
 from collect_node import AsyncClient, ProblemError
 from node.execution.jobs.trial import MAX_FIELDS, MAX_RECORDS, MAX_VALUE_LENGTH, QUEUE_NOTE, Sample
-from node.services.tasks.preview import MAX_CONCURRENT_TRIALS
+from node.services.tasks.previews.submits import MAX_CONCURRENT_TRIALS
 from tests.node.running import RunningNode
 from tests.node.services.alerts.inbox import serve_inbox
 from tests.node.services.tenants.conftest import SMALL_TASK, create_tenant, make_copy_spec

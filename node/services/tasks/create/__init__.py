@@ -1,0 +1,12 @@
+"""Creates tasks.
+
+submit        creates tasks
+bulk_routes   creates many tasks from one request
+bulk_sinks    advises against many tasks for a sink that shares no commits
+group_commit  stores single submits that arrive together as one submission
+dependencies  reads the tasks that `after` names, and refuses cycles
+losses        decides what a change would destroy
+takeover      lets a new task continue a `collect copy`
+inheritance   gives a renamed task the cursors of its predecessor
+transfer      exports and imports tasks with their runs, for a move or a restore
+"""

@@ -1,0 +1,360 @@
+"""/v1/tasks/bulk: many tasks in one request, one JSON object per line.
+
+Lines are checked while the body is still arriving, and go to the mesh in groups of 500. A group's key is the request's
+key plus the group's number, so resending the same body through any node yields the same tasks.
+
+The tasks join the batch that the request states, or one that is named after its key. A stated batch refuses the lines
+that cannot join it. A generated one leaves them out, because their sender has not asked for a batch.
+"""
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import time
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Iterable
+from dataclasses import dataclass
+from typing import Annotated, Any
+
+import msgspec
+from aiohttp import web
+
+from collect_node.schema.batches import derive_batch_name, is_generated_batch
+from collect_node.schema.spec import Name
+from collect_node.schema.tasks import BulkSubmitResult, Problem, ProblemItem, RejectedLine
+from node.api.connections import CONNECTIONS
+from node.api.context import Caller
+from node.api.request import BODY_TIMEOUT, Confirmed, IdempotencyKey
+from node.api.response import NDJSON, Reply
+from node.api.route import post
+from node.api.signature import Param
+from node.problems import Refused, build_refusal, build_validation_error
+from node.runtime.health import SubmitThrottle
+from node.services.tasks.create.bulk_sinks import UnsharedCommits
+from node.services.tasks.create.submit import Durability, Force, TaskSubmits
+from node.services.tasks.hosts.addresses import Destination
+from node.services.tasks.hosts.roots import may_have_paths
+from node.spec.check import CheckedSpec
+from node.spec.effective import get_placement
+from node.spec.problems import InvalidSpec
+from node.spec.rules import LEAVE_BATCH_REMEDY, NEVER_ENDS, find_recurring_key
+from node.spec.templates import TemplateChecker
+from plugins.http.page_tasks import PageTaskDetector
+
+GROUP_SIZE = 500
+"""Lines: the unit in which the mesh packs and places a bulk submit."""
+MAX_BATCH_BYTES = 16 * 1024 * 1024
+"""Maximum bytes in a body. Send more tasks in further requests."""
+MAX_LINES = 100_000
+"""Maximum lines in a body. The answer reports on each line."""
+MAX_LINE_BYTES = 256 * 1024
+"""Maximum bytes in one line."""
+BATCH_TIMEOUT = 300.0
+"""Seconds allowed for the whole body to arrive, not counting the time that the mesh spends on it."""
+TURN_SECONDS = 0.001
+"""For how long a request checks lines before it yields to other work. Several requests may do so in one turn."""
+LINES_PER_CLOCK_READ = 5
+"""A line of a template takes 10 to 500 microseconds."""
+MAX_GROUPS_IN_FLIGHT = 8
+"""Groups that are being made durable while the next are checked; more would only hold memory."""
+MAX_CONCURRENT_SUBMITS = 64
+"""Concurrent submits within a group. Each named task is a separate submit, and all wait for the same disk."""
+TRANSIENT_STATUSES = frozenset({429, 503, 507})
+"""Statuses that concern the whole mesh, not one task. They fail the request, which can be sent again."""
+UNSHARED_RATE_WARNING = (
+    "limits.rate applies to each task separately, so together they may exceed it. To share one rate among tasks "
+    'whose source counts its requests, as http does, give them the same limits.rate_key, such as "shop"'
+)
+
+_BATCH_PARAM = Param(
+    "The batch of all lines. By default a name is generated.",
+    error="is not a valid name; use 1 to 63 lower-case letters, digits and hyphens",
+)
+_BULK_ROUTE: dict[str, Any] = {
+    "role": "operator", "scope": "tenant", "body": str, "media": (NDJSON,), "problems": (415, 429, 503, 507),
+    "destroys": True, "submits": True,
+}  # fmt: skip
+
+
+class BulkSubmit:
+    """The lines of one request, and the outcome of each."""
+
+    def __init__(
+        self,
+        tasks: TaskSubmits,
+        key: str,
+        *,
+        durability: int | None,
+        force: bool,
+        confirmed: bool,
+        own: str | None,
+        batch: str,
+    ) -> None:
+        self._batch = batch
+        self._is_batch_stated = not is_generated_batch(batch)
+        self._batches = defaultdict[str, set[str]](set)
+        self._unbatched: dict[str, str | None] = {}
+        self._tasks = tasks
+        checker = tasks.build_checker(own)
+        self._checker = TemplateChecker(checker)
+        self._unshared_commits = UnsharedCommits(checker.plugins.registry)
+        self._queue = tasks.check_queues[own]
+        self._key = key
+        self._durability = durability
+        self._force = force
+        self._confirmed = confirmed
+        self._ids: list[str | None] = []
+        self._rejected: list[RejectedLine] = []
+        self._warnings: set[str] = set()
+        self._page_tasks = PageTaskDetector()
+        self._destinations: set[Destination] = set()
+        self._achieved: list[int] = []
+        self._refused: Refused | None = None
+        self._pending: set[asyncio.Task[None]] = set()
+        self._after_batch: list[tuple[list[tuple[int, CheckedSpec]], str, str]] = []
+        """The arguments of `_submit_group` for the lines with `after_batch`."""
+
+    async def add_lines(self, lines: list[bytes]) -> None:
+        """Check one group and hand it over; waits only when too many groups are under way."""
+        start = len(self._ids)
+        self._ids.extend([None] * len(lines))
+        checked: list[tuple[int, CheckedSpec]] = []
+        yield_at = 0.0
+        for index, line in enumerate(lines, start):
+            if index % LINES_PER_CLOCK_READ == 0 and time.monotonic() >= yield_at:
+                await asyncio.sleep(0)  # yield to other work, however fast the body arrives
+                yield_at = time.monotonic() + TURN_SECONDS
+            spec = self._checker.check_by_template(line)
+            if spec is None and line.strip():
+                try:
+                    spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, line))
+                    self._warn_of_unshared_rate(spec)  # the other lines of its template have the same limits
+                except InvalidSpec as error:
+                    self._reject_line(index, build_validation_error(error.items).problem)
+                await asyncio.sleep(0)  # the full check takes as long as many lines of a template
+            if spec is not None:
+                checked.append((index, spec))
+                self._page_tasks.add_source(spec.spec.source)
+                self._unshared_commits.add_task(spec.spec)
+
+        for batch, members in self._split_by_batch(checked).items():
+            batch_suffix = "" if batch == self._batch else f"/in-{batch}"
+            for suffix, specs in split_group(members):
+                key = f"{self._key}/{start // GROUP_SIZE}{suffix}{batch_suffix}"
+                if specs[0][1].spec.after_batch is None:
+                    self._pending.add(asyncio.create_task(self._submit_group(specs, key, batch)))
+                else:
+                    self._after_batch.append((specs, key, batch))
+                while len(self._pending) >= MAX_CONCURRENT_SUBMITS:
+                    await self._await_pending_submits(asyncio.FIRST_COMPLETED)
+        while len(self._pending) > MAX_GROUPS_IN_FLIGHT:
+            await self._await_pending_submits(asyncio.FIRST_COMPLETED)
+
+    def _split_by_batch(self, checked: list[tuple[int, CheckedSpec]]) -> dict[str, list[tuple[int, CheckedSpec]]]:
+        """Group lines by their batch, "" for none. Rejects those that cannot join a stated batch."""
+        by_batch = defaultdict[str, list[tuple[int, CheckedSpec]]](list)
+        for line in checked:
+            spec = line[1].spec
+            recurring_key = find_recurring_key(spec)
+            batch = "" if recurring_key else spec.batch or self._batch
+            if batch == self._batch or not self._is_batch_stated:
+                by_batch[batch].append(line)
+                continue
+
+            if recurring_key:
+                error = ProblemItem(pointer=recurring_key, message=NEVER_ENDS, remedy=LEAVE_BATCH_REMEDY)
+            else:
+                message = f"the request states the batch {self._batch} for all lines"
+                error = ProblemItem(pointer="/batch", message=message, value=batch, remedy="remove one of them")
+            self._reject_line(line[0], build_validation_error([error]).problem)
+        return by_batch
+
+    async def collect_results(self) -> BulkSubmitResult:
+        """Return the outcome of all lines. Raises the mesh's refusal if it did not accept every group."""
+        while self._pending:
+            await self._await_pending_submits(asyncio.ALL_COMPLETED)
+
+        # A task after a batch must wait for the other lines too, so it is submitted only when they are all stored.
+        for specs, key, batch in self._after_batch:
+            if self._refused is None:
+                await self._submit_group(specs, key, batch)
+
+        accepted = len(self._ids) - self._ids.count(None)
+        if self._refused is not None:
+            details = msgspec.structs.replace(self._refused.problem, state_changed=accepted > 0)
+            raise Refused(details, retry_after=self._refused.retry_after)
+
+        self._warnings.update(await self._tasks.addresses.check_destinations(list(self._destinations)))
+        self._warnings.update(self._unshared_commits.list_warnings())
+        if self._page_tasks.warning:
+            self._warnings.add(self._page_tasks.warning)
+        names = set[str]().union(*self._batches.values())
+        return BulkSubmitResult(
+            accepted=accepted,
+            ids=self._ids,
+            rejected=sorted(self._rejected, key=lambda rejected: rejected.line),
+            durability=min(self._achieved, default=0),
+            warnings=sorted(self._warnings),
+            batch=names.pop() if len(names) == 1 else None,
+            batches={tenant: sorted(batches) for tenant, batches in self._batches.items()},
+            unbatched=self._unbatched,
+        )
+
+    async def finish_pending_submits(self) -> None:
+        """Let the running submits end. Their tasks stay, and a repeated request finds them."""
+        await asyncio.gather(*self._pending, return_exceptions=True)
+
+    async def _await_pending_submits(self, return_when: str) -> None:
+        done, self._pending = await asyncio.wait(self._pending, return_when=return_when)
+        for task in done:
+            task.result()
+
+    async def _submit_group(self, specs: list[tuple[int, CheckedSpec]], key: str, batch: str) -> None:
+        checked = [spec for _, spec in specs]
+        try:
+            submitted = await self._tasks.submit_tasks(
+                checked,
+                key=key,
+                durability=self._durability,
+                force=self._force,
+                confirmed=self._confirmed,
+                batch=batch,
+            )
+        except Refused as refused:
+            if refused.problem.status in TRANSIENT_STATUSES:
+                self._refused = refused
+            else:
+                for index, _ in specs:
+                    self._reject_line(index, refused.problem)
+            return
+        self._warnings.update(submitted.warnings)
+        self._destinations |= self._tasks.addresses.pick_bulk_destinations(checked)
+        self._achieved.append(submitted.durability)
+        for (index, _), task in zip(specs, submitted.ids, strict=True):
+            self._ids[index] = task
+
+        if batch and submitted.batch == batch:
+            self._batches[specs[0][1].tenant].add(batch)
+        else:
+            self._unbatched |= dict.fromkeys(submitted.ids)
+            self._unbatched |= {task.id: task.started_run for task in submitted.tasks}
+
+    def _warn_of_unshared_rate(self, checked: CheckedSpec) -> None:
+        limits = checked.spec.limits
+        if limits.rate and not limits.rate_key:
+            self._warnings.add(UNSHARED_RATE_WARNING)
+
+    def _reject_line(self, index: int, details: Problem) -> None:
+        self._rejected.append(RejectedLine(line=index + 1, problem=details))
+
+
+def split_group(checked: Iterable[tuple[int, CheckedSpec]]) -> list[tuple[str, list[tuple[int, CheckedSpec]]]]:
+    """Split a group into submits, each with a suffix for its key: one per tenant, and one for each named task.
+
+    The tasks of a submit share their home, so those with paths are also split by their placement.
+    """
+    parts: defaultdict[str, list[tuple[int, CheckedSpec]]] = defaultdict(list)
+    for index, spec in checked:
+        part = "" if spec.name is None else f"/{index}"
+        if not part and b'"placement"' in spec.data and may_have_paths(spec):
+            placements = [get_placement(spec.spec, table) for table in (spec.spec.source, *spec.spec.sink)]
+            part = "/at-" + hashlib.blake2b(msgspec.json.encode(placements), digest_size=8).hexdigest()
+        if spec.spec.after_batch is not None:  # an unknown batch refuses the whole submit
+            part += f"/after-{spec.spec.after_batch}"
+        parts[f"/{spec.tenant}{part}"].append((index, spec))
+    return list(parts.items())
+
+
+@dataclass(eq=False, repr=False)
+class BulkSubmits:
+    tag = "tasks"
+
+    submits: TaskSubmits
+    throttle: SubmitThrottle
+
+    @post("/v1/tasks/batch", name="create_tasks_by_older_route", **_BULK_ROUTE)
+    @post("/v1/tasks/bulk", **_BULK_ROUTE)
+    async def create_tasks(
+        self,
+        request: web.Request,
+        caller: Caller,
+        *,
+        key: IdempotencyKey,
+        batch: Annotated[Name | None, _BATCH_PARAM] = None,
+        durability: Durability = None,
+        force: Force = False,
+        confirmed: Confirmed = False,
+    ) -> Reply[BulkSubmitResult]:
+        """Create many tasks, one JSON object per line. An invalid line does not block the others.
+
+        The answer is 200, with an id for each accepted line and a problem for each refused one.
+        `/v1/tasks/batch` is an older name of `/v1/tasks/bulk`.
+        """
+        if request.content_type != NDJSON:
+            raise build_refusal(415, "media-type", f"a bulk submit needs Content-Type: {NDJSON}")
+        self.throttle.admit_submit()
+        submit = BulkSubmit(
+            self.submits, key, durability=durability, force=force, confirmed=confirmed, own=caller.tenant,
+            batch=batch or derive_batch_name(key),
+        )  # fmt: skip
+        try:
+            async with contextlib.aclosing(read_line_groups(request)) as groups:
+                async for lines in groups:
+                    self.throttle.charge_tasks(len(lines))
+                    await submit.add_lines(lines)
+            return Reply(await submit.collect_results(), {"Idempotency-Key": key})
+        finally:
+            await submit.finish_pending_submits()
+
+
+async def read_line_groups(request: web.Request) -> AsyncGenerator[list[bytes], None]:
+    """Yield the body's lines in groups of `GROUP_SIZE`, as they arrive; the last one may be smaller."""
+    lines: list[bytes] = []
+    rest = b""
+    size = 0
+    count = 0
+    now = asyncio.get_running_loop().time
+    left = BATCH_TIMEOUT
+    with request.app[CONNECTIONS].track_body() as reservation:
+        while True:
+            since = now()
+            if not (chunk := await _read_chunk(request, left)):
+                break
+            left -= now() - since  # only the time spent waiting for the sender counts
+
+            size += len(chunk)
+            *whole, rest = (rest + chunk).split(b"\n")
+            count += len(whole)
+            _check_bulk_size(size, count, rest)
+            reservation.grow_to(size)
+
+            lines += whole
+            while len(lines) >= GROUP_SIZE:
+                yield lines[:GROUP_SIZE]
+                del lines[:GROUP_SIZE]
+
+        if rest:
+            lines.append(rest)
+        if lines:
+            yield lines
+
+
+async def _read_chunk(request: web.Request, left: float) -> bytes:
+    """Read the next bytes, or b"" at the end of the body. `left`: seconds that the sender still has."""
+    wait = max(0.0, min(BODY_TIMEOUT, left))
+    try:
+        async with asyncio.timeout(wait):
+            return await request.content.readany()
+    except TimeoutError:
+        late = f"nothing within {wait:.3g} s" if wait < left else f"not all of it within {BATCH_TIMEOUT:.3g} s"
+        raise build_refusal(408, "slow-body", f"the body arrives too slowly: {late}") from None
+
+
+def _check_bulk_size(size: int, line_count: int, partial_line: bytes) -> None:
+    if size > MAX_BATCH_BYTES or line_count > MAX_LINES:
+        raise build_refusal(
+            413, "too-large", f"a request is at most {MAX_BATCH_BYTES} bytes and {MAX_LINES} lines; send more requests"
+        )
+    if len(partial_line) > MAX_LINE_BYTES:
+        raise build_refusal(413, "too-large", f"a line is at most {MAX_LINE_BYTES} bytes")
