@@ -285,8 +285,7 @@ class BatchIndex:
     ) -> _CountedSubmission:
         """Count a submission in memory. `tasks`: the earlier results, of which those in `changed` are out of date."""
         scheduler = self._core.scheduler
-        live = BitMap(key[2] for key in scheduler.tasks.list_slot_keys(slot) if key[1] == name)
-        individual = (BitMap(submission.tasks) | live) & submission.present
+        individual = (BitMap(submission.tasks) | scheduler.collect_live_indices(slot, name)) & submission.present
         valid = (individual & BitMap(tasks)) - BitMap(changed)
         tasks = {index: tasks[index] if index in valid else self._read_task(slot, name, index) for index in individual}
 
@@ -296,8 +295,7 @@ class BatchIndex:
         bulk = submission.present - individual
         states = split_bulk_tasks(self._core, slot, name, submission, bulk)
         # The steward has yet to stop the jobs of these tasks, or to write that they have succeeded.
-        groups = scheduler.bulk.get((slot, name), ())
-        unsettled = BitMap().union(*(BitMap(group.leased) | group.collect_unrecorded_indices() for group in groups))
+        unsettled = scheduler.collect_unsettled_indices(slot, name)
         for state in ("cancelled", "failed"):
             states["running"] |= states[state] & unsettled
             states[state] -= unsettled
@@ -323,7 +321,7 @@ class BatchIndex:
             tally.created_ms = submission.created_ms
 
         # Without a further fact, a lease can end, and the steward takes up a submission once it is on its disk.
-        if unsettled or (slot, name) in scheduler.unsaved:
+        if unsettled or scheduler.is_awaiting_disk(slot, name):
             self._mark_changed(slot, name, ())
         causes = [result.causes for result in tasks.values() if result and result.causes]
         return _CountedSubmission((submission.tenant, submission.batch), tally, tasks, causes)
@@ -331,8 +329,7 @@ class BatchIndex:
     def _read_task(self, slot: int, name: str, index: int) -> _TaskResult | None:
         core = self._core
         reader = TaskReader(core, TaskId(slot, name, index), core.scheduler.wall_ms)
-        # Its state may change without a fact: when a lease ends, or when the steward acts on the last fact.
-        if reader.live_task.leased_count or core.steward.is_task_stale(reader.id):
+        if not core.steward.is_task_settled(reader.id):
             self._mark_changed(slot, name, [index])
         if reader.desired.deleted:
             return None

@@ -155,6 +155,21 @@ class SchedulerState:
             for name, submission in self.replicator.ensure_ledger(slot).submissions.items()
         )
 
+    def collect_live_indices(self, slot: int, submission: str) -> BitMap:
+        """Return the tasks of a submission that are live tasks here, and so in no bulk group."""
+        return BitMap(key[2] for key in self.tasks.list_slot_keys(slot) if key[1] == submission)
+
+    def collect_unsettled_indices(self, slot: int, submission: str) -> BitMap:
+        """Return the bulk tasks of a submission that have a lease, or whose success has yet to be written."""
+        unsettled = BitMap()
+        for group in self.bulk.get((slot, submission), ()):
+            unsettled.update(group.leased, group.collect_unrecorded_indices())
+        return unsettled
+
+    def is_awaiting_disk(self, slot: int, submission: str) -> bool:
+        """Check whether a submission is not durable yet. The steward takes it up only then."""
+        return (slot, submission) in self.unsaved
+
     def is_slot_closing(self, slot: int) -> bool:
         """Check whether the jobs of the slot are being stopped for a handover."""
         return slot in self.closing_slots and self.now < self.closing_slots[slot]

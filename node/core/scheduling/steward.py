@@ -188,6 +188,11 @@ class Steward:
         """Check whether the task has facts that this steward has not acted on yet."""
         return task in self._dirty_tasks
 
+    def is_task_settled(self, task: TaskKey) -> bool:
+        """Check that only a new fact can change the state of the task: it has no lease, and is not stale."""
+        live = self.scheduler.tasks.get(task)
+        return not (self.is_task_stale(task) or (live is not None and live.leased_count))
+
     def on_log_appended(self, write: int) -> None:
         """Start the work that waited for this log write to be durable."""
         saved: dict[int, set[str]] = {}
