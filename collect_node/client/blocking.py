@@ -62,12 +62,12 @@ class _LoopThread:
 @contextlib.contextmanager
 def _open_call(owner: "Client") -> Iterator[tuple[AsyncClient, _LoopThread]]:
     """Provide a client and a loop for one call. The next call starts with the nodes that this one has learned."""
-    client = copy.copy(owner.template)
+    client = copy.copy(owner.prototype)
     with contextlib.closing(_LoopThread(client.close)) as loop:
         try:
             yield client, loop
         finally:
-            owner.template._urls = client.urls  # noqa: SLF001 -- the two classes are one client
+            owner.prototype._urls = client.urls  # noqa: SLF001 -- the two classes are one client
 
 
 def _wrap_call(
@@ -113,18 +113,18 @@ class Client:
         timeout: float = TIMEOUT,
         tls: ssl.SSLContext | None = None,
     ) -> None:
-        self.template = AsyncClient(urls, token, token_file=token_file, context=context, timeout=timeout, tls=tls)
+        self.prototype = AsyncClient(urls, token, token_file=token_file, context=context, timeout=timeout, tls=tls)
         """Holds the settings and the known nodes. Each call uses a copy of it."""
 
     @property
     def urls(self) -> list[str]:
         """The URLs of the known nodes, in the order in which they are tried."""
-        return self.template.urls
+        return self.prototype.urls
 
     @property
     def url(self) -> str:
         """The URL of the node that answered last."""
-        return self.template.url
+        return self.prototype.url
 
     def close(self) -> None:
         """Do nothing, because each call closes its own connections."""
@@ -136,10 +136,10 @@ class Client:
         self.close()
 
     async def __aenter__(self) -> AsyncClient:
-        return self.template
+        return self.prototype
 
     async def __aexit__(self, *_: object) -> None:
-        await self.template.close()
+        await self.prototype.close()
 
     def request(self, method: str, path: str, shape: type[T], **options: Unpack[RequestOptions]) -> T:
         """Send any request to the API. See `AsyncClient.request`."""

@@ -14,8 +14,8 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     leftovers    warns of copies and buffers that an edit does not reach
     own_tables   finds a sink that would write into the tables of its source, and a copy that gets another source
     problems     collects the errors of a task; finds the fields in which two specs differ
-    template_keys     defines when two tasks have the same template
-    templates    checks once what the tasks of a template have in common
+    shape_keys   defines when two tasks have the same shape
+    shapes       checks once what the tasks of a shape have in common
     effective    decodes stored specs; says where a run starts
     edits        applies later changes to a spec, and merges concurrent ones
     masks        conceals positions and cursors; keeps the masks of an edit that lost a conflict; lists their secrets

@@ -124,7 +124,7 @@ class CheckedSpec(msgspec.Struct, frozen=True):
     """A task that passed. `data`: its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes.
 
     `hints`: a warning for each option that was written in an old spelling, or is probably a mistake.
-    `template`: the key of the template by which it has passed; empty after the full check. See `node.spec.templates`.
+    `shape`: the key of the shape by which it has passed; empty after the full check. See `node.spec.shapes`.
     """
 
     data: bytes
@@ -132,7 +132,7 @@ class CheckedSpec(msgspec.Struct, frozen=True):
     name: str | None
     spec: TaskSpec
     hints: tuple[str, ...] = ()
-    template: bytes = b""
+    shape: bytes = b""
 
 
 class SpecChecker:

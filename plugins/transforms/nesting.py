@@ -33,14 +33,14 @@ def flatten_record(record: Record, separator: str, depth: int = MAX_DEPTH) -> Re
 def flatten_schema(schema: Schema, separator: str) -> Schema:
     """Replace each struct with its fields. JSON columns leave the schema, because only the values show their fields."""
 
-    def build_template(field: Field) -> Any:
+    def build_skeleton(field: Field) -> Any:
         if field.type.kind != "struct":
             return field
-        return {child.name: build_template(replace(child, inferred=field.inferred)) for child in field.type.children}
+        return {child.name: build_skeleton(replace(child, inferred=field.inferred)) for child in field.type.children}
 
     declared = schema.index_fields()
-    template = flatten_record({name: build_template(field) for name, field in declared.items()}, separator)
-    fields = {name: declared.get(name, field) for name, field in template.items()}
+    skeleton = flatten_record({name: build_skeleton(field) for name, field in declared.items()}, separator)
+    fields = {name: declared.get(name, field) for name, field in skeleton.items()}
 
     kept = {}
     for name, field in fields.items():

@@ -347,9 +347,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
-    """Solo jobs of one submission and template. They differ only in their key and the plain options of their source.
+    """Solo jobs of one submission and shape. They differ only in their key and the plain options of their source.
 
-    `node.spec.template_keys` says which options are plain.
+    `node.spec.shape_keys` says which options are plain.
     A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one.
     """
 

@@ -38,7 +38,7 @@ class Places:
         return self._plain_jobs + math.ceil(self._keyed_jobs / self.keyed_jobs_per_place)
 
     def add_jobs(self, job: Job, count: int = 1) -> None:
-        """Count jobs of the same template as this one. A negative `count` removes them."""
+        """Count jobs of the same shape as this one. A negative `count` removes them."""
         if job.key.kind not in SHORT_KINDS:
             return
         self.jobs += count

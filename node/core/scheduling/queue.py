@@ -6,7 +6,7 @@ Shares are fair by virtual time (start-time fair queueing; Goyal, Vin and Cheng,
 advances by the jobs it is given, divided by its weight. The tenant whose clock is furthest behind is next. No clock is
 behind the start of the last lease, so idle time earns nothing.
 
-A bulk group is queued as one item. It holds unsharded one-off tasks of one submission, template and priority that have
+A bulk group is queued as one item. It holds unsharded one-off tasks of one submission, shape and priority that have
 no facts other than their spec. Such a task costs four bytes until it is leased, and one bit in a bitmap when it is
 done. With the first unusual event (a user's request, a failure, a dead letter) the task leaves the group and becomes a
 `task.LiveTask`.
@@ -331,7 +331,7 @@ class OutcomeKey(NamedTuple):
 
 
 class BulkGroup:
-    """Tasks of one template and priority, queued as one `BacklogItem`.
+    """Tasks of one shape and priority, queued as one `BacklogItem`.
 
     `spec`: that of one of them; the others differ only in the plain options of their source. `pending`: the indices to
     lease. `leased`: the leases by index. `is_paused`: none of its tasks may be leased.

@@ -41,8 +41,8 @@ from node.core.scheduling.task import MISSED_AFTER_MS, LiveTask, TaskKey
 from node.spec.companions import is_companion
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec, can_queue_in_bulk, decode_spec
+from node.spec.shape_keys import derive_shapes
 from node.spec.stream_sources import has_endpoints
-from node.spec.template_keys import derive_templates
 from sharding.ids import TaskId, is_single_submission
 from state import facts as model
 from state import merge
@@ -543,43 +543,43 @@ class Steward:
         if (slot, name) in self.scheduler.unsaved:
             return
 
-        by_template: dict[bytes, list[int]] = {}
+        by_shape: dict[bytes, list[int]] = {}
         adopted = self._adopted.setdefault((slot, name), set())
         for start in sorted(submission.parts.keys() - adopted):
             adopted.add(start)
-            self._adopt_submit_part(slot, name, start, by_template)
+            self._adopt_submit_part(slot, name, start, by_shape)
         if submission.conflicting_submits:  # another spec may count now
             for key in [key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] == name]:
                 self._refresh_task(key)
 
-        for indices in by_template.values():
+        for indices in by_shape.values():
             self._queue_similar_tasks(slot, name, indices)
-        if by_template and (submission.bulk_commands or submission.tenant in self.scheduler.paused_tenants):
+        if by_shape and (submission.bulk_commands or submission.tenant in self.scheduler.paused_tenants):
             self._dirty_tasks.update(update_bulk_groups(self.scheduler, slot, name))
         self.scheduler.trim_spec_cache(slot)
 
-    def _adopt_submit_part(self, slot: int, name: str, start: int, by_template: dict[bytes, list[int]]) -> None:
-        """Add the tasks of the part that have not begun to `by_template`. Those with facts become live tasks."""
+    def _adopt_submit_part(self, slot: int, name: str, start: int, by_shape: dict[bytes, list[int]]) -> None:
+        """Add the tasks of the part that have not begun to `by_shape`. Those with facts become live tasks."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         submission = ledger.submissions[name]
         specs = ledger.get_part_specs(name, start)
-        templates = derive_templates(specs) if submission.count > 1 else [b""] * len(specs)
+        shapes = derive_shapes(specs) if submission.count > 1 else [b""] * len(specs)
         skipped = submission.done | submission.bulk_state.cancelled
         if submission.bulk_commands:  # after a `Requeue`, the part is taken up a second time
             skipped |= submission.bulk_state.failed | collect_scheduled_tasks(self.scheduler, slot, name)
         is_untouched = not submission.tasks and not skipped
-        if is_untouched and len(set(templates)) == 1:  # the usual case, and much cheaper than the loop below
-            by_template.setdefault(templates[0], []).extend(range(start, start + len(specs)))
+        if is_untouched and len(set(shapes)) == 1:  # the usual case, and much cheaper than the loop below
+            by_shape.setdefault(shapes[0], []).extend(range(start, start + len(specs)))
             return
 
-        for index, template in enumerate(templates, start):
+        for index, shape in enumerate(shapes, start):
             if index in submission.tasks:
                 self._refresh_task((slot, name, index))
             elif index not in skipped:
-                by_template.setdefault(template, []).append(index)
+                by_shape.setdefault(shape, []).append(index)
 
     def _queue_similar_tasks(self, slot: int, name: str, indices: list[int]) -> None:
-        """Queue tasks of one template and priority as a bulk group, or else make each a live task."""
+        """Queue tasks of one shape and priority as a bulk group, or else make each a live task."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         spec = decode_spec(ledger.get_spec(name, indices[0]))
         if not can_queue_in_bulk(spec) or self._sharded(str(spec.source["plugin"])):

@@ -8,7 +8,7 @@
     dead_letters       collects rejected records and fails a shard that has too many; replays them
     plugin_host        what a process provides for all its jobs
     facts              what follows from a job and its task alone; it never changes
-    templates          what the tasks of a tenant have in common; a process works it out once
+    prepared           what the tasks of a tenant have in common; a process works it out once
     credentials        the connections and secrets that a job has read
     rotation           lets one job at a time spend a single-use token, and keeps its successor
     notices            the warnings, alerts and log lines of a job

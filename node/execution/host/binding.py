@@ -142,7 +142,7 @@ class StreamNames:
 
 
 class TaskNames:
-    """What a task says about fields, whatever the options of its source. Jobs share it; see `templates`.
+    """What a task says about fields, whatever the options of its source. Jobs share it; see `prepared`.
 
     Attributes:
         transforms: The names in each transform of the task, and then in those of its streams.

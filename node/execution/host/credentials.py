@@ -16,7 +16,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.grants import Grant
 from node.execution.host.plugin_calls import ReplaceSecret
 from node.execution.host.plugin_host import PluginHost
-from node.execution.host.templates import ConnectionTemplate
+from node.execution.host.prepared import PreparedConnection
 from node.problems import Refused
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_use_connection, may_use_secret
@@ -110,10 +110,10 @@ class JobCredentials:
         credentials: dict[str, str] = {}
         secrets: dict[str, Sequence[str] | None] = {}
         if connection is not None:
-            template = self._host.templates.ensure_connection(self._facts.job.tenant, connection)
-            table = self._apply_connection(plugin_class, table, template)
-            credentials = template.credentials
-            secrets.update(template.secrets)
+            prepared = self._host.prepared.ensure_connection(self._facts.job.tenant, connection)
+            table = self._apply_connection(plugin_class, table, prepared)
+            credentials = prepared.credentials
+            secrets.update(prepared.secrets)
             self.secret_values.update(secrets)
 
         given = {key: value for key, value in table.items() if key not in reserved_keys}
@@ -142,10 +142,10 @@ class JobCredentials:
         return options, secrets
 
     def _apply_connection(
-        self, plugin_class: type[Plugin], table: Mapping[str, Any], template: ConnectionTemplate
+        self, plugin_class: type[Plugin], table: Mapping[str, Any], prepared: PreparedConnection
     ) -> dict[str, Any]:
         """Return the table with the connection's address and options."""
-        info = template.connection.info
+        info = prepared.connection.info
         if connections.has_moved(dict(table), info) and self._facts.keeps_state:
             refresh = self._facts.suggest_rerun(all_targets=True)
             raise Permanent(
@@ -162,7 +162,7 @@ class JobCredentials:
 
         try:
             bound = connections.bind_table(dict(table), info, plugin_class)
-            return connections.add_options(bound, template.options)
+            return connections.add_options(bound, prepared.options)
         except InvalidOption as error:
             raise Permanent(f"{error}; {error.remedy}", code="options") from None
 

@@ -13,12 +13,12 @@ from node.core.protocol.jobs import Job
 from node.execution.host.code_store import CodeStore
 from node.execution.host.grants import Grants
 from node.execution.host.loop import TimeSlice
+from node.execution.host.prepared import PreparedParts
 from node.execution.host.roots import FolderRoots
 from node.execution.host.running_targets import RunningTargets
 from node.execution.host.sandbox import Sandbox, Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.host.shared_rate import KeyClient
-from node.execution.host.templates import Templates
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import PluginRegistry
@@ -64,7 +64,7 @@ class PluginHost:
     cadence: Cadence = field(default_factory=Cadence)
     sandboxes: Sandboxes | None = None
     grants: Grants = field(default_factory=lambda: Grants({}))
-    templates: Templates = field(default_factory=Templates)
+    prepared: PreparedParts = field(default_factory=PreparedParts)
     running_targets: RunningTargets = field(default_factory=RunningTargets)
     shared: dict[Hashable, Any] | None = None
     """See `PluginContext`. Only a worker process has it, because it serves a single tenant."""

@@ -143,7 +143,7 @@ class JobPlugins:
         self._sink_facts = _SinkFacts()
         self._binder: NameBinder | None = None
         self._names: tuple[TaskSpec, TaskNames] | None = None
-        """The last result of `_get_names`, with its spec. Finding it among the templates means encoding that spec."""
+        """The last result of `_get_names`, with its spec. Finding it among the prepared ones means encoding that spec."""
 
     new_fields: Fields = {}
     """The `JobCounts.fields` of the job's shard so far."""
@@ -217,7 +217,7 @@ class JobPlugins:
 
     def _get_names(self, spec: TaskSpec) -> TaskNames:
         if self._names is None or self._names[0] is not spec:
-            self._names = spec, self._host.templates.ensure_names(self.facts.job.tenant, spec, self.facts.registry)
+            self._names = spec, self._host.prepared.ensure_names(self.facts.job.tenant, spec, self.facts.registry)
         return self._names[1]
 
     async def raise_held_alerts(self) -> None:

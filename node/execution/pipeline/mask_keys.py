@@ -288,7 +288,7 @@ def _choose_salt(plugins: JobPlugins, secret: str) -> str:
     facts = plugins.facts
     is_only_job = facts.job.key.kind == "solo" and not (facts.writes_to_buffer or facts.job.target)
     if is_only_job:
-        return plugins.process_host.templates.ensure_salt(facts.job.tenant, secret)
+        return plugins.process_host.prepared.ensure_salt(facts.job.tenant, secret)
     return _derive_salt(facts)
 
 

@@ -27,7 +27,7 @@ _TIMESTAMP = re.compile(rb"(?<=\xcf\x00\x00)[\x01\x02].{5}", re.DOTALL)
 """The last six bytes of a time in Unix milliseconds, as MessagePack encodes it."""
 
 
-class Template:
+class Prototype:
     """The last archived single submit that has ended in `state`."""
 
     def __init__(self, node: Node, state: str) -> None:
@@ -57,14 +57,14 @@ class Template:
 
 def write_history(nodes: Sequence[Node], count: int) -> None:
     """Give all nodes the same ended single submits, and a snapshot of each slot that has none."""
-    succeeded = Template(nodes[0], "succeeded")
-    failed = Template(nodes[0], "failed")
+    succeeded = Prototype(nodes[0], "succeeded")
+    failed = Prototype(nodes[0], "failed")
     snapshot = decode_snapshot(dict(query_archive(nodes[0], "select slot, data from base"))[succeeded.slot])
 
     def iter_rows() -> Iterator[tuple[object, ...]]:
         for number in range(count):
-            template = succeeded if number % DEAD_URL_STEP else failed
-            slot, row = template.build_copy(number, (count - number) * SUBMIT_INTERVAL_MS)
+            prototype = succeeded if number % DEAD_URL_STEP else failed
+            slot, row = prototype.build_copy(number, (count - number) * SUBMIT_INTERVAL_MS)
             states = msgspec.msgpack.encode(row.states)
             yield slot, row.submission, row.ended_ms, row.tenant, states, row.data, checksum_row(slot, row)
 

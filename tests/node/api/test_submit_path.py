@@ -13,7 +13,7 @@ from aiohttp import ClientSession
 
 from collect_node.schema.spec import TaskSpec
 from node.runtime.calls import SlotRouter
-from node.spec import effective, template_keys
+from node.spec import effective, shape_keys
 from node.spec.check import parse_json
 from tests.node.running import RunningNode, wait_until_ready
 from tests.support.waiting import wait_until
@@ -38,7 +38,7 @@ class CallProfiler:
 
 def _decodes_a_spec(called: Any) -> bool:
     owner = getattr(called, "__self__", None)
-    return isinstance(owner, msgspec.json.Decoder) and owner.type in (TaskSpec, template_keys._TemplateSpec)
+    return isinstance(owner, msgspec.json.Decoder) and owner.type in (TaskSpec, shape_keys._ShapeSpec)
 
 
 async def set_profiler(steps: CallProfiler | None) -> None:
@@ -58,7 +58,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
     ("more", "headers"),
     [
         ({}, {}),
-        ({"priority": 7, "retry": {"attempts": 2}}, {"Idempotency-Key": "mine"}),  # a template of its own
+        ({"priority": 7, "retry": {"attempts": 2}}, {"Idempotency-Key": "mine"}),  # a shape of its own
         ({"name": "limited", "limits": {"rate": "1000/s"}}, {}),
         ({"name": "live", "expect": {"deadline": "1h"}}, {}),
     ],

@@ -8,7 +8,7 @@ import pytest
 from node.spec.check import SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from node.spec.templates import TemplateChecker
+from node.spec.shapes import ShapeChecker
 from plugins.registry import Registry
 from plugins.shared.options.decoding import decode_options
 
@@ -172,10 +172,10 @@ def test_a_variable_in_an_expression_is_refused(options: dict[str, Any]) -> None
 
 
 def test_a_bulk_submit_checks_each_line() -> None:
-    checker = TemplateChecker(make_checker())
+    checker = ShapeChecker(make_checker())
     checker.check_in_full(msgspec.json.encode(make_task(with_source(HTTP))))
     line = msgspec.json.encode(make_task(with_source(HTTP | SINCE)))
-    assert checker.check_by_template(line) is None
+    assert checker.check_by_shape(line) is None
     with pytest.raises(InvalidSpec):
         checker.check_in_full(line)
 

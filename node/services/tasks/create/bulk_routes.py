@@ -39,7 +39,7 @@ from node.spec.check import CheckedSpec
 from node.spec.effective import get_placement
 from node.spec.problems import InvalidSpec
 from node.spec.rules import LEAVE_BATCH_REMEDY, NEVER_ENDS, find_recurring_key
-from node.spec.templates import TemplateChecker
+from node.spec.shapes import ShapeChecker
 from plugins.http.page_tasks import PageTaskDetector
 
 GROUP_SIZE = 500
@@ -55,7 +55,7 @@ BATCH_TIMEOUT = 300.0
 TURN_SECONDS = 0.001
 """For how long a request checks lines before it yields to other work. Several requests may do so in one turn."""
 LINES_PER_CLOCK_READ = 5
-"""A line of a template takes 10 to 500 microseconds."""
+"""A line of a shape takes 10 to 500 microseconds."""
 MAX_GROUPS_IN_FLIGHT = 8
 """Groups that are being made durable while the next are checked; more would only hold memory."""
 MAX_CONCURRENT_SUBMITS = 64
@@ -97,7 +97,7 @@ class BulkSubmit:
         self._unbatched: dict[str, str | None] = {}
         self._tasks = tasks
         checker = tasks.build_checker(own)
-        self._checker = TemplateChecker(checker)
+        self._checker = ShapeChecker(checker)
         self._unshared_commits = UnsharedCommits(checker.plugins.registry)
         self._queue = tasks.check_queues[own]
         self._key = key
@@ -125,14 +125,14 @@ class BulkSubmit:
             if index % LINES_PER_CLOCK_READ == 0 and time.monotonic() >= yield_at:
                 await asyncio.sleep(0)  # yield to other work, however fast the body arrives
                 yield_at = time.monotonic() + TURN_SECONDS
-            spec = self._checker.check_by_template(line)
+            spec = self._checker.check_by_shape(line)
             if spec is None and line.strip():
                 try:
                     spec = await self._queue.run_check(functools.partial(self._checker.check_in_full, line))
-                    self._warn_of_unshared_rate(spec)  # the other lines of its template have the same limits
+                    self._warn_of_unshared_rate(spec)  # the other lines of its shape have the same limits
                 except InvalidSpec as error:
                     self._reject_line(index, build_validation_error(error.items).problem)
-                await asyncio.sleep(0)  # the full check takes as long as many lines of a template
+                await asyncio.sleep(0)  # the full check takes as long as many lines of a shape
             if spec is not None:
                 checked.append((index, spec))
                 self._page_tasks.add_source(spec.spec.source)

@@ -55,7 +55,7 @@ from node.spec.endpoints import describe_endpoint
 from node.spec.functions import DIGEST_MARK, SEND_REMEDY, list_sent_offers
 from node.spec.masks import may_hide_values
 from node.spec.problems import InvalidSpec, diff_specs, redact_value
-from node.spec.templates import TemplateCache, TemplateChecker, pick_samples
+from node.spec.shapes import ShapeCache, ShapeChecker, pick_samples
 from plugins.registry import Registry
 from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import hash_task_name
@@ -156,7 +156,7 @@ class TaskSubmits:
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
         self._groups = GroupCommitter(self._write_group)
-        self._templates = TemplateCache()
+        self._shapes = ShapeCache()
         """Those of single submits."""
 
     @post(
@@ -231,9 +231,9 @@ class TaskSubmits:
     ) -> tuple[list[CheckedSpec], bool]:
         """Return the tasks of a submit, and whether it has `sinks`."""
         checker = self.build_checker(own_tenant)
-        templates = TemplateChecker(checker, self._templates)
+        shapes = ShapeChecker(checker, self._shapes)
         is_json = request.content_type != TOML
-        if is_json and (checked := templates.check_by_template(body)):
+        if is_json and (checked := shapes.check_by_shape(body)):
             return [checked], False
 
         task_file = decode_task(request, body)
@@ -241,7 +241,7 @@ class TaskSubmits:
             specs = await checker.check_file_async(task_file, self.check_queues[own_tenant])
         has_sinks = "sinks" in task_file
         if is_json and not has_sinks:
-            templates.add_template(body, specs[0])
+            shapes.add_shape(body, specs[0])
         return specs, has_sinks
 
     async def admit_tasks(self, specs: Sequence[CheckedSpec]) -> None:

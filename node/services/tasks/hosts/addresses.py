@@ -64,13 +64,13 @@ class AddressChecks:
 
     def pick_bulk_destinations(self, specs: Iterable[CheckedSpec]) -> set[Destination]:
         """Return the destinations of these tasks, as far as `MAX_BULK_HOSTS` allows."""
-        # The tasks of one template differ only in their source, so one task stands for all with the same server.
+        # The tasks of one shape differ only in their source, so one task stands for all with the same server.
         samples: dict[tuple[object, ...], TaskSpec] = {}
         for checked in specs:
             source = checked.spec.source
             names_server = "url" in source and "connection" not in source
             scheme_and_host = str(source["url"]).split("/", 3)[:3] if names_server else ()
-            samples[checked.template or checked.data, *scheme_and_host] = checked.spec
+            samples[checked.shape or checked.data, *scheme_and_host] = checked.spec
 
         self._forget_old_checks()
         picked: set[Destination] = set()

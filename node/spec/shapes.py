@@ -1,6 +1,6 @@
 """Checks once what many tasks have in common.
 
-`template_keys` defines a template. Its first task gets the full check. For a later one, the first rule that applies
+`shape_keys` defines a shape. Its first task gets the full check. For a later one, the first rule that applies
 decides:
 
 1. It sends the same request to an API as an earlier task, except for plain values in the path, the query and the body.
@@ -8,10 +8,10 @@ decides:
 2. Its options can name no address, secret or placeholder. Their types are checked.
 3. Its source gets all checks of a source, which include those of its connection and of the hosts of its secrets.
 
-A template never refuses a task. It leaves it to the full check, which explains the error. So the answer for a task is
-the same with and without templates.
+A shape never refuses a task. It leaves it to the full check, which explains the error. So the answer for a task is
+the same with and without shapes.
 
-A bulk submit has templates of its own. Single submits share theirs, and each request compares what the check has read
+A bulk submit has shapes of its own. Single submits share theirs, and each request compares what the check has read
 from the mesh with the state of the mesh at that moment. So no change has to be announced to the cache.
 """
 
@@ -33,17 +33,17 @@ from node.spec.credentials import list_url_credentials
 from node.spec.effective import has_placed_sides
 from node.spec.model import SpecContext
 from node.spec.placeholders import CHECKED_OPTIONS
+from node.spec.shape_keys import CROSS_CHECKED_OPTIONS, SHAPE_OPTIONS
 from node.spec.streams import knows_keys
-from node.spec.template_keys import CROSS_CHECKED_OPTIONS, TEMPLATE_OPTIONS
 from plugins.shared.options.decoding import OptionErrors, build_converter
 from plugins.traits import get_traits
 
-MAX_TEMPLATES = 256
-"""Templates in a cache. The oldest one makes room."""
+MAX_SHAPES = 256
+"""Shapes in a cache. The oldest one makes room."""
 MAX_TASK_BYTES = 8192
-"""Longest task that has a template. Decoded, it may take thirty times its size in memory.
+"""Longest task that has a shape. Decoded, it may take thirty times its size in memory.
 
-A template and a task of this size together stay below the limit on the size of a task.
+A shape and a task of this size together stay below the limit on the size of a task.
 """
 MAX_SOURCE_BYTES = 2048
 """Longest source that is checked by itself. That check has no limit on its time."""
@@ -59,8 +59,8 @@ _decode = msgspec.json.Decoder(dict[str, Any]).decode
 _encode = msgspec.json.Encoder().encode
 
 
-class TemplateInputs(msgspec.Struct, frozen=True, kw_only=True):
-    """What the check of a template has read from the mesh.
+class ShapeInputs(msgspec.Struct, frozen=True, kw_only=True):
+    """What the check of a shape has read from the mesh.
 
     `policy`: that of its tenant. `connections`: by their keys. `has_context`: it has also read the `SpecContext`.
     """
@@ -70,7 +70,7 @@ class TemplateInputs(msgspec.Struct, frozen=True, kw_only=True):
     has_context: bool
 
 
-class Template(msgspec.Struct, frozen=True, kw_only=True):
+class Shape(msgspec.Struct, frozen=True, kw_only=True):
     """A task that has passed, and stands for others.
 
     Attributes:
@@ -78,7 +78,7 @@ class Template(msgspec.Struct, frozen=True, kw_only=True):
         sample: The task.
         convert: Checks the types of the source's options. None if the source needs more than that.
         base_url: For rule 1, what precedes the path in the URL, after it was bound to its connection.
-        inputs: None if the template serves only one request.
+        inputs: None if the shape serves only one request.
 
     """
 
@@ -86,7 +86,7 @@ class Template(msgspec.Struct, frozen=True, kw_only=True):
     sample: CheckedSpec
     convert: Callable[[PluginTable], object] | None
     base_url: str = ""
-    inputs: TemplateInputs | None = None
+    inputs: ShapeInputs | None = None
 
 
 class _SplitRequest(msgspec.Struct, frozen=True):
@@ -97,64 +97,64 @@ class _SplitRequest(msgspec.Struct, frozen=True):
     values: PluginTable
 
 
-class TemplateCache:
-    """The newest templates. A key includes the tenant of the sender's token."""
+class ShapeCache:
+    """The newest shapes. A key includes the tenant of the sender's token."""
 
     def __init__(self) -> None:
-        self.templates = OrderedDict[bytes, Template]()
+        self.shapes = OrderedDict[bytes, Shape]()
         self._context: SpecContext | None = None
 
-    def add_template(self, key: bytes, template: Template) -> None:
-        self.templates[key] = template
-        if len(self.templates) > MAX_TEMPLATES:
-            self.templates.popitem(last=False)
+    def add_shape(self, key: bytes, shape: Shape) -> None:
+        self.shapes[key] = shape
+        if len(self.shapes) > MAX_SHAPES:
+            self.shapes.popitem(last=False)
 
     def update_context(self, context: SpecContext) -> None:
-        """Drop the templates that were checked against another context."""
+        """Drop the shapes that were checked against another context."""
         if context != self._context:
             self._context = context
-            for key, template in list(self.templates.items()):
-                if template.inputs is not None and template.inputs.has_context:
-                    del self.templates[key]
+            for key, shape in list(self.shapes.items()):
+                if shape.inputs is not None and shape.inputs.has_context:
+                    del self.shapes[key]
 
 
-class TemplateChecker:
-    """Checks the tasks of one request. `shared`: templates that outlast the request."""
+class ShapeChecker:
+    """Checks the tasks of one request. `shared`: shapes that outlast the request."""
 
-    def __init__(self, checker: SpecChecker, shared: TemplateCache | None = None) -> None:
+    def __init__(self, checker: SpecChecker, shared: ShapeCache | None = None) -> None:
         self._checker = checker
         self._is_shared = shared is not None
-        self._cache = shared or TemplateCache()
+        self._cache = shared or ShapeCache()
 
-    def check_by_template(self, text: bytes) -> CheckedSpec | None:
+    def check_by_shape(self, text: bytes) -> CheckedSpec | None:
         """Check a task given as JSON. Returns None if it needs the full check."""
         if (parts := self._split_task(text)) is None:
             return None
         key, source, priority = parts
 
         request = _split_request(key, source) if "url" in source else None
-        if request is not None and (template := self._find_template(request.key)):
-            own = request.values | {"url": template.base_url + request.path}
-            return _build_task(template, template.sample.spec.source | own, priority)
+        if request is not None and (shape := self._find_shape(request.key)):
+            own = request.values | {"url": shape.base_url + request.path}
+            return _build_task(shape, shape.sample.spec.source | own, priority)
 
-        template = self._find_template(key)
-        if template is None or not self._check_source(template, source):
+        shape = self._find_shape(key)
+        if shape is None or not self._check_source(shape, source):
             return None
-        checked = _build_task(template, source, priority)
+        checked = _build_task(shape, source, priority)
         if request is not None:
-            self._add_request_template(request, replace(template, sample=checked))
+            self._add_request_shape(request, replace(shape, sample=checked))
         return checked
 
     def check_in_full(self, text: bytes) -> CheckedSpec:
-        """Check a task given as JSON, and keep its template. Raises InvalidSpec."""
+        """Check a task given as JSON, and keep its shape. Raises InvalidSpec."""
         checked = self._checker.check_line(text)
-        self.add_template(text, checked)
+        self.add_shape(text, checked)
         return checked
 
-    def add_template(self, text: bytes, checked: CheckedSpec) -> None:
-        """Keep the template of a task that the checker of this request has just passed, if it has one."""
+    def add_shape(self, text: bytes, checked: CheckedSpec) -> None:
+        """Keep the shape of a task that the checker of this request has just passed, if it has one."""
         spec = checked.spec
-        if not _has_template(checked) or (parts := self._split_task(text)) is None:
+        if not _has_shape(checked) or (parts := self._split_task(text)) is None:
             return
         plugins = self._checker.get_plugin_checker(spec)
         source_class = plugins.registry.get_source(spec.source["plugin"])
@@ -166,11 +166,11 @@ class TemplateChecker:
 
         key, source, _ = parts
         convert = build_converter(source_class.Options) if _needs_only_types(source_class, source) else None
-        template = Template(key=key, sample=checked, convert=convert, inputs=self._record_inputs(spec))
-        self._cache.add_template(key, template)
+        shape = Shape(key=key, sample=checked, convert=convert, inputs=self._record_inputs(spec))
+        self._cache.add_shape(key, shape)
 
     def _split_task(self, text: bytes) -> tuple[bytes, PluginTable, int] | None:
-        """Return the key of a task's template, its source and its priority. None if it can have no template."""
+        """Return the key of a task's shape, its source and its priority. None if it can have no shape."""
         may_be_deep = text.count(b"[") + text.count(b"{") > MAX_TASK_DEPTH
         if may_be_deep or len(text) > MAX_TASK_BYTES:
             return None
@@ -186,61 +186,61 @@ class TemplateChecker:
         if type(source) is not dict or not _FULL_CHECK_OPTIONS.isdisjoint(source):
             return None
         # The key is text, because Python treats 1, 1.0 and true as equal.
-        common = {name: source[name] for name in TEMPLATE_OPTIONS if name in source}
+        common = {name: source[name] for name in SHAPE_OPTIONS if name in source}
         return _encode((self._checker.token_tenant, common, task)), source, priority
 
-    def _find_template(self, key: bytes) -> Template | None:
-        templates = self._cache.templates
-        if key not in templates:
+    def _find_shape(self, key: bytes) -> Shape | None:
+        shapes = self._cache.shapes
+        if key not in shapes:
             return None
-        template = templates[key]
+        shape = shapes[key]
 
-        if (inputs := template.inputs) is not None:
+        if (inputs := shape.inputs) is not None:
             checker = self._checker
             if inputs.has_context:
                 self._cache.update_context(checker.plugins.context)
-            is_current = key in templates and inputs.policy == checker.tenants.get(template.sample.tenant)
+            is_current = key in shapes and inputs.policy == checker.tenants.get(shape.sample.tenant)
             for name in inputs.connections:
                 if checker.plugins.find_connection(name) != inputs.connections[name]:
                     is_current = False
             if not is_current:
-                templates.pop(key, None)
+                shapes.pop(key, None)
                 return None
 
-        return template
+        return shape
 
-    def _check_source(self, template: Template, source: PluginTable) -> bool:
+    def _check_source(self, shape: Shape, source: PluginTable) -> bool:
         """Apply rule 2 or 3, and bind the source to its connection. Returns whether it has passed."""
         text = _encode(source)
         if len(text) > MAX_SOURCE_BYTES:
             return False
         may_name_something = b"/" in text or b"{" in text[1:]  # a URL, a placeholder, or a table such as a secret
-        if template.convert is None or may_name_something:
-            return b"{target." not in text and self._checker.accepts_source(template.sample.spec, source)
+        if shape.convert is None or may_name_something:
+            return b"{target." not in text and self._checker.accepts_source(shape.sample.spec, source)
 
         options = {**source}
         del options["plugin"]
         try:
-            template.convert(options)
+            shape.convert(options)
         except (msgspec.ValidationError, OptionErrors):
             return False
         return True
 
-    def _add_request_template(self, request: _SplitRequest, template: Template) -> None:
+    def _add_request_shape(self, request: _SplitRequest, shape: Shape) -> None:
         """Let later tasks with the request of the sample pass by rule 1."""
-        spec = template.sample.spec
-        if get_traits(spec.source).is_api and len(template.sample.data) <= MAX_TASK_BYTES:
+        spec = shape.sample.spec
+        if get_traits(spec.source).is_api and len(shape.sample.data) <= MAX_TASK_BYTES:
             base_url = spec.source["url"].removesuffix(request.path)
             inputs = self._record_inputs(spec)
-            self._cache.add_template(request.key, replace(template, base_url=base_url, inputs=inputs))
+            self._cache.add_shape(request.key, replace(shape, base_url=base_url, inputs=inputs))
 
-    def _record_inputs(self, spec: TaskSpec) -> TemplateInputs | None:
+    def _record_inputs(self, spec: TaskSpec) -> ShapeInputs | None:
         if not self._is_shared:
             return None
         plugins = self._checker.plugins
         if plugins.has_context:
             self._cache.update_context(plugins.context)
-        return TemplateInputs(
+        return ShapeInputs(
             policy=self._checker.tenants.get(spec.tenant),
             connections=dict(plugins.seen_connections),
             has_context=plugins.has_context,
@@ -248,19 +248,19 @@ class TemplateChecker:
 
 
 def pick_samples(specs: Sequence[CheckedSpec]) -> Sequence[CheckedSpec]:
-    """Return one task of each template, and all tasks without one."""
+    """Return one task of each shape, and all tasks without one."""
     if len(specs) == 1:
         return specs
-    return list({checked.template or checked.data: checked for checked in specs}.values())
+    return list({checked.shape or checked.data: checked for checked in specs}.values())
 
 
-def _build_task(template: Template, source: PluginTable, priority: int) -> CheckedSpec:
-    spec = replace(template.sample.spec, source=source, priority=priority)
-    return CheckedSpec(encode_spec(spec), spec.tenant, None, spec, template.sample.hints, template.key)
+def _build_task(shape: Shape, source: PluginTable, priority: int) -> CheckedSpec:
+    spec = replace(shape.sample.spec, source=source, priority=priority)
+    return CheckedSpec(encode_spec(spec), spec.tenant, None, spec, shape.sample.hints, shape.key)
 
 
 def _split_request(key: bytes, source: PluginTable) -> _SplitRequest | None:
-    """Separate the plain values of a request from the rest. `key`: that of the task's template."""
+    """Separate the plain values of a request from the rest. `key`: that of the task's shape."""
     url = source["url"]
     if type(url) is not str:
         return None
@@ -286,7 +286,7 @@ def _is_plain_value(value: object) -> bool:
     return type(value) in (int, float, bool) or (type(value) is str and "{" not in value)
 
 
-def _has_template(checked: CheckedSpec) -> bool:
+def _has_shape(checked: CheckedSpec) -> bool:
     """Check that no other section of a task depends on the plain options of its source."""
     spec = checked.spec
     if spec.name is not None or spec.steps or len(checked.data) > MAX_TASK_BYTES:

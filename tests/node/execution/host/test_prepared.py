@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionSpec
 from node.core.protocol.jobs import JobReport
-from node.execution.host import secrets, templates
+from node.execution.host import prepared, secrets
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import JobPlugins
@@ -215,11 +215,11 @@ async def test_a_plugin_cannot_change_the_options_of_the_next_job(worker: Worker
     assert worker.tokens == ["Bearer first-token"]
 
 
-async def test_the_least_recently_used_template_is_dropped(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(templates, "MAX_TEMPLATES", 2)
+async def test_the_least_recently_used_part_is_dropped(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prepared, "MAX_PARTS", 2)
     spec = worker.load_plugins(worker.use_secret()).facts.spec
     a, b, second_a, _, third_a, second_b = (
-        worker.host.templates.ensure_names(tenant, spec, worker.host.registry) for tenant in "abacab"
+        worker.host.prepared.ensure_names(tenant, spec, worker.host.registry) for tenant in "abacab"
     )
     assert a is second_a is third_a
     assert len({a, b, second_b}) == 3
@@ -228,8 +228,8 @@ async def test_the_least_recently_used_template_is_dropped(worker: Worker, monke
 async def test_the_small_tasks_of_a_tenant_share_the_check_value_of_a_mask_key(worker: Worker) -> None:
     def bind_key(task: str, tenant: str, secret: str) -> KeyBinding:
         mask = {"plugin": "fields", "mask": {"email": "hash"}, "mask_key": {"secret": secret}}
-        template = worker.load_plugins(worker.use_secret(), mask, tenant=tenant).facts.job
-        plugins = JobPlugins(replace(template, key=replace(template.key, task=task)), worker.host)
+        job = worker.load_plugins(worker.use_secret(), mask, tenant=tenant).facts.job
+        plugins = JobPlugins(replace(job, key=replace(job.key, task=task)), worker.host)
         bind_run_keys(plugins)
         [binding] = list_bindings(plugins, "")
         return binding

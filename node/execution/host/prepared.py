@@ -1,11 +1,11 @@
 """Keeps what the small tasks of a tenant have in common, so that a process works it out once.
 
-Each part of a template is derived from one input alone: a version of a connection, the name of a mask key, or the
-sections of a task that name fields. Each job presents that input as it is now, so no part is ever out of date. No
-template holds a decision: each job checks its own rights, the hosts of its secrets and its own URL, and gets options of
-its own, which its plugins may change.
+Each part is derived from one input alone: a version of a connection, the name of a mask key, or the sections of a task
+that name fields. Each job presents that input as it is now, so no part is ever out of date. No part holds a decision:
+each job checks its own rights, the hosts of its secrets and its own URL, and gets options of its own, which its plugins
+may change.
 
-Invariant: tenants share no template, and a job changes none.
+Invariant: tenants share no part, and a job changes none.
 """
 
 import secrets
@@ -23,11 +23,11 @@ from plugins.registry import PluginRegistry
 
 T = TypeVar("T")
 
-MAX_TEMPLATES = 128
+MAX_PARTS = 128
 """Of each kind, in one process."""
 
 
-class ConnectionTemplate:
+class PreparedConnection:
     """One version of a connection, as the options of a plugin need it.
 
     Attributes:
@@ -63,22 +63,22 @@ class _LruCache(Generic[T]):
             return self._values[key]
 
         value = self._values[key] = build()
-        if len(self._values) > MAX_TEMPLATES:
+        if len(self._values) > MAX_PARTS:
             self._values.popitem(last=False)
         return value
 
 
-class Templates:
-    """The most recently used templates of one process."""
+class PreparedParts:
+    """The most recently used parts of one process."""
 
     def __init__(self) -> None:
-        self._connections = _LruCache[ConnectionTemplate]()
+        self._connections = _LruCache[PreparedConnection]()
         self._names = _LruCache[TaskNames]()
         self._salts = _LruCache[str]()
 
-    def ensure_connection(self, tenant: str, connection: connections.Connection) -> ConnectionTemplate:
+    def ensure_connection(self, tenant: str, connection: connections.Connection) -> PreparedConnection:
         key = tenant, msgspec.json.encode(connection)
-        return self._connections.ensure_value(key, lambda: ConnectionTemplate(connection))
+        return self._connections.ensure_value(key, lambda: PreparedConnection(connection))
 
     def ensure_salt(self, tenant: str, secret: str) -> str:
         """Return a random salt for the check values of a mask key; see `mask_keys`. It does not depend on the value."""

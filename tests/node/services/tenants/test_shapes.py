@@ -1,4 +1,4 @@
-"""On a real node, a change reaches the next submit, although tasks of the same template have just passed."""
+"""On a real node, a change reaches the next submit, although tasks of the same shape have just passed."""
 
 from typing import Any, Self
 
@@ -32,7 +32,7 @@ class Api(test_utils.RawTestServer):
         return web.json_response([{"id": 1}])
 
     async def run_tasks(self, client: AsyncClient, source: dict[str, Any]) -> list[tuple[str, str]]:
-        """Run three tasks of one template, and return their requests."""
+        """Run three tasks of one shape, and return their requests."""
         self.seen = []
         for number in range(3):
             spec = {"source": source | {"url": f"{source['url']}/{number}"}, "priority": number, **DISCARD}
@@ -90,7 +90,7 @@ async def test_a_secret_is_rotated_rebound_withdrawn_and_removed(node: RunningNo
             await api.run_tasks(owner, source)
 
 
-async def test_a_bulk_submit_refuses_only_the_bad_lines_of_a_template(owner: AsyncClient) -> None:
+async def test_a_bulk_submit_refuses_only_the_bad_lines_of_a_shape(owner: AsyncClient) -> None:
     async with Api() as api:
         await owner.add_connection("bulk", ConnectionSpec(url=str(api.make_url("/v1")), password="token-of-all"))
         tasks = [("items/0", 0), ("items/1", 9), ("../x", 1), ("items/2", 5), ("items/3", 10), ("//example.org/", 1)]

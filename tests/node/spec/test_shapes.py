@@ -17,8 +17,8 @@ from collect_node.schema.connections import ConnectionInfo
 from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
-from node.spec.template_keys import derive_templates
-from node.spec.templates import MAX_TEMPLATES, TemplateCache, TemplateChecker, pick_samples
+from node.spec.shape_keys import derive_shapes
+from node.spec.shapes import MAX_SHAPES, ShapeCache, ShapeChecker, pick_samples
 from plugins.registry import Registry
 
 REGISTRY = Registry.from_entry_points()
@@ -59,23 +59,23 @@ def make_line(source: Any, rest: Any = (), **more: Any) -> bytes:
 
 @dataclasses.dataclass
 class Mesh:
-    """Checks tasks as a node does. `counts`: how many passed by a template, and how often the context was built."""
+    """Checks tasks as a node does. `counts`: how many passed by a shape, and how often the context was built."""
 
     context: SpecContext = dataclasses.field(default_factory=lambda: CONTEXT)
     tenants: dict[str, TenantPolicy] = dataclasses.field(default_factory=dict)
-    cache: TemplateCache = dataclasses.field(default_factory=TemplateCache)
+    cache: ShapeCache = dataclasses.field(default_factory=ShapeCache)
     counts: Counter[str] = dataclasses.field(default_factory=Counter)
 
     def build_context(self) -> SpecContext:
         self.counts["contexts"] += 1
         return self.context
 
-    def begin_request(self, own: str | None = None, *, is_bulk: bool = False) -> TemplateChecker:
+    def begin_request(self, own: str | None = None, *, is_bulk: bool = False) -> ShapeChecker:
         find = self.context.connections.get
         checker = SpecChecker(REGISTRY, self.build_context, find_connection=find, tenants=self.tenants, own=own)
-        return TemplateChecker(checker, None if is_bulk else self.cache)
+        return ShapeChecker(checker, None if is_bulk else self.cache)
 
-    def compare(self, line: bytes, own: str | None = None, bulk: TemplateChecker | None = None) -> Any:
+    def compare(self, line: bytes, own: str | None = None, bulk: ShapeChecker | None = None) -> Any:
         """Require the answer of the full check, and return it: a checked task, or a list of errors."""
         expected: Any
         try:
@@ -84,12 +84,12 @@ class Mesh:
             expected = error.items
 
         request = bulk or self.begin_request(own)
-        if (checked := request.check_by_template(line)) is None:
+        if (checked := request.check_by_shape(line)) is None:
             with contextlib.suppress(InvalidSpec):
                 request.check_in_full(line)
         else:
-            self.counts["templates"] += 1
-            assert replace(checked, template=b"") == expected, line
+            self.counts["shapes"] += 1
+            assert replace(checked, shape=b"") == expected, line
         return expected
 
 
@@ -169,7 +169,7 @@ def test_generated_tasks_get_the_answer_of_the_full_check(shape: str) -> None:
         line = generate_line(rng, *SHAPES[shape])
         refused += isinstance(mesh.compare(line, own, rng.choice([bulks[own], None])), list)
     assert refused > 100
-    assert shape == "start" or mesh.counts["templates"] > 50
+    assert shape == "start" or mesh.counts["shapes"] > 50
 
 
 @pytest.mark.costly
@@ -233,10 +233,10 @@ def test_interleaved_shapes_with_mixed_priorities_are_checked_once_each() -> Non
     specs = []
     for priority, (source, rest) in itertools.product(range(10), shapes):
         line = make_line(source, rest, priority=priority)
-        specs.append(request.check_by_template(line) or request.check_in_full(line))
+        specs.append(request.check_by_shape(line) or request.check_in_full(line))
     assert [checked.spec.priority for checked in specs] == [priority for priority in range(10) for _ in shapes]
-    in_full = [checked for checked in specs if not checked.template]
-    assert len(in_full) == len(shapes) - 1  # "real" and "parameters" have one template
+    in_full = [checked for checked in specs if not checked.shape]
+    assert len(in_full) == len(shapes) - 1  # "real" and "parameters" have one shape
     assert len(pick_samples(specs)) == 2 * len(in_full)
 
 
@@ -245,14 +245,14 @@ def test_single_submits_with_connections_build_no_context(own: str | None) -> No
     mesh = Mesh()
     for number in range(5):
         mesh.compare(make_line(API | {"url": f"items/{number}"}, REAL, priority=number), own)
-    assert mesh.counts == {"templates": 4}
+    assert mesh.counts == {"shapes": 4}
 
 
 def test_the_cache_is_bounded() -> None:
     mesh = Mesh()
-    for number in range(MAX_TEMPLATES + 10):
+    for number in range(MAX_SHAPES + 10):
         mesh.begin_request().check_in_full(make_line(BENCH, retry={"attempts": number + 1}))
-    assert len(mesh.cache.templates) == MAX_TEMPLATES
+    assert len(mesh.cache.shapes) == MAX_SHAPES
 
 
 # ---- changes between requests
@@ -287,7 +287,7 @@ CHANGES = {
 def test_a_change_of_the_mesh_reaches_the_next_request(change: str) -> None:
     line, changes = CHANGES[change]
     mesh = Mesh()
-    mesh.compare(make_line(HTTP))  # a template that depends on nothing, which the task may share
+    mesh.compare(make_line(HTTP))  # a shape that depends on nothing, which the task may share
     *_, before = (mesh.compare(line) for _ in range(3))
     assert isinstance(before, CheckedSpec)
 
@@ -302,17 +302,17 @@ def test_a_withdrawn_right_reaches_the_next_request(line: bytes) -> None:
     mesh = Mesh(tenants={"acme": TenantPolicy(secrets=("bound",))})
     for _ in range(3):
         assert isinstance(mesh.compare(line, "acme"), CheckedSpec)
-    assert mesh.counts["templates"] == 2
+    assert mesh.counts["shapes"] == 2
 
     mesh.tenants = {"acme": TenantPolicy()}
     assert isinstance(mesh.compare(line, "acme"), list)
 
 
-def test_the_calls_of_one_function_share_a_template() -> None:
+def test_the_calls_of_one_function_share_a_shape() -> None:
     mesh = Mesh()
     for options in ({}, {}, {"config": {"n": 1}}):
         assert mesh.compare(make_line(PYTHON | options)).spec.source["digest"] == "1"
-    assert mesh.counts["templates"] == 2
+    assert mesh.counts["shapes"] == 2
 
     for fault in ({"function": "a:b"}, {"digest": "2"}, {"code": "0" * 64}, {"config": {"key": {"secret": "bound"}}}):
         assert isinstance(mesh.compare(make_line(PYTHON | fault)), list)
@@ -320,8 +320,8 @@ def test_the_calls_of_one_function_share_a_template() -> None:
 
 def test_other_code_needs_other_nodes() -> None:
     changes: list[dict[str, Any]] = [{}, {"config": {"n": 1}}, {"digest": "2"}, {"code": "2"}]
-    first, *others = derive_templates([make_line(PYTHON | change) for change in changes])
-    assert [template == first for template in others] == [True, False, False]
+    first, *others = derive_shapes([make_line(PYTHON | change) for change in changes])
+    assert [shape == first for shape in others] == [True, False, False]
 
 
 def test_a_tenant_that_an_admin_creates_is_isolated_at_once() -> None:
@@ -344,4 +344,4 @@ def test_tenants_with_equal_tasks_share_nothing() -> None:
 def test_a_check_that_depends_on_files_or_the_time_serves_only_its_request(rest: dict[str, Any]) -> None:
     mesh = Mesh()
     assert isinstance(mesh.compare(make_line(BENCH, rest)), CheckedSpec)
-    assert not mesh.cache.templates
+    assert not mesh.cache.shapes
