@@ -190,7 +190,7 @@ class Ownership:
 
 
 FLAP_WINDOW = 600.0
-"""Seconds for which a death counts against a node (penalty of ten minutes: reliability reference, section 3)."""
+"""Seconds for which a death counts against a node."""
 FLAP_BACKOFF_FACTOR = 4.0
 """Each further death makes the waiting time this many times longer: 10, 40, 160 s in the default profile."""
 MIN_FLAP_DELAY = 300.0

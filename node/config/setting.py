@@ -164,4 +164,4 @@ PAUSED_TENANTS: Setting[TenantPause | None] = Setting(
     title="Paused tenant",
     drop_tenant=drop_named_value,
 )
-"""Not a field of `TenantPolicy`: version 3.2.0 would reject that policy, and `default` needs none."""
+"""Not a field of `TenantPolicy`, because the tenant `default` has no policy and can be paused too."""

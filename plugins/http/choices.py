@@ -36,7 +36,7 @@ MIN_LARGE_PAGE = 100
 """A page with this many rows seldom looks full by chance, so all conventions are tried."""
 _PAGING_VALUES = '"{page}", "{page:0}" or "{offset}"'
 _STORED_BODY = "body_fields"
-"""The key of a chosen `body` in a position. Version 3.2.0 would send a `body` in place of the stated one."""
+"""The key of a chosen `body` in a position."""
 
 
 def add_options(endpoint: Endpoint, options: Mapping[str, Any]) -> Endpoint:

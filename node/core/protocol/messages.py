@@ -231,7 +231,7 @@ class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMap
     `asks` is set, the receiver answers with the same message once its own electorates are on disk. If both have the
     same newest electorate, the answer includes all that the receiver has promised.
 
-    From protocol 7 on, it is sent only to a peer for which an `ElectorateDigest` was not enough.
+    It is sent only to a peer for which an `ElectorateDigest` was not enough.
     """
 
     number: int

@@ -12,7 +12,7 @@ Doubt = Literal["went-back", "no-cursor", "other-source", "added-rows", "uncount
 `uncounted`: no count could have shown such rows, because the table was too large, or full runs have filled it.
 `no-cursor`: nothing could have shown that the source went back.
 
-Version 3.2.0 takes an identity with any other doubt for a damaged one."""
+An earlier version takes an identity with a doubt that it does not know for a damaged one."""
 
 
 class DeleteCount(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,8 +51,8 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         has_deleted: A run has had `on_delete`.
         first_sweep: The first incremental run with `on_delete`.
         doubts: Each with the id that dismisses it.
-        hold: The count that has raised the doubt "emptied". Version 3.2.0 drops it.
-        deleted_keys: Days since 1970 -> the digests of the keys that were deleted then. Version 3.2.0 drops it.
+        hold: The count that has raised the doubt "emptied".
+        deleted_keys: Days since 1970 -> the digests of the keys that were deleted then.
 
     """
 

@@ -1,4 +1,4 @@
-"""What tasks may use: places and memory on each node, and requests to a server. The design's ResourceManager.
+"""What tasks may use: places and memory on each node, and requests to a server.
 
     limits           the settings that limit shards and memory
     rates            the turns of a server, over the whole mesh
