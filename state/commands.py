@@ -11,7 +11,7 @@ from pyroaring import BitMap
 
 from collect_node.plugin.faults import Fault
 from state.entries import SubmissionFacts
-from state.facts import AwaitedBatch, CommandFact, Millis
+from state.facts import AwaitedTaskBatch, CommandFact, Millis
 
 
 class Command(msgspec.Struct, frozen=True):
@@ -192,7 +192,7 @@ class StartRun(RunCommand, frozen=True):
     refreshes_targets: bool = False
     reloads_targets: bool = False
     may_take_over: bool = False
-    awaited: AwaitedBatch | None = None
+    awaited: AwaitedTaskBatch | None = None
 
 
 class RetryRun(RunCommand, frozen=True):

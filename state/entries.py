@@ -16,7 +16,7 @@ from collect_node.plugin.faults import Fault
 from state.envelope import SegmentId, Writer
 from state.facts import (
     FIRST_RUN,
-    AwaitedBatch,
+    AwaitedTaskBatch,
     CommandFact,
     EndedShard,
     FindingGroup,
@@ -312,7 +312,7 @@ class SubmissionFacts:
     checkpoint_key: str = ""
     batch: str = ""
     message_id: str = ""
-    awaited: AwaitedBatch | None = None
+    awaited: AwaitedTaskBatch | None = None
     batch_cancelled_ms: int = 0
     """The time of the last command with `whole_batch`; see `Cancel`."""
     count: int = 0

@@ -63,7 +63,7 @@ class Fact(msgspec.Struct, frozen=True, array_like=True):
     """Base of all values."""
 
 
-class AwaitedBatch(NamedTuple):
+class AwaitedTaskBatch(NamedTuple):
     """What the submit of a task with `after_batch` has found in that batch.
 
     cutoff_ms: the task waits for the submissions created up to this time. None: too few nodes have answered to tell, so
@@ -104,7 +104,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     checkpoint_key: str = ""
     batch: str = ""
     message_id: str = ""
-    awaited: AwaitedBatch | None = None
+    awaited: AwaitedTaskBatch | None = None
 
 
 class CommandFact(Fact, frozen=True, array_like=True):

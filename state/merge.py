@@ -50,7 +50,7 @@ from state.commands import (
 from state.entries import BulkCommand, BulkFailure, BulkState, RunFacts, SubmissionFacts, TaskFacts
 from state.facts import (
     FIRST_RUN,
-    AwaitedBatch,
+    AwaitedTaskBatch,
     CarriedState,
     CommandFact,
     EndedShard,
@@ -98,7 +98,7 @@ class RunRequest(msgspec.Struct, frozen=True):
     refreshes_targets: bool = False
     reloads_targets: bool = False
     may_take_over: bool = False
-    awaited: AwaitedBatch | None = None
+    awaited: AwaitedTaskBatch | None = None
 
     @property
     def is_from_submit(self) -> bool:

@@ -1,6 +1,6 @@
 """`collect top`: a live view of the mesh, through any node.
 
-It uses only the HTTP API and stores nothing. `watcher` and `pages` fetch a snapshot, `view`, `runs` and `batches`
+It uses only the HTTP API and stores nothing. `watcher` and `pages` fetch a snapshot, `view`, `runs` and `task_batches`
 turn it into rows, `panels` and `frame` draw them, and `keys` changes what is shown. All but the first two are pure.
 `app` is the loop around them.
 

@@ -17,7 +17,7 @@ from rich.live import Live
 from collect_node.platform.terminal import read_single_keys
 from tui.frame import render_frame
 from tui.keys import Quit, handle_key
-from tui.view import BatchCommand, Command, ControlCommand, UiState, build_tab
+from tui.view import Command, ControlCommand, TaskBatchCommand, UiState, build_tab
 from tui.watcher import Mesh, MeshWatcher, open_watchers
 
 REDRAW_INTERVAL = 0.5
@@ -186,7 +186,7 @@ class TopApp:
         match command:
             case Quit():
                 self.done.set()
-            case ControlCommand() | BatchCommand():
+            case ControlCommand() | TaskBatchCommand():
                 task = asyncio.create_task(self.send_control(watcher, command))
                 self.controls.add(task)
                 task.add_done_callback(self.controls.discard)

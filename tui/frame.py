@@ -10,7 +10,7 @@ from rich.text import Text
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Node
 from collect_node.schema.tasks import Task
-from tui import batches, runs, view
+from tui import runs, task_batches, view
 from tui.panels import (
     BORDER_LINES,
     MIN_NODE_ROWS,
@@ -118,8 +118,8 @@ def _render_backlog(snapshot: Snapshot, ui: UiState, room: int) -> tuple[list[Re
         room -= BORDER_LINES + 1
 
     # Each part gets one line before another part gets more.
-    causes = batches.sum_causes(snapshot.batches)
-    warnings = batches.build_warning_rows(snapshot.batches)
+    causes = task_batches.sum_causes(snapshot.batches)
+    warnings = task_batches.build_warning_rows(snapshot.batches)
     wanted = {
         "keys": len(snapshot.rate_keys),
         "causes": len(causes),
@@ -145,36 +145,36 @@ def _render_backlog(snapshot: Snapshot, ui: UiState, room: int) -> tuple[list[Re
 
 
 def _render_batches(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
-    rows = [batches.build_batch_row(batch, snapshot) for batch in snapshot.batches]
+    rows = [task_batches.build_batch_row(batch, snapshot) for batch in snapshot.batches]
     yield render_batches(rows, ui, height=lines_left - BORDER_LINES, complete=snapshot.are_batches_complete)
 
 
 def _render_batch(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
     """Draw the screen of one batch: its counts, its failures and warnings by cause, and its tasks."""
-    batch = batches.get_open_batch(snapshot, ui)
+    batch = task_batches.get_open_batch(snapshot, ui)
     if batch is None:
         yield Text("asking…", style="bright_black")
         return
 
-    row = batches.build_batch_row(batch, snapshot)
+    row = task_batches.build_batch_row(batch, snapshot)
     pace = f"   {row.ended} ended   rate {row.rate}   eta {row.eta}   {format_count(batch.records, 'row')}"
     facts: dict[str, object] = {
         "status": render_state(row.state) + pace,
         "progress": render_bar(row.progress, 40),
-        "tasks": batches.format_batch_states(batch),
+        "tasks": task_batches.format_batch_states(batch),
     }
     if batch.outages:
         spare_lines = lines_left - len(facts) - 2 - BORDER_LINES - MIN_TASK_ROWS
         height = max(1, min(OUTAGE_LINES, spare_lines // 2))
-        facts["outage"] = WrappedText(render_plain(batches.describe_largest_outage(batch), style="yellow"), height)
+        facts["outage"] = WrappedText(render_plain(task_batches.describe_largest_outage(batch), style="yellow"), height)
         facts["remedy"] = WrappedText(render_plain(batch.outages[0].remedy), height)
         lines_left -= 2 * (height - 1)
-    yield _render_details(f"batch {row.name}" + ("" if batch.complete else f"  {batches.INCOMPLETE}"), facts)
+    yield _render_details(f"batch {row.name}" + ("" if batch.complete else f"  {task_batches.INCOMPLETE}"), facts)
     lines_left -= len(facts) + 2
 
-    causes = batches.build_cause_rows(batch)
+    causes = task_batches.build_cause_rows(batch)
     room = lines_left - BORDER_LINES - MIN_TASK_ROWS
-    warnings = render_warning_lines(batches.build_warning_rows([batch]), height=room // 3)
+    warnings = render_warning_lines(task_batches.build_warning_rows([batch]), height=room // 3)
     yield from warnings
     room -= len(warnings)
     lines_left -= len(warnings)

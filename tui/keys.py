@@ -7,9 +7,9 @@ from msgspec.structs import replace
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.sites import Site
 from collect_node.schema.tasks import TERMINAL
-from tui import batches, view
+from tui import task_batches, view
 from tui.pages import MESH_PAGES
-from tui.view import BatchCommand, BatchRef, Command, ControlCommand, Snapshot, TextPage, UiState
+from tui.view import Command, ControlCommand, Snapshot, TaskBatchCommand, TaskBatchRef, TextPage, UiState
 
 VIEWS = ("tasks", "nodes", "batches", "events", "warnings", *MESH_PAGES)
 SETTINGS = ("priority", "rate")
@@ -118,16 +118,16 @@ def _request_site_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
 
 def _get_selected_batch(ui: UiState, snapshot: Snapshot) -> BatchStatus | None:
     if ui.batch is not None:
-        return batches.get_open_batch(snapshot, ui)
+        return task_batches.get_open_batch(snapshot, ui)
     return snapshot.batches[min(ui.cursor, len(snapshot.batches) - 1)] if snapshot.batches else None
 
 
-def _list_causes(ui: UiState, snapshot: Snapshot) -> list[batches.CauseRow]:
-    batch = batches.get_open_batch(snapshot, ui)
-    return batches.build_cause_rows(batch) if batch else []
+def _list_causes(ui: UiState, snapshot: Snapshot) -> list[task_batches.CauseRow]:
+    batch = task_batches.get_open_batch(snapshot, ui)
+    return task_batches.build_cause_rows(batch) if batch else []
 
 
-def _get_selected_cause(ui: UiState, snapshot: Snapshot) -> batches.CauseRow | None:
+def _get_selected_cause(ui: UiState, snapshot: Snapshot) -> task_batches.CauseRow | None:
     """Return None if the cursor is on the whole batch."""
     rows = _list_causes(ui, snapshot)
     return rows[min(ui.cursor, len(rows) - 1)] if rows and ui.cursor else None
@@ -143,10 +143,10 @@ def _request_batch_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     if batch is None:
         return replace(ui, message="no batch selected")
 
-    ref = BatchRef(batch.tenant, batch.name)
+    ref = TaskBatchRef(batch.tenant, batch.name)
     cause = _get_selected_cause(ui, snapshot)
     if cause is not None and key != "p":
-        return replace(ui, unconfirmed=BatchCommand(ACTIONS.get(key, "retry"), ref, cause.tasks, cause.cause))
+        return replace(ui, unconfirmed=TaskBatchCommand(ACTIONS.get(key, "retry"), ref, cause.tasks, cause.cause))
 
     paused = batch.tasks.get("paused", 0)
     unfinished = sum(count for state, count in batch.tasks.items() if state not in TERMINAL)
@@ -154,7 +154,7 @@ def _request_batch_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
     counts = {
         "pause": unfinished - paused,
         "resume": paused,
-        "retry": batches.count_failed_tasks(batch),
+        "retry": task_batches.count_failed_tasks(batch),
         "cancel": unfinished,
         "delete": batch.total,
     }
@@ -162,7 +162,7 @@ def _request_batch_action(ui: UiState, key: str, snapshot: Snapshot) -> UiState:
         if action == "retry" and batch.tasks.get("partial"):
             return replace(ui, message=f"only rejected rows: collect task retry --dead-letters --batch {batch.name}")
         return replace(ui, message=f"{batch.name} has no task to {action}")
-    return replace(ui, unconfirmed=BatchCommand(action, ref, counts[action]))
+    return replace(ui, unconfirmed=TaskBatchCommand(action, ref, counts[action]))
 
 
 def _handle_confirmation(ui: UiState, command: Command, key: str) -> tuple[UiState, Command | None]:
@@ -305,7 +305,7 @@ def _go_back(ui: UiState, snapshot: Snapshot) -> UiState:
     if ui.screen == "batch" and ui.focus == "tasks":
         return replace(ui, focus="causes", cursor=0, cause=None, filter="", marks=frozenset())
     if ui.screen == "batch":
-        listed = [BatchRef(batch.tenant, batch.name) for batch in snapshot.batches]
+        listed = [TaskBatchRef(batch.tenant, batch.name) for batch in snapshot.batches]
         cursor = listed.index(ui.batch) if ui.batch in listed else 0
         return replace(_go_to_start(ui), screen=ui.screen_before, focus="batches", cursor=cursor, marks=frozenset())
     if ui.screen != "cluster":
@@ -351,5 +351,5 @@ def _open_batch(ui: UiState, snapshot: Snapshot) -> UiState:
     batch = _get_selected_batch(ui, snapshot)
     if batch is None:
         return ui
-    opened = replace(ui, screen="batch", batch=BatchRef(batch.tenant, batch.name), screen_before=ui.screen)
+    opened = replace(ui, screen="batch", batch=TaskBatchRef(batch.tenant, batch.name), screen_before=ui.screen)
     return replace(opened, focus="causes", cursor=0, filter="", marks=frozenset())

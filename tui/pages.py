@@ -11,8 +11,8 @@ from collect_node.plurals import format_count
 from collect_node.schema.targets import format_cursors, format_states
 from collect_node.schema.tasks import FailureGroup, Run
 from collect_node.site_status import describe_task_state
-from tui.batches import describe_rate_key, list_rate_keys
 from tui.runs import format_interval
+from tui.task_batches import describe_rate_key, list_rate_keys
 
 
 async def _fetch_task_explanation(client: AsyncClient, ref: str) -> list[str]:

@@ -23,16 +23,16 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import ResourceUse
 from collect_node.schema.sites import Site
 from collect_node.site_status import CRITICAL, PROBLEM_RULES, format_summary, summarize_sites
-from tui.batches import INCOMPLETE, BatchRow, CauseRow, WarningRow, describe_rate_key
 from tui.keys import HELP, SITES_HELP
+from tui.task_batches import INCOMPLETE, CauseRow, TaskBatchRow, WarningRow, describe_rate_key
 from tui.view import (
-    BatchCommand,
     Header,
     MemberRow,
     ShardRow,
     Snapshot,
     StreamRow,
     Tab,
+    TaskBatchCommand,
     TaskRow,
     UiState,
     build_site_row,
@@ -368,14 +368,14 @@ def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
     return [name, render_state(row.state), *ends, *facts, *runs, render_plain(row.steward), render_plain(row.note)]
 
 
-def render_batches(rows: Sequence[BatchRow], ui: UiState, *, height: int, complete: bool) -> Listing[BatchRow]:
+def render_batches(rows: Sequence[TaskBatchRow], ui: UiState, *, height: int, complete: bool) -> Listing[TaskBatchRow]:
     columns = ("batch", "state", "progress", "ended", "failed", "rate", "eta", "")
     title = "batches" if complete else f"batches  {INCOMPLETE}"
     cursor = ui.cursor if ui.focus == "batches" else None
     return Listing(columns, rows, _render_batch_cells, cursor, title, height, min_rows=height)
 
 
-def _render_batch_cells(row: BatchRow) -> Cells:
+def _render_batch_cells(row: TaskBatchRow) -> Cells:
     failed = Text(format_number(row.failed), style="red" if row.failed else "")
     progress = (render_bar(row.progress, 8), row.ended, failed, row.rate, row.eta)
     return [render_plain(row.name), render_state(row.state), *progress, row.note]
@@ -470,7 +470,7 @@ def render_status_line(ui: UiState, snapshot: Snapshot) -> Text:
 
 def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
     """Return the first that applies: a question, the text being typed, a message, or the keys."""
-    if isinstance(ui.unconfirmed, BatchCommand):
+    if isinstance(ui.unconfirmed, TaskBatchCommand):
         return f"{_format_batch_question(ui.unconfirmed)}  y: yes, any other key: no"
     if ui.unconfirmed is not None:
         action, refs, site, _ = ui.unconfirmed
@@ -492,6 +492,6 @@ def _format_status_line(ui: UiState, snapshot: Snapshot) -> str:
     return ui.message or "   ".join([*parts, "? help", "q quit", "w why", "/ filter", ": views"])
 
 
-def _format_batch_question(command: BatchCommand) -> str:
+def _format_batch_question(command: TaskBatchCommand) -> str:
     tasks = format_count(command.tasks, "failed task" if command.action == "retry" else "task")
     return f"{command.action} {tasks} {'with this cause' if command.cause else f'of {command.batch.name}'}?"

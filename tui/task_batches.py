@@ -10,12 +10,12 @@ from collect_node.plurals import format_count
 from collect_node.schema.batches import BatchFailure, BatchStatus
 from collect_node.schema.cluster import ResourceUse
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
-from tui.view import BatchRef, Snapshot, UiState, format_duration, format_number
+from tui.view import Snapshot, TaskBatchRef, UiState, format_duration, format_number
 
 INCOMPLETE = "counts are incomplete: a node has not answered"
 
 
-class BatchRow(NamedTuple):
+class TaskBatchRow(NamedTuple):
     """`progress`: the share of the tasks that have ended, in whatever state."""
 
     name: str
@@ -43,7 +43,7 @@ class WarningRow(NamedTuple):
     text: str
 
 
-def build_batch_row(batch: BatchStatus, snapshot: Snapshot) -> BatchRow:
+def build_batch_row(batch: BatchStatus, snapshot: Snapshot) -> TaskBatchRow:
     ended = sum(count for state, count in batch.tasks.items() if state in TERMINAL)
     progress = ended / max(1, batch.total)
     if batch.state != "finished":
@@ -54,7 +54,7 @@ def build_batch_row(batch: BatchStatus, snapshot: Snapshot) -> BatchRow:
         note = describe_largest_outage(batch)
 
     own_tenant = snapshot.cluster.tenant if snapshot.cluster else None
-    return BatchRow(
+    return TaskBatchRow(
         name=batch.name if batch.tenant in ("default", own_tenant) else f"{batch.tenant}/{batch.name}",
         state=batch.state,
         progress=progress,
@@ -86,7 +86,7 @@ def format_batch_states(batch: BatchStatus) -> str:
 def get_open_batch(snapshot: Snapshot, ui: UiState) -> BatchStatus | None:
     """Return the batch that the user has opened. Until it has been fetched, that is its entry in the list."""
     known = filter(None, (snapshot.batch, *snapshot.batches))
-    return next((batch for batch in known if BatchRef(batch.tenant, batch.name) == ui.batch), None)
+    return next((batch for batch in known if TaskBatchRef(batch.tenant, batch.name) == ui.batch), None)
 
 
 def build_cause_rows(batch: BatchStatus) -> list[CauseRow]:

@@ -55,12 +55,12 @@ class ControlCommand(NamedTuple):
     losses: str = ""
 
 
-class BatchRef(NamedTuple):
+class TaskBatchRef(NamedTuple):
     tenant: str
     name: str
 
 
-class BatchCommand(NamedTuple):
+class TaskBatchCommand(NamedTuple):
     """Do `action` to the tasks of a batch: pause, resume, retry, cancel or delete.
 
     `tasks`: how many that were when the user asked. `cause`: only those that have failed for it.
@@ -68,13 +68,13 @@ class BatchCommand(NamedTuple):
     """
 
     action: str
-    batch: BatchRef
+    batch: TaskBatchRef
     tasks: int
     cause: str | None = None
     losses: str = ""
 
 
-Command = ControlCommand | BatchCommand
+Command = ControlCommand | TaskBatchCommand
 
 
 class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -105,7 +105,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     batches: tuple[BatchStatus, ...] = ()
     are_batches_complete: bool = True
     batch: BatchStatus | None = None
-    tasks_of: tuple[BatchRef | None, str | None] = (None, None)
+    tasks_of: tuple[TaskBatchRef | None, str | None] = (None, None)
     rate_keys: tuple[ResourceUse, ...] = ()
 
     @property
@@ -150,12 +150,12 @@ class UiState(msgspec.Struct, frozen=True, kw_only=True):
     readonly: bool = False
     mesh: int = 0
     meshes: int = 1
-    batch: BatchRef | None = None
+    batch: TaskBatchRef | None = None
     cause: str | None = None
     screen_before: Screen = "cluster"
 
     @property
-    def task_scope(self) -> tuple[BatchRef | None, str | None]:
+    def task_scope(self) -> tuple[TaskBatchRef | None, str | None]:
         return self.batch, self.cause
 
 

@@ -17,14 +17,14 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import Cluster
 from collect_node.schema.tasks import TASK_STATES, Task
 from collect_node.site_status import sort_sites
-from tui.batches import list_rate_keys
 from tui.pages import MESH_PAGES, SITE_PAGES, TASK_PAGES
+from tui.task_batches import list_rate_keys
 from tui.view import (
     HISTORY_LENGTH,
     STATE_ORDER,
-    BatchCommand,
     Command,
     Snapshot,
+    TaskBatchCommand,
     TextPage,
     UiState,
     describe_tasks,
@@ -163,7 +163,7 @@ class MeshWatcher:
 
     async def send_command(self, command: Command) -> tuple[str, Command | None]:
         """Carry out a command. Returns the message to show, and the part that waits because it would destroy data."""
-        if isinstance(command, BatchCommand):
+        if isinstance(command, TaskBatchCommand):
             return await self._control_batch(command)
 
         losses: dict[str, str] = {}
@@ -173,7 +173,7 @@ class MeshWatcher:
         waiting = command._replace(refs=tuple(losses), losses="\n".join(losses.values()))
         return message, waiting if losses else None
 
-    async def _control_batch(self, command: BatchCommand) -> tuple[str, BatchCommand | None]:
+    async def _control_batch(self, command: TaskBatchCommand) -> tuple[str, TaskBatchCommand | None]:
         tenant, name = command.batch
         warnings: list[str] = []
         try:

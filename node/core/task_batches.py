@@ -1,7 +1,7 @@
 """Merges what the nodes report about a batch, and decides whether it is finished.
 
-Every live node reports on every copy of a slot that it stores; see `node.runtime.batch_index`. The counts are those
-of the stewards. The other copies have to agree, because they may have acknowledged a submit or a retry first.
+Every live node reports on every copy of a slot that it stores; see `node.runtime.task_batch_index`. The counts are
+those of the stewards. The other copies have to agree, because they may have acknowledged a submit or a retry first.
 
 Invariant (I27): if a batch is called finished, all its tasks have ended, as far as their submit or retry was
 acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of a region may
@@ -38,7 +38,7 @@ MAX_REPORTED_CAUSES = 50
 MAX_SUMMARY_LENGTH = 500
 NEVER = 1 << 62
 
-BatchKey = tuple[str, str]
+TaskBatchKey = tuple[str, str]
 """Tenant and name."""
 Cause = TypeVar("Cause", BatchFailure, BatchRejection, BatchWarning)
 
@@ -200,7 +200,7 @@ _NO_MARKS = encode_marks({})
 _decode_marks = msgspec.msgpack.Decoder(dict[int, SlotMark]).decode
 
 
-class BatchReport(msgspec.Struct):
+class TaskBatchReport(msgspec.Struct):
     """What one node knows of a batch.
 
     `tally`: of the slots that it stewards. `has_ended`: in all its copies. `marks`: slot -> `SlotMark` for all its
@@ -219,7 +219,7 @@ class BatchReport(msgspec.Struct):
     outages: list[BatchOutage] = []
 
 
-class BatchHeader(msgspec.Struct, frozen=True):
+class TaskBatchHeader(msgspec.Struct, frozen=True):
     """What a node needs to know of a batch to place it in the list."""
 
     tenant: str
@@ -231,9 +231,9 @@ class BatchHeader(msgspec.Struct, frozen=True):
         return self.has_ended, -self.created_ms, self.tenant, self.name
 
 
-def choose_listed_batches(headers: Iterable[BatchHeader], limit: int) -> list[BatchKey]:
+def choose_listed_batches(headers: Iterable[TaskBatchHeader], limit: int) -> list[TaskBatchKey]:
     """Return the first batches of the list. `headers`: those of all nodes."""
-    ranked = sorted(headers, key=BatchHeader.rank)
+    ranked = sorted(headers, key=TaskBatchHeader.rank)
     return list(dict.fromkeys((header.tenant, header.name) for header in ranked))[:limit]
 
 
@@ -258,7 +258,7 @@ def have_enough_nodes_answered(core: Core, answered: Collection[NodeId]) -> bool
 
 
 def merge_reports(
-    key: BatchKey, reports: Sequence[BatchReport], *, has_enough_answers: bool, now_ms: int
+    key: TaskBatchKey, reports: Sequence[TaskBatchReport], *, has_enough_answers: bool, now_ms: int
 ) -> BatchStatus | None:
     """Return the status of a batch, or None if it surely has no task. See `have_enough_nodes_answered`."""
     tally = Tally()

@@ -18,7 +18,7 @@ from state import merge
 from state.commands import Command, Edit, encode_bulk_command, encode_command
 from state.entries import SubmissionFacts, TaskFacts
 from state.envelope import Writer, chunk_by_size
-from state.facts import AwaitedBatch, ClearedLetters, Fact, SubmitPart
+from state.facts import AwaitedTaskBatch, ClearedLetters, Fact, SubmitPart
 from state.ledger import CHUNK_BYTES, Ledger
 
 FactWrite = tuple[str | None, str, Fact]
@@ -40,7 +40,7 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_key: str = ""
     batch: str = ""
     message_id: str = ""
-    awaited: AwaitedBatch | None = None
+    awaited: AwaitedTaskBatch | None = None
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):

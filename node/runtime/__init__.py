@@ -5,5 +5,5 @@
 - `calls`, `handoff`, `slot_sender`, `sharing`: requests to other nodes, slot transfers, shared records
 - `health`: whether this node may own slots, and how fast it takes tasks
 - `stop_conditions`: when it must stop by itself
-- `batch_index`, `events`, `locks`, `quotas`, `settings`, `task_index`, `task_logs`: what several services need
+- `events`, `locks`, `quotas`, `settings`, `task_batch_index`, `task_index`, `task_logs`: what several services need
 """

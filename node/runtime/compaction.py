@@ -74,7 +74,7 @@ class CompactionPolicy(NamedTuple):
     slot_growth: int = 256 << 10
 
 
-class BatchExpiry(NamedTuple):
+class TaskBatchExpiry(NamedTuple):
     """Tasks of batches may expire if they have ended `before_ms`, except those of the `active` (tenant, batch)."""
 
     before_ms: int = 0
@@ -106,7 +106,7 @@ class Compactor:
         """Called with each row that comes from another replica."""
         self.on_expire: list[Callable[[int, ArchiveRow], None]] = []
         """Called with each row that is about to be deleted. It can still be read."""
-        self.batch_expiry = BatchExpiry()
+        self.batch_expiry = TaskBatchExpiry()
         """Only the whole mesh knows whether a batch has ended, so a service sets this."""
 
         self._changed_at: dict[int, float] = {}

@@ -19,21 +19,21 @@ from typing import NamedTuple, Protocol
 import msgspec
 from pyroaring import BitMap
 
-from node.core.batches import (
-    RATE_WINDOW,
-    BatchHeader,
-    BatchKey,
-    BatchReport,
-    SlotMark,
-    Tally,
-    TaskCauses,
-    encode_marks,
-    hash_submission_id,
-)
 from node.core.counts import WARNED, find_last_end, iter_bulk_ends, split_bulk_tasks
 from node.core.machine import Core
 from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask
+from node.core.task_batches import (
+    RATE_WINDOW,
+    SlotMark,
+    Tally,
+    TaskBatchHeader,
+    TaskBatchKey,
+    TaskBatchReport,
+    TaskCauses,
+    encode_marks,
+    hash_submission_id,
+)
 from node.core.task_view import TaskReader
 from node.runtime.storage import ArchivedSubmissions
 from sharding.ids import TaskId
@@ -53,7 +53,7 @@ _TASK_FACT_KINDS = frozenset("rpzqdlxs")
 """The kinds of facts that concern one task; see `state.facts`."""
 
 
-class BatchArchive(Protocol):
+class TaskBatchArchive(Protocol):
     """The archived submissions of this node."""
 
     submissions: ArchivedSubmissions
@@ -78,7 +78,7 @@ class _CountedSubmission(NamedTuple):
     `uncounted`: the causes that are not in `tally` yet.
     """
 
-    key: BatchKey
+    key: TaskBatchKey
     tally: Tally
     tasks: dict[int, _TaskResult | None]
     uncounted: list[TaskCauses]
@@ -89,14 +89,14 @@ class _SlotCounts:
     """The batches of one slot. A submission counts in `submissions` or in `archived`, never in both."""
 
     submissions: dict[str, _CountedSubmission] = field(default_factory=dict)
-    archived: dict[BatchKey, Tally] = field(default_factory=dict)
+    archived: dict[TaskBatchKey, Tally] = field(default_factory=dict)
     causes: dict[tuple[str, int], Tally] = field(default_factory=dict)
     """One of `Tally.unread_rows` -> its failures, rejections and warnings."""
-    outdated_causes: dict[str, BatchKey] = field(default_factory=dict)
+    outdated_causes: dict[str, TaskBatchKey] = field(default_factory=dict)
     """Submissions with new facts. After a discard of dead letters, one is archived again with the same header."""
     oldest_end_ms: float = math.inf
     """Of the rows that will become overdue; see `_count_row`."""
-    changed_batches: set[BatchKey] = field(default_factory=set)
+    changed_batches: set[TaskBatchKey] = field(default_factory=set)
     """Those whose tally of this slot is out of date."""
 
     def forget_outdated_causes(self) -> None:
@@ -105,27 +105,27 @@ class _SlotCounts:
         self.outdated_causes.clear()
 
 
-class BatchIndex:
+class TaskBatchIndex:
     """The counts of each batch by slot. It follows the core from its creation on."""
 
-    def __init__(self, core: Core, archive: BatchArchive) -> None:
-        self.on_change: Callable[[BatchKey], None] = lambda _key: None
+    def __init__(self, core: Core, archive: TaskBatchArchive) -> None:
+        self.on_change: Callable[[TaskBatchKey], None] = lambda _key: None
         """Called for each new fact about a batch."""
         self._core = core
         self._archive = archive
         self._slots: dict[int, _SlotCounts] = {}
-        self._tallies: dict[BatchKey, dict[int, Tally]] = {}
-        self._headers: dict[BatchKey, BatchHeader] = {}
-        self._reports: dict[BatchKey, tuple[dict[int, bool], BatchReport]] = {}
+        self._tallies: dict[TaskBatchKey, dict[int, Tally]] = {}
+        self._headers: dict[TaskBatchKey, TaskBatchHeader] = {}
+        self._reports: dict[TaskBatchKey, tuple[dict[int, bool], TaskBatchReport]] = {}
         """The last report of a batch that has not changed since, with the `_select_slots` of that time."""
-        self._changed_batches: set[BatchKey] = set()
+        self._changed_batches: set[TaskBatchKey] = set()
         """Those whose header and report are older than their tallies."""
         self._oldest_end_ms = math.inf
 
         ledgers = core.replicator.ledgers
-        self._tracked: dict[BatchKey, None] = {}
+        self._tracked: dict[TaskBatchKey, None] = {}
         """The batches whose archived rows are counted. The one that was asked for last comes last."""
-        self._stale_archives = defaultdict[int, set[BatchKey]](set)
+        self._stale_archives = defaultdict[int, set[TaskBatchKey]](set)
         """Slot -> the batches whose rows must be counted again. Submissions may also have left its memory."""
         self._changed: dict[int, dict[str, set[int] | None]] = {}
         """Slot -> submission -> its tasks that must be read again; None for all."""
@@ -212,7 +212,7 @@ class BatchIndex:
             self._update_header(key)
             yield
 
-    def _track_batches(self, keys: Sequence[BatchKey]) -> Iterator[None]:
+    def _track_batches(self, keys: Sequence[TaskBatchKey]) -> Iterator[None]:
         """Count the archived rows of these batches from now on."""
         has_new_rows = False
         for key in keys:
@@ -343,7 +343,7 @@ class BatchIndex:
         causes = TaskCauses(reader, state, reason)
         return _TaskResult(state, ended_ms or reader.desired.updated_ms, records, None if causes.is_empty else causes)
 
-    def _count_archive(self, slot: int, counts: _SlotCounts) -> set[BatchKey]:
+    def _count_archive(self, slot: int, counts: _SlotCounts) -> set[TaskBatchKey]:
         """Count the stale rows of a slot, in place of the submissions that have left memory. Returns their batches."""
         in_memory = self._core.replicator.ledgers[slot].submissions
         keys = self._stale_archives[slot]
@@ -358,7 +358,7 @@ class BatchIndex:
         counts.causes = {row: causes for row, causes in counts.causes.items() if row in kept}
         return keys
 
-    def _count_rows(self, slot: int, key: BatchKey) -> Iterator[Tally]:
+    def _count_rows(self, slot: int, key: TaskBatchKey) -> Iterator[Tally]:
         """Count each row of a batch in a slot, unless it is counted in memory."""
         counts = self._slots[slot]
         expiry_ms = self._compute_expiry()
@@ -387,11 +387,11 @@ class BatchIndex:
             else:
                 self._tallies.get(key, {}).pop(slot, None)
 
-    def _update_header(self, key: BatchKey) -> None:
+    def _update_header(self, key: TaskBatchKey) -> None:
         tallies = [tally for tally in self._tallies.get(key, {}).values() if tally.states]
         if tallies:
             has_ended = all(tally.has_ended for tally in tallies)
-            self._headers[key] = BatchHeader(*key, has_ended, min(tally.created_ms for tally in tallies))
+            self._headers[key] = TaskBatchHeader(*key, has_ended, min(tally.created_ms for tally in tallies))
         else:
             self._headers.pop(key, None)
         if not self._tallies.get(key):
@@ -399,21 +399,21 @@ class BatchIndex:
 
     # ---- reading, after `refresh`
 
-    def has_ended(self, key: BatchKey) -> bool:
+    def has_ended(self, key: TaskBatchKey) -> bool:
         """Check whether all tasks of the batch that this node stores have ended."""
         return key not in self._headers or self._headers[key].has_ended
 
-    def list_headers(self, tenant: str | None, limit: int) -> list[BatchHeader]:
+    def list_headers(self, tenant: str | None, limit: int) -> list[TaskBatchHeader]:
         """Return the first batches of the list that have tasks here. `tenant`: None for all tenants."""
         headers = {key: header for key, header in self._headers.items() if tenant in (None, header.tenant)}
         for batch in self._archive.submissions.archive.list_batches(tenant, limit, headers.keys() - self._tracked):
             key = batch.tenant, batch.name
             if key not in self._tracked and (key not in headers or batch.created_ms < headers[key].created_ms):
-                headers[key] = BatchHeader(*key, self.has_ended(key), batch.created_ms)
-        return heapq.nsmallest(limit, headers.values(), key=BatchHeader.rank)
+                headers[key] = TaskBatchHeader(*key, self.has_ended(key), batch.created_ms)
+        return heapq.nsmallest(limit, headers.values(), key=TaskBatchHeader.rank)
 
     def report_batches(
-        self, keys: Sequence[BatchKey], before_ms: int | None, into: list[BatchReport]
+        self, keys: Sequence[TaskBatchKey], before_ms: int | None, into: list[TaskBatchReport]
     ) -> Iterator[None]:
         """Add a report to `into` for each batch that is known here. `before_ms`: leave out later submissions."""
         yield from self._track_batches(keys)
@@ -423,20 +423,20 @@ class BatchIndex:
         for key in keys:
             if key not in self._tallies:
                 if key in with_jobs:
-                    into.append(BatchReport(*key, Tally(), has_jobs=True))
+                    into.append(TaskBatchReport(*key, Tally(), has_jobs=True))
                 continue
             slots = self._select_slots(key, unsafe)
             is_whole = before_ms is None or all(tally.newest_ms <= before_ms for tally in self._tallies[key].values())
             cached_slots, report = self._reports.get(key, (None, None))
             if report is None or cached_slots != slots or not is_whole:
-                report = BatchReport(*key, Tally())
+                report = TaskBatchReport(*key, Tally())
                 yield from self._fill_report(report, slots, before_ms)
                 if is_whole:
                     self._reports[key] = slots, report
             into.append(msgspec.structs.replace(report, has_jobs=key in with_jobs))
             yield
 
-    def _select_slots(self, key: BatchKey, unsafe: set[int]) -> dict[int, bool]:
+    def _select_slots(self, key: TaskBatchKey, unsafe: set[int]) -> dict[int, bool]:
         """Return the slots of a batch to report, each with whether this node stewards it.
 
         A drained node gets no news of the slots that it has handed over, so its copies would never end.
@@ -445,7 +445,7 @@ class BatchIndex:
         current = (slot for slot in self._tallies[key] if core.copies.should_fetch_slot(slot) or slot in unsafe)
         return {slot: core.find_steward(slot) == core.me for slot in current}
 
-    def _fill_report(self, report: BatchReport, slots: dict[int, bool], before_ms: int | None) -> Iterator[None]:
+    def _fill_report(self, report: TaskBatchReport, slots: dict[int, bool], before_ms: int | None) -> Iterator[None]:
         key = report.tenant, report.name
         marks: dict[int, SlotMark] = {}
         for slot, is_stewarded in slots.items():
@@ -468,7 +468,7 @@ class BatchIndex:
         report.tally.drop_rare_causes()
         report.marks = encode_marks(marks)
 
-    def _count_earlier_submissions(self, slot: int, key: BatchKey, before_ms: int) -> Tally:
+    def _count_earlier_submissions(self, slot: int, key: TaskBatchKey, before_ms: int) -> Tally:
         counts = self._slots[slot]
         tallies = [counted.tally for counted in counts.submissions.values() if counted.key == key]
         if key in counts.archived:

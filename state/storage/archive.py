@@ -85,11 +85,7 @@ class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _BatchedStates(msgspec.Struct, array_like=True):
-    """The column `states` of a row with a batch.
-
-    The table has no columns for these fields, so that version 3.2.0 can still write to it. That version never sees
-    such a row, because batches begin only when all nodes are upgraded.
-    """
+    """The column `states` of a row with a task batch. The table is older than these fields, and has no columns."""
 
     states: dict[str, int]
     batch: str
@@ -98,7 +94,7 @@ class _BatchedStates(msgspec.Struct, array_like=True):
     cancelled_ms: int = 0
 
 
-class ArchivedBatch(NamedTuple):
+class ArchivedTaskBatch(NamedTuple):
     """A batch with archived tasks, and when the first of them was submitted."""
 
     tenant: str
@@ -534,7 +530,7 @@ class Archive:
     def _list_staged_batch_rows(self) -> list[tuple[int, ArchiveRow]]:
         return [(slot, row) for (slot, _), (row, _) in self._copy_staged_rows(ALL_SLOTS).items() if row and row.batch]
 
-    def list_batches(self, tenant: str | None, limit: int, also: Iterable[tuple[str, str]]) -> list[ArchivedBatch]:
+    def list_batches(self, tenant: str | None, limit: int, also: Iterable[tuple[str, str]]) -> list[ArchivedTaskBatch]:
         """Return at least the `limit` newest batches, and those of `also` that have rows. It names (tenant, batch)."""
         staged = [row for _, row in self._list_staged_batch_rows() if tenant in (None, row.tenant) and row.states]
         batches: list[tuple[Any, ...]] = [(row.tenant, row.batch, row.created_ms) for row in staged]
@@ -547,7 +543,7 @@ class Archive:
         else:
             batches += self._run_query(f"{select} where tenant = ? order by created_ms desc limit ?", tenant, limit)
 
-        earliest = {batch[:2]: ArchivedBatch(*batch) for batch in sorted(batches, reverse=True)}
+        earliest = {batch[:2]: ArchivedTaskBatch(*batch) for batch in sorted(batches, reverse=True)}
         return list(earliest.values())
 
     def find_batch_slots(self, tenant: str, batch: str) -> set[int]:

@@ -22,7 +22,7 @@ from collect_node.schema.tasks import BulkSubmitResult
 from node.app import NodeApp
 from node.clock import read_wall_ms
 from node.services.tasks.batches import progress
-from node.services.tasks.batches.progress import ReadBatch
+from node.services.tasks.batches.progress import ReadTaskBatch
 from node.services.tasks.create.bulk_sinks import MANY_TASKS
 from sharding.ids import parse_task_id
 from state.replication.replicator import Replicator
@@ -191,10 +191,10 @@ async def test_a_wait_ends_by_an_event_and_later_submits_can_be_left_out(
 
     gate = hold_back_jobs([app], monkeypatch)
     await client.submit_bulk(encode_lines(SPEC, SPEC), batch="one")
-    earlier = (await app.driver.rpc.call_local(ReadBatch("default", "one", before_ms))).status
+    earlier = (await app.driver.rpc.call_local(ReadTaskBatch("default", "one", before_ms))).status
     assert earlier is not None
     assert (earlier.state, earlier.total) == ("finished", 1)
-    assert (await app.driver.rpc.call_local(ReadBatch("default", "one", 0))).status is None
+    assert (await app.driver.rpc.call_local(ReadTaskBatch("default", "one", 0))).status is None
 
     async with aiohttp.ClientSession(app.url, headers=client._headers) as http:
         async with http.get("/v1/batches/one/wait?timeout=0") as response:

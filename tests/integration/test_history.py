@@ -9,7 +9,7 @@ import pytest
 
 from collect_node import AsyncClient
 from node.app import NodeApp
-from node.runtime.compaction import BatchExpiry
+from node.runtime.compaction import TaskBatchExpiry
 from node.services.tasks.queries.listing import SlotSearch
 from node.services.tasks.service import TaskService
 from sharding.slots import digest_to_slot, hash_name
@@ -44,7 +44,7 @@ async def expire_history(app: NodeApp, *, retention: float) -> None:
     await wait_until(lambda: not compactor.submissions.archive.has_staged_writes)
     compactor.policy = compactor.policy._replace(retention=retention)
     (service,) = (service for service in app.host.services if isinstance(service, TaskService))
-    compactor.batch_expiry = BatchExpiry()
+    compactor.batch_expiry = TaskBatchExpiry()
     async with asyncio.timeout(HANG_TIMEOUT):
         while not compactor.batch_expiry.before_ms:  # a node may answer too late
             await asyncio.sleep(0.01)

@@ -20,7 +20,7 @@ from tests.node.services.tenants.conftest import create_tenant
 from tests.scenarios.mesh import wait_until as wait_for_answer
 from tests.support.waiting import wait_until
 from tests.tui.test_batches import render_small
-from tui.view import BatchRef, UiState
+from tui.view import TaskBatchRef, UiState
 from tui.watcher import MeshWatcher
 
 pytestmark = pytest.mark.slow
@@ -105,7 +105,7 @@ async def test_an_expired_token_is_reported_until_it_is_replaced(
             assert (alert.rule, alert.cause, alert.severity) == ("outage", CAUSE, "critical")
             await api.owner.change_settings({"alerts.stalled_after": 180})
 
-            ui = UiState(screen="batch", batch=BatchRef("sales", "items"))
+            ui = UiState(screen="batch", batch=TaskBatchRef("sales", "items"))
             watcher = MeshWatcher(api.client, lambda: 100.0)
             await watcher.refresh_snapshot(ui, rows=24)
             top = " ".join(render_small(watcher.snapshot, ui).replace("│", "").split())

@@ -5,9 +5,9 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from collect_node.schema.batches import BatchStatus
-from node.core.batches import BatchKey, BatchReport, have_enough_nodes_answered, merge_reports
+from node.core.task_batches import TaskBatchKey, TaskBatchReport, have_enough_nodes_answered, merge_reports
 from node.core.task_view import TaskReader
-from node.runtime.batch_index import BatchIndex
+from node.runtime.task_batch_index import TaskBatchIndex
 from sharding.ids import TaskId
 from state.facts import FIRST_RUN
 from state.merge import TERMINAL
@@ -35,7 +35,7 @@ class Batches:
     def __init__(self, world: "World") -> None:
         self._world = world
         self._rng = random.Random(f"{world.seed}:batches")
-        self._indexes: dict[tuple[str, int], BatchIndex] = {}
+        self._indexes: dict[tuple[str, int], TaskBatchIndex] = {}
 
     def step(self) -> None:
         """I27: a batch is finished only if every run has ended whose request is on two disks or on a live node."""
@@ -87,8 +87,8 @@ class Batches:
                     states[reader.get_state()[0]] += 1
         return dict(states)
 
-    def _group_tasks(self) -> dict[BatchKey, list["SubmittedTask"]]:
-        members: dict[BatchKey, list[SubmittedTask]] = {}
+    def _group_tasks(self) -> dict[TaskBatchKey, list["SubmittedTask"]]:
+        members: dict[TaskBatchKey, list[SubmittedTask]] = {}
         for task in self._world.tasks:
             if task.batch:
                 members.setdefault((task.tenant, task.batch), []).append(task)
@@ -100,12 +100,12 @@ class Batches:
         peers = [node for node in self._world.members if node is not asker and node.name in live and node.is_responsive]
         return [asker, *(n for n in peers if can_reach(asker.host, n.host) and can_reach(n.host, asker.host))]
 
-    def _read_batches(self, asker: SimNode, keys: list[BatchKey]) -> dict[BatchKey, BatchStatus | None]:
+    def _read_batches(self, asker: SimNode, keys: list[TaskBatchKey]) -> dict[TaskBatchKey, BatchStatus | None]:
         answering = self._list_answering_nodes(asker)
-        reports: list[BatchReport] = []
+        reports: list[TaskBatchReport] = []
         for node in answering:
             if (node.name, node.life) not in self._indexes:
-                self._indexes[node.name, node.life] = BatchIndex(node.core, node.compactor)
+                self._indexes[node.name, node.life] = TaskBatchIndex(node.core, node.compactor)
             index = self._indexes[node.name, node.life]
             list(index.refresh())
             list(index.report_batches(keys, None, reports))

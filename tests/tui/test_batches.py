@@ -21,10 +21,10 @@ from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task
 from tests.tui.test_frame import render_lines
 from tests.tui.test_keys import type_keys
 from tui.keys import handle_key
-from tui.view import BatchCommand, BatchRef, Snapshot, UiState, build_task_rows
+from tui.view import Snapshot, TaskBatchCommand, TaskBatchRef, UiState, build_task_rows
 from tui.watcher import MeshWatcher
 
-IMPORT = BatchRef("default", "import")
+IMPORT = TaskBatchRef("default", "import")
 ON_BATCHES = UiState(focus="batches")
 
 
@@ -103,15 +103,15 @@ def test_many_batches_fit_a_small_screen(keys: tuple[str, ...], warnings: int) -
 @pytest.mark.parametrize(
     ("keys", "command"),
     [
-        (["p"], BatchCommand("pause", IMPORT, 37_500)),
-        (["r"], BatchCommand("retry", IMPORT, 40)),
-        (["enter", "r"], BatchCommand("retry", IMPORT, 40)),
-        (["enter", "down", "down", "r"], BatchCommand("retry", IMPORT, 7, "timed out")),
-        (["enter", "down", "p"], BatchCommand("pause", IMPORT, 37_500)),
-        (["b", "d"], BatchCommand("delete", IMPORT, 50_000)),
+        (["p"], TaskBatchCommand("pause", IMPORT, 37_500)),
+        (["r"], TaskBatchCommand("retry", IMPORT, 40)),
+        (["enter", "r"], TaskBatchCommand("retry", IMPORT, 40)),
+        (["enter", "down", "down", "r"], TaskBatchCommand("retry", IMPORT, 7, "timed out")),
+        (["enter", "down", "p"], TaskBatchCommand("pause", IMPORT, 37_500)),
+        (["b", "d"], TaskBatchCommand("delete", IMPORT, 50_000)),
     ],
 )
-def test_keys_ask_before_they_steer_a_batch(keys: list[str], command: BatchCommand) -> None:
+def test_keys_ask_before_they_steer_a_batch(keys: list[str], command: TaskBatchCommand) -> None:
     assert type_keys(ON_BATCHES, *keys, state=SNAPSHOT).unconfirmed == command
     assert type_keys(replace(ON_BATCHES, readonly=True), *keys, state=SNAPSHOT).unconfirmed is None
 
@@ -170,7 +170,7 @@ async def press(watcher: MeshWatcher, ui: UiState, *keys: str) -> UiState:
     """Press the keys as the live view would, with a fetch after each."""
     for key in keys:
         ui, command = handle_key(ui, key, watcher.snapshot)
-        if isinstance(command, BatchCommand):
+        if isinstance(command, TaskBatchCommand):
             ui = replace(ui, message=(await watcher.send_command(command))[0])
         await watcher.refresh_snapshot(ui, rows=24)
         assert watcher.snapshot.trouble is None
@@ -211,7 +211,7 @@ async def test_a_batch_is_watched_paused_and_retried_by_cause(tmp_path: Path, *,
 def test_a_retry_does_not_count_tasks_with_only_rejected_rows() -> None:
     mixed = make_batch(tasks={"failed": 38, "partial": 9})
     ui, _ = handle_key(ON_BATCHES, "r", make_snapshot(batches=[mixed]))
-    assert ui.unconfirmed == BatchCommand("retry", IMPORT, 40)
+    assert ui.unconfirmed == TaskBatchCommand("retry", IMPORT, 40)
 
     ui, _ = handle_key(ON_BATCHES, "r", make_snapshot(batches=[make_batch(tasks={"partial": 9}, failures=[])]))
     assert ui.unconfirmed is None

@@ -89,7 +89,7 @@ def follow_batch(
     If `output` is for a program, all of this goes to stderr.
     """
     with nullcontext() if output == "table" else redirect_stdout(sys.stderr):
-        with closing(_BatchBar(name) if can_draw_bars() else _BatchLines()) as display:
+        with closing(_TaskBatchBar(name) if can_draw_bars() else _TaskBatchLines()) as display:
             counts = SteadyCounts()
             outages = _OutageNotices()
 
@@ -230,7 +230,7 @@ class _OutageNotices:
                 print(_format_outage(outage), flush=True)
 
 
-class _BatchLines:
+class _TaskBatchLines:
     """Without a terminal: prints a line when the state changes, and every `REPRINT_INTERVAL` seconds."""
 
     def __init__(self) -> None:
@@ -247,7 +247,7 @@ class _BatchLines:
         """Nothing to do."""
 
 
-class _BatchBar:
+class _TaskBatchBar:
     """On a terminal: a progress bar."""
 
     def __init__(self, name: str) -> None:

@@ -115,7 +115,7 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     may_take_over: bool = False
 
 
-class BatchMembership(msgspec.Struct, frozen=True, array_like=True):
+class TaskBatchMembership(msgspec.Struct, frozen=True, array_like=True):
     """The batch of a job's task. `created_ms`: when the task was submitted."""
 
     name: str
@@ -316,7 +316,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     target: str = ""
     host: str = ""
     target_reloads: dict[str, int] = {}
-    batch: BatchMembership | None = None
+    batch: TaskBatchMembership | None = None
     is_mesh_upgraded: bool = False
 
     @property

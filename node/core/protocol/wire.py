@@ -17,7 +17,6 @@ from collect_node.plugin.data import Token
 from collect_node.plugin.faults import Fault
 from collect_node.schema.access import TenantPolicy
 from node.core.protocol.jobs import (
-    BatchMembership,
     BookmarkDraft,
     DeadLetter,
     Job,
@@ -28,6 +27,7 @@ from node.core.protocol.jobs import (
     Replay,
     ShardResults,
     StepsInput,
+    TaskBatchMembership,
     TaskPast,
 )
 from state.facts import BoundNames, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
@@ -103,7 +103,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     target_reloads: dict[str, int] = {}
     has_outdated_nodes: bool = False
     """No longer used. It must stay false: version 3.3.0 would write new tables in UTC."""
-    batch: BatchMembership | None = None
+    batch: TaskBatchMembership | None = None
     is_mesh_upgraded: bool = False
     """It refers to protocol 8. The stored forms of a later protocol need a field of their own."""
 

@@ -11,7 +11,7 @@ import msgspec
 
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import BatchMembership, Job, JobBundle, JobKey, Jobs, ShardResults
+from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs, ShardResults, TaskBatchMembership
 from node.core.protocol.wire import pack_bundle, pack_job
 from node.core.scheduling.balancing import MIN_BUNDLE_SIZE, LoadBalancer
 from node.core.scheduling.eligibility import TaskRequirements
@@ -341,5 +341,5 @@ def _choose_checkpoint_key(submission: SubmissionFacts, edit_key: str = "") -> s
     return submission.checkpoint_key or edit_key or submission.key
 
 
-def _find_batch_membership(submission: SubmissionFacts) -> BatchMembership | None:
-    return BatchMembership(submission.batch, submission.created_ms) if submission.batch else None
+def _find_batch_membership(submission: SubmissionFacts) -> TaskBatchMembership | None:
+    return TaskBatchMembership(submission.batch, submission.created_ms) if submission.batch else None

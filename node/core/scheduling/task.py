@@ -74,7 +74,7 @@ TaskKey = tuple[int, str, int]
 _NO_FACTS = TaskFacts()
 
 
-class BatchWait(NamedTuple):
+class TaskBatchWait(NamedTuple):
     """What the steward has last read about the `batch` for which a `run` waits.
 
     `progress`: for users. `ended_ms`: when the wait was over, or 0. `cancel_reason`: set if the run must not be done.
@@ -112,7 +112,7 @@ class LiveTask:
     """Since when the task waits in `SchedulerState.woken` for its turn; otherwise 0."""
     upstream: UpstreamState | None = None
     """What the steward has last read about the tasks in `after`; None during a run or a pause."""
-    batch_wait: BatchWait | None = None
+    batch_wait: TaskBatchWait | None = None
     failed_keys: frozenset[ServerKey] = frozenset()
     """The servers and logins at which it has failed; see `outages`."""
     limited_attempts: int = 0
@@ -442,7 +442,7 @@ class LiveTask:
         wait = self.find_batch_wait(request)
         return wait is None or not wait.ended_ms
 
-    def find_batch_wait(self, request: RunRequest) -> BatchWait | None:
+    def find_batch_wait(self, request: RunRequest) -> TaskBatchWait | None:
         """Return the last reading, unless it was for an earlier run or for another batch."""
         wait = self.batch_wait
         is_current = wait is not None and (wait.batch, wait.run) == (self.effective.spec.after_batch, request.run)

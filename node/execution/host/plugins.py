@@ -143,7 +143,7 @@ class JobPlugins:
         self._sink_facts = _SinkFacts()
         self._binder: NameBinder | None = None
         self._names: tuple[TaskSpec, TaskNames] | None = None
-        """The last result of `_get_names`, with its spec. Finding it among the prepared ones means encoding that spec."""
+        """The last result of `_get_names`, with its spec. Finding it in `prepared` means encoding that spec."""
 
     new_fields: Fields = {}
     """The `JobCounts.fields` of the job's shard so far."""

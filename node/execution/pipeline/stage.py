@@ -15,7 +15,7 @@ from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sinks import ShardSinks
 from node.execution.pipeline.source import ShardSource
 
-ReadBatch = Callable[[], Awaitable[Batch]]
+ReadTaskBatch = Callable[[], Awaitable[Batch]]
 
 
 @dataclass(eq=False)
@@ -45,7 +45,7 @@ class Stage:
         """Return the context with which the source, which now exists, is to be read."""
         return context
 
-    async def read(self, read_next: ReadBatch) -> Batch:
+    async def read(self, read_next: ReadTaskBatch) -> Batch:
         """Return the next batch of the source, before its records are counted. StopAsyncIteration ends the source.
 
         A stage may wait here: the job can still commit and stop. After a `CollectError`, earlier batches are committed.

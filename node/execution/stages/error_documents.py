@@ -12,7 +12,7 @@ from collect_node.plugin.remedies import SetOption
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.facts import JobFacts
 from node.execution.host.records import list_first_records
-from node.execution.pipeline.stage import ReadBatch, Stage
+from node.execution.pipeline.stage import ReadTaskBatch, Stage
 from plugins.shared.records.error_messages import may_be_error_message
 
 _DOCUMENT_START = re.compile(
@@ -26,7 +26,7 @@ _DOCUMENT_START = re.compile(
 class ErrorDocumentStage(Stage):
     """The stage that turns an error document into rejected rows."""
 
-    async def read(self, read_next: ReadBatch) -> Batch:
+    async def read(self, read_next: ReadTaskBatch) -> Batch:
         batch = await read_next()
         facts = self.plugins.facts
         is_first = self.source.position is None or not (self.progress.has_read_records or facts.job.resume)

@@ -8,7 +8,7 @@ from collect_node.plugin import (
     Retryable,
 )
 from node.execution.host.records import slice_records
-from node.execution.pipeline.stage import ReadBatch, Stage
+from node.execution.pipeline.stage import ReadTaskBatch, Stage
 
 _QUOTA_DELAY = 15.0
 _QUOTA_TIMEOUT = 86_400.0
@@ -18,7 +18,7 @@ _QUOTA_TIMEOUT = 86_400.0
 class RateLimitStage(Stage):
     """The rate limit of a source that does not apply it itself."""
 
-    async def read(self, read_next: ReadBatch) -> Batch:
+    async def read(self, read_next: ReadTaskBatch) -> Batch:
         batch = await read_next()
         self.progress.record_stage_time("source")
         try:
@@ -37,7 +37,7 @@ class QuotaStage(Stage):
 
     _new_bytes = 0
 
-    async def read(self, read_next: ReadBatch) -> Batch:
+    async def read(self, read_next: ReadTaskBatch) -> Batch:
         quota = self.plugins.facts.byte_quota
         if quota is not None and self._new_bytes > max(quota, self.progress.cadence.commit_bytes):
             raise Retryable(
@@ -61,7 +61,7 @@ class SampleStage(Stage):
     def prepare_source(self, context: CollectContext) -> CollectContext:
         return replace(context, is_sample=True)
 
-    async def read(self, read_next: ReadBatch) -> Batch:
+    async def read(self, read_next: ReadTaskBatch) -> Batch:
         if self._count_allowed_records() <= 0:
             raise StopAsyncIteration
         return await read_next()

@@ -12,8 +12,8 @@ from node.core.scheduling.results import RunCounters
 from node.problems import build_refusal
 from node.replication_slots import SourceReleases
 from node.service import Metric, Service, ServiceHost
-from node.services.tasks.batches.progress import BatchReads
-from node.services.tasks.batches.retention import BatchRetention
+from node.services.tasks.batches.progress import TaskBatchReads
+from node.services.tasks.batches.retention import TaskBatchRetention
 from node.services.tasks.cleanup.log_expiry import LogExpiry
 from node.services.tasks.cleanup.staging_cleanup import StagingCleanup
 from node.services.tasks.control.assigned import AssignedTaskCalls
@@ -100,8 +100,8 @@ class TaskService(Service):
         search = SlotSearch(host.driver.index)
         diffs = TaskDiffs(replicas, store, host.registry)
         pauses = TenantPauses(host, releases)
-        batches = BatchReads(host)
-        self._batch_retention = BatchRetention(host, batches)
+        batches = TaskBatchReads(host)
+        self._batch_retention = TaskBatchRetention(host, batches)
         self._log_expiry = LogExpiry(host, replicas, store)
         self._staging = StagingCleanup(host, replicas, store)
 

@@ -10,10 +10,10 @@ from collect_node.schema.batches import BatchStatus
 from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.core import user_facts
-from node.core.batches import RATE_WINDOW, BatchReport, have_enough_nodes_answered, merge_reports
-from node.runtime import batch_index
-from node.runtime.batch_index import BatchIndex
+from node.core.task_batches import RATE_WINDOW, TaskBatchReport, have_enough_nodes_answered, merge_reports
+from node.runtime import task_batch_index
 from node.runtime.storage import ArchivedSubmissions
+from node.runtime.task_batch_index import TaskBatchIndex
 from sharding.ids import parse_task_id
 from state.commands import Cancel
 from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
@@ -38,8 +38,8 @@ def alone() -> CoreHarness:
     return harness
 
 
-def read_status(harness: CoreHarness, index: BatchIndex) -> BatchStatus:
-    reports: list[BatchReport] = []
+def read_status(harness: CoreHarness, index: TaskBatchIndex) -> BatchStatus:
+    reports: list[TaskBatchReport] = []
     list(index.refresh())
     list(index.report_batches([("t", "one")], None, reports))
     status = merge_reports(("t", "one"), reports, has_enough_answers=True, now_ms=harness.wall)
@@ -49,13 +49,13 @@ def read_status(harness: CoreHarness, index: BatchIndex) -> BatchStatus:
 
 def record_calls(monkeypatch: pytest.MonkeyPatch, name: str) -> list[object]:
     calls: list[object] = []
-    function = getattr(batch_index, name)
+    function = getattr(task_batch_index, name)
 
     def record(*arguments: Any) -> Any:
         calls.append(arguments)
         return function(*arguments)
 
-    monkeypatch.setattr(batch_index, name, record)
+    monkeypatch.setattr(task_batch_index, name, record)
     return calls
 
 
@@ -64,7 +64,7 @@ def test_a_reading_opens_no_bulk_task_and_no_unchanged_submission(
 ) -> None:
     opened = record_calls(monkeypatch, "TaskReader")
     counted = record_calls(monkeypatch, "split_bulk_tasks")
-    index = BatchIndex(alone.core, EmptyArchive())
+    index = TaskBatchIndex(alone.core, EmptyArchive())
     alone.submit(*[make_spec()] * 5000, batch="one")
     alone.advance(1.0)
 
@@ -87,7 +87,7 @@ def test_a_reading_opens_no_bulk_task_and_no_unchanged_submission(
 
 
 def test_a_batch_is_paused_if_all_its_open_tasks_are(alone: CoreHarness) -> None:
-    index = BatchIndex(alone.core, EmptyArchive())
+    index = TaskBatchIndex(alone.core, EmptyArchive())
     first, second = alone.submit(make_spec("many"), make_spec("many"), batch="one")
     alone.send_command(first, "pause")
     assert read_status(alone, index).state == "running"
@@ -96,7 +96,7 @@ def test_a_batch_is_paused_if_all_its_open_tasks_are(alone: CoreHarness) -> None
 
 
 def test_a_batch_is_pending_while_nothing_runs_or_has_just_ended(alone: CoreHarness) -> None:
-    index = BatchIndex(alone.core, EmptyArchive())
+    index = TaskBatchIndex(alone.core, EmptyArchive())
     alone.submit(*[make_spec(schedule="2999-01-01T00:00")] * 2, batch="one")
     assert read_status(alone, index).state == "pending"
 
@@ -121,7 +121,7 @@ def cancel_in_bulk(harness: CoreHarness, tasks: list[str]) -> None:
 
 
 def test_a_cancelled_batch_waits_for_its_jobs_and_counts_their_rows(alone: CoreHarness) -> None:
-    index = BatchIndex(alone.core, EmptyArchive())
+    index = TaskBatchIndex(alone.core, EmptyArchive())
     tasks = alone.submit(*[make_spec()] * 3, batch="one")
     alone.advance()
     completing, stopping, empty = alone.jobs.values()
@@ -143,7 +143,7 @@ def test_a_cancelled_batch_waits_for_its_jobs_and_counts_their_rows(alone: CoreH
 
 
 def test_a_cancelled_plan_that_has_published_its_rows_counts(alone: CoreHarness) -> None:
-    index = BatchIndex(alone.core, EmptyArchive())
+    index = TaskBatchIndex(alone.core, EmptyArchive())
     (task,) = alone.submit(make_spec("many"), batch="one")
     alone.send_command(task, "cancel")
     alone.durable = False
@@ -161,7 +161,7 @@ def test_a_node_reports_the_jobs_of_a_slot_that_it_does_not_store(alone: CoreHar
     steward.set_members()
     steward.submit(make_spec(), batch="one")
     alone.core.executor.accept_jobs(steward.name, [steward.only_job("solo")], alone.now)
-    status = read_status(alone, BatchIndex(alone.core, EmptyArchive()))
+    status = read_status(alone, TaskBatchIndex(alone.core, EmptyArchive()))
     assert (status.state, status.complete) == ("running", False)
 
 
@@ -173,7 +173,7 @@ def test_a_job_that_the_next_steward_does_not_know_keeps_the_batch_open() -> Non
     executor.set_members(make_member("a", state=MemberState.DEAD, since=executor.now), make_member("b"))
     executor.advance(15.0)
 
-    index = BatchIndex(executor.core, EmptyArchive())
+    index = TaskBatchIndex(executor.core, EmptyArchive())
     status = read_status(executor, index)
     assert (status.state, status.tasks) == ("running", {"cancelled": 1})
     executor.end_job(job, "stopped")

@@ -17,7 +17,7 @@ import pytest
 from msgspec.structs import replace
 
 from collect_node.plugin import Checkpoint, Erasure, Permanent, PositionMoved, Record, RunSummary, SinkContext
-from node.core.protocol.jobs import BatchMembership, JobKey, JobReport, TaskPast
+from node.core.protocol.jobs import JobKey, JobReport, TaskBatchMembership, TaskPast
 from node.execution.host.loop import TimeSlice
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -67,7 +67,7 @@ class Folder(Task):
             shared={},
         )
         sink = {"plugin": self.kind.format, "mode": "append", **self.options}
-        fields = {"past": TaskPast((1,), "a"), "replaces": True, "batch": BatchMembership("b", 1), **fields}
+        fields = {"past": TaskPast((1,), "a"), "replaces": True, "batch": TaskBatchMembership("b", 1), **fields}
         fields.setdefault("is_mesh_upgraded", True)
 
         async def run_job(number: int) -> JobReport:
@@ -209,7 +209,7 @@ async def test_a_type_that_the_batch_has_guessed_widens(tmp_path: Path, first: i
     # A column of the first file is text from the start, and its tasks report their changed values.
     assert is_reported or (first == len(rows) and reports[0].counts.changed)
 
-    (other,) = await folder.run_jobs({50: [{"id": 50}, {"id": "x"}]}, batch=BatchMembership("other", 2))
+    (other,) = await folder.run_jobs({50: [{"id": 50}, {"id": "x"}]}, batch=TaskBatchMembership("other", 2))
     assert (count_stored(other), other.counts.dead) == (1, 1)
 
 

@@ -1,9 +1,9 @@
 """Reads the batches that `after_batch` names: to refuse an unknown one, and to tell the steward when it has ended.
 
 Invariant (never early): the submit reads the batch, and stores a cutoff that is not before the creation of any
-submission in it; see `AwaitedBatch`. So whatever the clocks say, the cutoff includes each task that was acknowledged
-before. The steward starts the run when the batch is finished up to the cutoff; see `node.core.batches`. Tasks that join
-later cannot postpone it. Without a cutoff, the run waits for the whole batch.
+submission in it; see `AwaitedTaskBatch`. So whatever the clocks say, the cutoff includes each task that was
+acknowledged before. The steward starts the run when the batch is finished up to the cutoff; see
+`node.core.task_batches`. Tasks that join later cannot postpone it. Without a cutoff, it waits for the whole batch.
 """
 
 import asyncio
@@ -11,12 +11,12 @@ import asyncio
 from collect_node.schema.batches import BatchStatus
 from collect_node.schema.tasks import TERMINAL, ProblemItem
 from node.clock import read_boottime, read_wall_ms
-from node.core.scheduling.task import MAX_CLOCK_SKEW_MS, BatchWait, LiveTask
+from node.core.scheduling.task import MAX_CLOCK_SKEW_MS, LiveTask, TaskBatchWait
 from node.problems import Refused, build_validation_error
 from node.service import ServiceHost
-from node.services.tasks.batches.progress import BatchReading, ReadBatch
+from node.services.tasks.batches.progress import ReadTaskBatch, TaskBatchReading
 from node.spec.check import CheckedSpec
-from state.facts import AwaitedBatch
+from state.facts import AwaitedTaskBatch
 from state.merge import RunRequest, build_first_request
 
 POLL_INTERVAL = 0.5
@@ -27,12 +27,12 @@ SECONDS_PER_TASK = 0.001
 OWN_BATCH_REMEDY = "submit the task without a batch, or in another one"
 
 
-class BatchWatcher:
+class TaskBatchWatcher:
     def __init__(self, host: ServiceHost) -> None:
         self._rpc = host.rpc
         self._scheduler = host.core.scheduler
 
-    async def read_awaited_batch(self, checked: CheckedSpec, batch: str = "") -> AwaitedBatch | None:
+    async def read_awaited_batch(self, checked: CheckedSpec, batch: str = "") -> AwaitedTaskBatch | None:
         """Return what a submit stores about the task's `after_batch`. `batch`: its own, if the spec names none.
 
         Raises Refused 422 if that batch is unknown, is the task's own, or waits for the task's own.
@@ -44,7 +44,7 @@ class BatchWatcher:
         if name == own:
             raise build_own_batch_error(name)
 
-        reading = await self._rpc.call_local(ReadBatch(checked.tenant, name))
+        reading = await self._rpc.call_local(ReadTaskBatch(checked.tenant, name))
         if reading.status is None:
             remedy = "submit this task after the tasks of the batch; `collect task batch` lists the batches"
             raise _build_error(name, "is no known batch", remedy)
@@ -54,15 +54,15 @@ class BatchWatcher:
 
         now_ms = read_wall_ms()
         if not reading.has_enough_answers:  # a missing node may have later tasks, or an earlier cancel
-            return AwaitedBatch(name, None, max(reading.cancelled_ms, now_ms - MAX_CLOCK_SKEW_MS))
+            return AwaitedTaskBatch(name, None, max(reading.cancelled_ms, now_ms - MAX_CLOCK_SKEW_MS))
         # The current time also covers a task whose only disk is in a dead node, in case that node returns.
-        return AwaitedBatch(name, max(reading.newest_ms, now_ms), reading.cancelled_ms)
+        return AwaitedTaskBatch(name, max(reading.newest_ms, now_ms), reading.cancelled_ms)
 
-    async def _list_upstream_batches(self, tenant: str, reading: BatchReading) -> list[str]:
+    async def _list_upstream_batches(self, tenant: str, reading: TaskBatchReading) -> list[str]:
         """List the batches that the tasks of a batch wait for, directly or through further batches."""
         names = list(reading.awaited)
         for name in names:
-            upstream = await self._rpc.call_local(ReadBatch(tenant, name))
+            upstream = await self._rpc.call_local(ReadTaskBatch(tenant, name))
             names += [other for other in upstream.awaited if other not in names]
         return names
 
@@ -92,24 +92,24 @@ class BatchWatcher:
 
     async def _update_waits(self, tenant: str, name: str, runs: list[tuple[LiveTask, RunRequest]]) -> int:
         """Read the batch for these runs. Returns the number of readings."""
-        readings: dict[int | None, BatchReading] = {}
+        readings: dict[int | None, TaskBatchReading] = {}
         try:
-            readings[None] = whole = await self._rpc.call_local(ReadBatch(tenant, name))
+            readings[None] = whole = await self._rpc.call_local(ReadTaskBatch(tenant, name))
             for task, request in runs:
                 awaited = _find_awaited_batch(task, request, name)
                 cutoff_ms = awaited.cutoff_ms if awaited else None
                 if cutoff_ms is not None and whole.newest_ms <= cutoff_ms:  # no task has joined since
                     cutoff_ms = None
                 if cutoff_ms not in readings:
-                    readings[cutoff_ms] = await self._rpc.call_local(ReadBatch(tenant, name, cutoff_ms))
-                self._update_wait(task, BatchWait(name, request.run), awaited, readings[cutoff_ms])
+                    readings[cutoff_ms] = await self._rpc.call_local(ReadTaskBatch(tenant, name, cutoff_ms))
+                self._update_wait(task, TaskBatchWait(name, request.run), awaited, readings[cutoff_ms])
         except Refused as refused:
             for task, request in runs:
-                task.batch_wait = BatchWait(name, request.run, f"it cannot be read: {refused.problem.detail}")
+                task.batch_wait = TaskBatchWait(name, request.run, f"it cannot be read: {refused.problem.detail}")
         return len(readings)
 
     def _update_wait(
-        self, task: LiveTask, wait: BatchWait, awaited: AwaitedBatch | None, reading: BatchReading
+        self, task: LiveTask, wait: TaskBatchWait, awaited: AwaitedTaskBatch | None, reading: TaskBatchReading
     ) -> None:
         status = reading.status
         cancel_reason = _explain_cancel(awaited, reading) if awaited else ""
@@ -128,18 +128,18 @@ def _build_error(name: str, message: str, remedy: str) -> Refused:
     return build_validation_error([ProblemItem(pointer="/after_batch", message=message, value=name, remedy=remedy)])
 
 
-def _find_awaited_batch(task: LiveTask, request: RunRequest, name: str) -> AwaitedBatch | None:
+def _find_awaited_batch(task: LiveTask, request: RunRequest, name: str) -> AwaitedTaskBatch | None:
     """Return what the submit of a run has stored. None if a user has asked for the run by `collect run` or a retry."""
     if not request.is_from_submit:
         return None
     submits = [other for other in task.desired.requests if other.is_from_submit and other.run <= request.run]
     submit = submits[-1] if submits else build_first_request(task.submission)
     if submit.awaited is None or submit.awaited.name != name:  # an edit has set `after_batch`
-        return AwaitedBatch(name, None, submit.at_ms)
+        return AwaitedTaskBatch(name, None, submit.at_ms)
     return submit.awaited
 
 
-def _explain_cancel(awaited: AwaitedBatch, reading: BatchReading) -> str:
+def _explain_cancel(awaited: AwaitedTaskBatch, reading: TaskBatchReading) -> str:
     """Say why the run is cancelled together with its batch; "" if it is not."""
     remedy = "`collect run TASK` runs the task anyway"
     if reading.status is None:

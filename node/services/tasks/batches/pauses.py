@@ -10,10 +10,10 @@ import math
 
 from collect_node.plurals import format_count
 from node.clock import read_boottime
-from node.core.batches import BatchKey
+from node.core.task_batches import TaskBatchKey
 from node.problems import Refused
 from node.service import ServiceHost
-from node.services.tasks.batches.progress import ReadBatch
+from node.services.tasks.batches.progress import ReadTaskBatch
 
 READ_TIMEOUT = 1.0
 """Seconds by which a silent node can delay a submit."""
@@ -23,11 +23,11 @@ BURST_SECONDS = 0.5
 """Seconds of readings that a quiet node allows in a row."""
 
 
-class PausedBatches:
+class PausedTaskBatches:
     def __init__(self, host: ServiceHost) -> None:
         self._rpc = host.rpc
         self._scheduler = host.core.scheduler
-        self._paused: dict[BatchKey, int] = {}
+        self._paused: dict[TaskBatchKey, int] = {}
         """The number of paused tasks at the last reading, if there were any."""
         self._next_read = -math.inf
         self._is_reading = False
@@ -45,13 +45,13 @@ class PausedBatches:
         remedy = f"`collect task pause --batch {name} --tenant {tenant}` pauses the new ones too"
         return [f"{paused}, but a pause does not hold back tasks that join later; {remedy}"]
 
-    async def _count_paused_tasks(self, key: BatchKey) -> None:
+    async def _count_paused_tasks(self, key: TaskBatchKey) -> None:
         began = read_boottime()
         self._is_reading = True
         try:
             with contextlib.suppress(Refused, TimeoutError):  # a warning is no reason to fail the submit
                 async with asyncio.timeout(READ_TIMEOUT):
-                    status = (await self._rpc.call_local(ReadBatch(*key))).status
+                    status = (await self._rpc.call_local(ReadTaskBatch(*key))).status
                 self._paused.pop(key, None)
                 if status is not None and "paused" in status.tasks:
                     self._paused[key] = status.tasks["paused"]

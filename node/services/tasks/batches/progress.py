@@ -1,4 +1,4 @@
-"""/v1/batches: the progress of batches, and a wait for their end. `node.core.batches` explains who is asked and why."""
+"""/v1/batches: the progress of batches, and a wait for their end. See `node.core.task_batches` for who is asked."""
 
 import asyncio
 import contextlib
@@ -20,21 +20,21 @@ from node.api.route import get
 from node.api.signature import Param
 from node.calls import Call, handles
 from node.clock import read_wall_ms
-from node.core.batches import (
+from node.core.outage_view import iter_batch_outages
+from node.core.task_batches import (
     MAX_REPORTED_CAUSES,
-    BatchHeader,
-    BatchKey,
-    BatchReport,
+    TaskBatchHeader,
+    TaskBatchKey,
+    TaskBatchReport,
     choose_listed_batches,
     have_enough_nodes_answered,
     merge_outages,
     merge_reports,
 )
-from node.core.outage_view import iter_batch_outages
 from node.problems import Refused, build_not_found
-from node.runtime.batch_index import BatchIndex
 from node.runtime.calls import NoAnswer
 from node.runtime.compaction import refuse_unreadable_archive
+from node.runtime.task_batch_index import TaskBatchIndex
 from node.service import ServiceHost
 from node.services.tasks.queries.waiting import MAX_TIMEOUT, REREAD_INTERVAL
 from node.services.tasks.storage.replicas import CALL_TIMEOUT
@@ -55,7 +55,7 @@ INCOMPLETE_PAUSE = 0.25
 """Seconds after which a wait asks again if no node has open tasks, but the counts are incomplete."""
 
 
-class BatchReading(msgspec.Struct, kw_only=True):
+class TaskBatchReading(msgspec.Struct, kw_only=True):
     """What the nodes have reported about a batch.
 
     Attributes:
@@ -76,7 +76,7 @@ class BatchReading(msgspec.Struct, kw_only=True):
     awaited: list[str]
 
 
-class ReadBatch(Call[BatchReading], name="batch"):
+class ReadTaskBatch(Call[TaskBatchReading], name="batch"):
     """This service -> itself: count a batch in the whole mesh.
 
     `before_ms`: count only the submissions that were created up to this time, by the clock of the replica that stored
@@ -88,35 +88,35 @@ class ReadBatch(Call[BatchReading], name="batch"):
     before_ms: int | None = None
 
 
-class ListBatchHeaders(Call[list[BatchHeader]], name="batch-headers"):
+class ListTaskBatchHeaders(Call[list[TaskBatchHeader]], name="batch-headers"):
     """Any node -> all nodes: list the first batches that have tasks in your slots. `tenant`: None for all tenants."""
 
     tenant: str | None
     limit: int
 
 
-class ReportBatches(Call[list[BatchReport]], name="batch-reports"):
-    """Any node -> all nodes: report on those of these batches that you know. `before_ms`: as in `ReadBatch`."""
+class ReportTaskBatches(Call[list[TaskBatchReport]], name="batch-reports"):
+    """Any node -> all nodes: report on those of these batches that you know. `before_ms`: as in `ReadTaskBatch`."""
 
-    keys: list[BatchKey]
+    keys: list[TaskBatchKey]
     before_ms: int | None
 
 
-class WaitForBatchEnd(Call[None], name="batch-wait"):
+class WaitForTaskBatchEnd(Call[None], name="batch-wait"):
     """Any node -> a node with open tasks of a batch: answer when they have ended, or else after `seconds`."""
 
-    key: BatchKey
+    key: TaskBatchKey
     seconds: float
 
 
-class BatchReads:
+class TaskBatchReads:
     tag = "batches"
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
         self._core = host.core
         self._lock = asyncio.Lock()
-        self._changes: dict[BatchKey, set[asyncio.Event]] = {}
+        self._changes: dict[TaskBatchKey, set[asyncio.Event]] = {}
         """The events of the waits for each batch."""
 
     @get("/v1/batches", role="viewer", scope="tenant")
@@ -127,7 +127,7 @@ class BatchReads:
         limit: Annotated[int, Meta(ge=1, le=MAX_LISTED_BATCHES), Param("The maximum number of batches.")] = 50,
     ) -> BatchList:
         """List batches with their progress: the unfinished ones first, and then the newest."""
-        answers, complete = await self.ask_all_nodes(ListBatchHeaders(tenant, limit))
+        answers, complete = await self.ask_all_nodes(ListTaskBatchHeaders(tenant, limit))
         keys = choose_listed_batches((header for headers in answers.values() for header in headers), limit)
 
         items: list[BatchStatus] = []
@@ -177,15 +177,15 @@ class BatchReads:
             await self._wait_at_nodes((tenant, name), reading.open_nodes, deadline)
 
     @handles
-    async def _read_batch(self, call: ReadBatch) -> BatchReading:
+    async def _read_batch(self, call: ReadTaskBatch) -> TaskBatchReading:
         (reading,) = await self._read_batches([(call.tenant, call.name)], before_ms=call.before_ms)
         return reading
 
     async def _read_batches(
-        self, keys: list[BatchKey], *, before_ms: int | None = None, nodes: Sequence[NodeId] | None = None
-    ) -> list[BatchReading]:
-        answers, has_enough_answers = await self.ask_all_nodes(ReportBatches(keys, before_ms), nodes)
-        reports: dict[BatchKey, dict[NodeId, BatchReport]] = {key: {} for key in keys}
+        self, keys: list[TaskBatchKey], *, before_ms: int | None = None, nodes: Sequence[NodeId] | None = None
+    ) -> list[TaskBatchReading]:
+        answers, has_enough_answers = await self.ask_all_nodes(ReportTaskBatches(keys, before_ms), nodes)
+        reports: dict[TaskBatchKey, dict[NodeId, TaskBatchReport]] = {key: {} for key in keys}
         for node, answer in answers.items():
             for report in answer:
                 reports[report.tenant, report.name][node] = report
@@ -209,10 +209,10 @@ class BatchReads:
         answers = {node: answer for node, answer in zip(nodes, results, strict=True) if answer is not None}
         return answers, self._host.health.is_authoritative and have_enough_nodes_answered(self._core, answers)
 
-    async def _wait_at_nodes(self, key: BatchKey, nodes: list[NodeId], deadline: float) -> None:
+    async def _wait_at_nodes(self, key: TaskBatchKey, nodes: list[NodeId], deadline: float) -> None:
         """Return when the batch should be read again. `nodes`: those on which it is open."""
         seconds = min(REREAD_INTERVAL, deadline - time.monotonic())
-        call = WaitForBatchEnd(key, seconds)
+        call = WaitForTaskBatchEnd(key, seconds)
         waits = (self._host.rpc.call_node(node, call, timeout=seconds + 1) for node in nodes)
         results = await asyncio.gather(*waits, return_exceptions=True)
         if not results or any(results):
@@ -221,14 +221,14 @@ class BatchReads:
     # ---- on every node
 
     @functools.cached_property
-    def _index(self) -> BatchIndex:
+    def _index(self) -> TaskBatchIndex:
         """Until somebody asks about a batch, the node spends nothing on the index."""
-        index = BatchIndex(self._core, self._host.driver.compactor)
+        index = TaskBatchIndex(self._core, self._host.driver.compactor)
         index.on_change = self._wake_waits
         return index
 
     @contextlib.asynccontextmanager
-    async def _open_index(self) -> AsyncIterator[BatchIndex]:
+    async def _open_index(self) -> AsyncIterator[TaskBatchIndex]:
         """Provide the index, with all changes up to now. Raises Refused if the archive cannot be read."""
         async with self._lock:
             with refuse_unreadable_archive():
@@ -236,13 +236,13 @@ class BatchReads:
                 yield self._index
 
     @handles
-    async def _list_headers(self, call: ListBatchHeaders) -> list[BatchHeader]:
+    async def _list_headers(self, call: ListTaskBatchHeaders) -> list[TaskBatchHeader]:
         async with self._open_index() as index:
             return index.list_headers(call.tenant, call.limit)
 
     @handles
-    async def _report_batches(self, call: ReportBatches) -> list[BatchReport]:
-        reports: list[BatchReport] = []
+    async def _report_batches(self, call: ReportTaskBatches) -> list[TaskBatchReport]:
+        reports: list[TaskBatchReport] = []
         async with self._open_index() as index:
             await _run_in_turns(index.report_batches(call.keys, call.before_ms, reports))
 
@@ -252,7 +252,7 @@ class BatchReads:
         return reports
 
     @handles
-    async def _answer_at_end(self, call: WaitForBatchEnd) -> None:
+    async def _answer_at_end(self, call: WaitForTaskBatchEnd) -> None:
         deadline = time.monotonic() + call.seconds
         changed = asyncio.Event()
         events = self._changes.setdefault(call.key, set())
@@ -272,14 +272,16 @@ class BatchReads:
             if not events:
                 del self._changes[call.key]
 
-    def _wake_waits(self, key: BatchKey) -> None:
+    def _wake_waits(self, key: TaskBatchKey) -> None:
         for event in self._changes.get(key, ()):
             event.set()
 
 
-def _build_reading(key: BatchKey, by_node: dict[NodeId, BatchReport], *, has_enough_answers: bool) -> BatchReading:
+def _build_reading(
+    key: TaskBatchKey, by_node: dict[NodeId, TaskBatchReport], *, has_enough_answers: bool
+) -> TaskBatchReading:
     reports = list(by_node.values())
-    return BatchReading(
+    return TaskBatchReading(
         status=merge_reports(key, reports, has_enough_answers=has_enough_answers, now_ms=read_wall_ms()),
         open_nodes=[node for node, report in by_node.items() if not report.has_ended],
         has_enough_answers=has_enough_answers,
@@ -301,7 +303,7 @@ async def _run_in_turns(steps: Iterator[None]) -> float:
     return seconds + time.monotonic() - turn_began
 
 
-def _require_status(reading: BatchReading, name: str) -> BatchStatus:
+def _require_status(reading: TaskBatchReading, name: str) -> BatchStatus:
     if reading.status is None:
         raise build_unknown_batch_error(name)
     return reading.status

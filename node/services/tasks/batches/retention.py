@@ -11,26 +11,26 @@ import asyncio
 from collections.abc import Iterator
 
 from node.calls import Call, handles
-from node.core.batches import BatchKey
 from node.core.counts import find_submission_end
-from node.runtime.compaction import BatchExpiry, refuse_unreadable_archive
+from node.core.task_batches import TaskBatchKey
+from node.runtime.compaction import TaskBatchExpiry, refuse_unreadable_archive
 from node.runtime.task_index import run_paced
 from node.service import ServiceHost
-from node.services.tasks.batches.progress import BatchReads
+from node.services.tasks.batches.progress import TaskBatchReads
 
 MIN_REST_MS = 300_000
 """For so long after its end, or else for the retention, a batch counts as open. Its submitter may still go on."""
 
 
-class FindActiveBatches(Call[list[BatchKey]], name="active-batches"):
+class FindActiveTaskBatches(Call[list[TaskBatchKey]], name="active-batches"):
     """Any node -> all nodes: which batches of your slots were open at `at_ms`, or at any time after `since_ms`?"""
 
     at_ms: int
     since_ms: int
 
 
-class BatchRetention:
-    def __init__(self, host: ServiceHost, batches: BatchReads) -> None:
+class TaskBatchRetention:
+    def __init__(self, host: ServiceHost, batches: TaskBatchReads) -> None:
         self._core = host.core
         self._compactor = host.driver.compactor
         self._batches = batches
@@ -44,21 +44,21 @@ class BatchRetention:
         """Tell the compactor which tasks of batches it may delete."""
         now_ms = self._core.scheduler.wall_ms
         retention_ms = self._compactor.retention_ms
-        call = FindActiveBatches(now_ms - retention_ms, now_ms - min(retention_ms, MIN_REST_MS))
+        call = FindActiveTaskBatches(now_ms - retention_ms, now_ms - min(retention_ms, MIN_REST_MS))
         answers, has_enough_answers = await self._batches.ask_all_nodes(call)
         if has_enough_answers:
             active = frozenset(key for keys in answers.values() for key in keys)
-            self._compactor.batch_expiry = BatchExpiry(call.at_ms, active)
+            self._compactor.batch_expiry = TaskBatchExpiry(call.at_ms, active)
 
     @handles
-    async def _find_active_batches(self, call: FindActiveBatches) -> list[BatchKey]:
-        active: set[BatchKey] = set()
+    async def _find_active_batches(self, call: FindActiveTaskBatches) -> list[TaskBatchKey]:
+        active: set[TaskBatchKey] = set()
         await run_paced(self._search_memory(call, active))  # first, because submissions move on to the archive
         with refuse_unreadable_archive():
             active |= self._compactor.submissions.archive.find_active_batches(call.at_ms, call.since_ms)
         return sorted(active)
 
-    def _search_memory(self, call: FindActiveBatches, active: set[BatchKey]) -> Iterator[None]:
+    def _search_memory(self, call: FindActiveTaskBatches, active: set[TaskBatchKey]) -> Iterator[None]:
         for slot, ledger in list(self._core.replicator.ledgers.items()):
             # A former replica gets no news, so its copy of a submission would never end.
             if not self._core.copies.should_fetch_slot(slot):

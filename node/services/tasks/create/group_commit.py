@@ -17,7 +17,7 @@ import msgspec
 
 from collect_node.schema.tasks import Task
 from node.spec.check import CheckedSpec
-from state.facts import AwaitedBatch
+from state.facts import AwaitedTaskBatch
 
 MAX_GROUP_SIZE = 64
 """Maximum members of a group. Their answers must fit into one message."""
@@ -36,7 +36,7 @@ class SubmitTerms(NamedTuple):
     confirmed: bool = False
     batch: str = ""
     message_id: str = ""
-    awaited: AwaitedBatch | None = None
+    awaited: AwaitedTaskBatch | None = None
 
 
 class StoredTasks(msgspec.Struct):

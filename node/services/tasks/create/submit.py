@@ -29,8 +29,8 @@ from node.problems import Refused, build_refusal, build_validation_error, requir
 from node.runtime.quotas import build_quota_error
 from node.security.keyring import KeyRing
 from node.service import ServiceHost
-from node.services.tasks.batches.after_batch import BatchWatcher
-from node.services.tasks.batches.pauses import PausedBatches
+from node.services.tasks.batches.after_batch import TaskBatchWatcher
+from node.services.tasks.batches.pauses import PausedTaskBatches
 from node.services.tasks.create.dependencies import UpstreamReader
 from node.services.tasks.create.group_commit import (
     GroupCommitter,
@@ -61,7 +61,7 @@ from sharding.ids import TaskId, derive_submission_id, parse_task_id
 from sharding.slots import hash_task_name
 from state.commands import AbandonRun, Command, CommandSites, Home, ReplaceSpec, StartRun, Undelete
 from state.entries import SubmissionFacts
-from state.facts import AwaitedBatch
+from state.facts import AwaitedTaskBatch
 
 Durability = Annotated[
     Literal[1, 2] | None,
@@ -89,7 +89,7 @@ class CreateTasks(Call[StoredTasks], name="submit", kw_only=True):
     confirmed: bool = False
     batch: str = ""
     message_id: str = ""
-    awaited: AwaitedBatch | None = None
+    awaited: AwaitedTaskBatch | None = None
 
 
 class FindGroupMember(Call[StoredTasks], name="submitted"):
@@ -150,9 +150,9 @@ class TaskSubmits:
         self.homes = homes
         self.roots = homes.roots
         self.upstream = UpstreamReader(host, replicas)
-        self.batches = BatchWatcher(host)
+        self.batches = TaskBatchWatcher(host)
         self.addresses = AddressChecks(host)
-        self._paused_batches = PausedBatches(host)
+        self._paused_batches = PausedTaskBatches(host)
         self.check_queues = defaultdict[str | None, CheckQueue](CheckQueue)
         """By the tenant of the sender's token."""
         self._groups = GroupCommitter(self._write_group)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Record
 from collect_node.schema.connections import ConnectionInfo, ConnectionSpec
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import BatchMembership, Job, JobKey, JobReport, ShardResults, TaskPast
+from node.core.protocol.jobs import Job, JobKey, JobReport, ShardResults, TaskBatchMembership, TaskPast
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import PluginHost
@@ -124,7 +124,7 @@ class Worker:
             load_ms=load_ms,
             past=TaskPast((1,), "request"),
             checkpoint_key="key",
-            batch=BatchMembership("batch", 1),
+            batch=TaskBatchMembership("batch", 1),
         )
 
     async def run_bundle(self, jobs: Sequence[Job]) -> list[JobReport]:

@@ -6,8 +6,8 @@ from typing import cast
 import pytest
 
 from collect_node.schema.alerts import AlertGroup
-from node.core.batches import MAX_CAUSES, merge_outages
 from node.core.outage_view import iter_batch_outages
+from node.core.task_batches import MAX_CAUSES, merge_outages
 from node.service import ServiceHost
 from node.services.alerts.hosts import HostWatcher
 from node.services.alerts.messages import summarize_alert

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from collect_node.plugin import Erasable, Erasure, Record
-from node.core.protocol.jobs import BatchMembership, JobKey, JobReport, TaskPast
+from node.core.protocol.jobs import JobKey, JobReport, TaskBatchMembership, TaskPast
 from node.execution.jobs import small_runs
 from plugins.capabilities import RunCommit
 from plugins.sql.writing.group_commit import GroupCommit
@@ -25,7 +25,7 @@ __all__ = ["shared"]
 pytestmark = pytest.mark.slow
 
 APPEND: dict[str, Any] = {"mode": "append", "key": []}
-BATCH = BatchMembership("sizes", 1)
+BATCH = TaskBatchMembership("sizes", 1)
 MODES = pytest.mark.parametrize("sink", [{}, APPEND], ids=["upsert", "append"])
 ON_POSTGRESQL = pytest.mark.parametrize("worker", ["postgresql"], indirect=True)
 
@@ -266,7 +266,7 @@ async def test_a_batch_keeps_the_types_that_it_has_not_guessed(worker: Worker) -
     sink = {"types": {"named": "integer"}}
     await worker.run("first", [{"id": 0, "named": 1}], sink=sink, batch=BATCH)
     await worker.run("alone", [{"id": 0, "single": 1}])
-    await worker.run("other", [{"id": 0, "older": 1}], batch=BatchMembership("other", 1))
+    await worker.run("other", [{"id": 0, "older": 1}], batch=TaskBatchMembership("other", 1))
     worker.session.run("ALTER TABLE items ADD COLUMN manual bigint")
 
     pages: list[list[Record]] = [[{"id": 1, name: "XL"}] for name in ("id", "named", "single", "older", "manual")]
