@@ -1,9 +1,10 @@
 """The sample API of docs/guides/api-to-database.md: 250 support tickets, in pages of 100.
 
 GET  /tickets?updated_since=TIME&page=N   the tickets, oldest change first; the header Link names the next page
+GET  /tickets/ID                          one ticket
 POST /tickets/ID/close                    closes a ticket
 
-Each request needs the header `Authorization: Bearer demo-token`.
+Except for one ticket, each request needs the header `Authorization: Bearer demo-token`.
 """
 
 import sys
@@ -44,16 +45,27 @@ async def list_tickets(request: web.Request) -> web.Response:
     return response
 
 
-async def close_ticket(request: web.Request) -> web.Response:
-    check_token(request)
+def find_ticket(request: web.Request) -> dict[str, Any]:
     ticket = TICKETS.get(int(request.match_info["id"]))
     if ticket is None:
         raise web.HTTPNotFound
+    return ticket
+
+
+async def show_ticket(request: web.Request) -> web.Response:
+    return web.json_response(find_ticket(request))
+
+
+async def close_ticket(request: web.Request) -> web.Response:
+    check_token(request)
+    ticket = find_ticket(request)
     ticket.update(status="closed", updated_at=datetime.now(UTC).strftime(TIME_FORMAT))
     return web.json_response(ticket)
 
 
 if __name__ == "__main__":
     app = web.Application()
-    app.add_routes([web.get("/tickets", list_tickets), web.post(r"/tickets/{id:\d+}/close", close_ticket)])
+    app.router.add_get("/tickets", list_tickets)
+    app.router.add_get(r"/tickets/{id:\d+}", show_ticket)
+    app.router.add_post(r"/tickets/{id:\d+}/close", close_ticket)
     web.run_app(app, host="127.0.0.1", port=int(sys.argv[1]), print=None)
