@@ -14,14 +14,18 @@ LISTED_API = {"plugin": "http", "url": "http://127.0.0.1:9/{target.id}"}
 
 
 class NewFeature(NamedTuple):
-    """`pointer`: what the refusal names. `settings`: the keys that it adds to `PLAIN_TASK`, or replaces there."""
+    """`pointer`: what the refusal names. `settings`: the keys that it adds to `PLAIN_TASK`, or replaces there.
+
+    `allows_edit`: an existing task can get it.
+    """
 
     pointer: str
     settings: dict[str, Any]
+    allows_edit: bool = True
 
 
 NEW_FEATURES = [
     NewFeature("/limits/rate_key", {"source": {"plugin": "csv", "path": "http://127.0.0.1:9/a.csv"}, "limits": KEYED}),
     NewFeature("/limits/rate_key", {"source": {"plugin": "python", "function": FUNCTION}, "limits": KEYED}),
-    NewFeature("/targets", {"source": LISTED_API, "targets": {"values": [{"id": "a"}]}}),
+    NewFeature("/targets", {"source": LISTED_API, "targets": {"values": [{"id": "a"}]}}, allows_edit=False),
 ]

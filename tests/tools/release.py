@@ -19,13 +19,17 @@ import tomllib
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import duckdb
 import psycopg
 import pytest
+from aiohttp import web
 
+from collect_node.grouping import chunk_by_count
 from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase
-from tests.scenarios.backlog import Backlog
+from tests.plugins.http_server import serve_api
+from tests.scenarios.backlog import TASKS_PER_SUBMIT, Backlog
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
@@ -272,8 +276,11 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
     (tmp_path / "rows.py").write_text("def read():\n    yield {'id': 1}\n")
     commands = []
     for number, feature in enumerate(NEW_FEATURES):
-        await run_task(a, PLAIN_TASK | {"name": f"edited-{number}"})
-        for name, command in ((f"new-{number}", "submit"), (f"edited-{number}", "task apply --yes")):
+        ways = {f"new-{number}": "submit"}
+        if feature.allows_edit:
+            await run_task(a, PLAIN_TASK | {"name": f"edited-{number}"})
+            ways[f"edited-{number}"] = "task apply --yes"
+        for name, command in ways.items():
             (tmp_path / f"{name}.json").write_text(json.dumps({"name": name, **PLAIN_TASK, **feature.settings}))
             commands.append((f"{command} {name}.json", feature.pointer))
 
@@ -308,6 +315,69 @@ async def test_upgrade_with_batches_of_functions(
         await run_collect(a, "submit --bulk tasks.jsonl --wait", new)
         with psycopg.connect(url) as db:
             assert [n for (n,) in db.execute("SELECT id FROM numbers ORDER BY id")] == list(range(numbers.stop))
+
+
+@pytest.mark.parametrize("kind", ["postgresql", "folder"])
+async def test_upgrade_of_a_half_finished_batch(
+    pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str, kind: str
+) -> None:
+    """The previous release begins a batch that appends without a key. Both versions go on, and each row is stored once.
+
+    The batch is slowed down while a node restarts, so that each step has tasks left.
+    """
+    old, new = programs
+    a, b = pair.nodes
+    tasks = 600
+    tasks_per_step = 60
+    database = ScratchDatabase(postgresql_logical)
+    sink = {"plugin": "sql", "url": database.url, "table": "items", "mode": "append"}
+    if kind == "folder":
+        sink = {"plugin": "parquet", "path": "items", "mode": "append"}
+    fetched = set[int]()
+
+    async def answer_request(request: web.Request) -> web.Response:
+        fetched.add(number := int(request.query["n"]))
+        return web.json_response([{"n": number}])
+
+    async def set_rate(rate: str) -> None:
+        async with a.open_client() as owner:
+            await owner.change_settings({"rates.api": rate})
+
+    async def run_some_tasks() -> None:
+        goal = len(fetched) + tasks_per_step
+
+        async def has_reached_goal() -> bool:
+            return len(fetched) >= goal
+
+        await set_rate("20/s")
+        await wait_until(has_reached_goal, f"{goal} tasks have fetched their row", 180)
+        await set_rate("1/s")
+
+    async with serve_api() as api:
+        api.handler = answer_request
+        await set_rate("1/s")
+        sources = ({"plugin": "http", "url": api.build_url(f"/items?n={n}")} for n in range(tasks))
+        lines = [json.dumps({"source": source, "sink": sink, "limits": {"rate_key": "api"}}) for source in sources]
+        async with a.open_client() as owner:
+            for part in chunk_by_count(lines, TASKS_PER_SUBMIT):
+                assert not (await owner.submit_bulk("\n".join(part).encode(), batch="items")).rejected
+
+        for node, program in [(a, new), (a, old), (a, new)]:
+            await run_some_tasks()
+            await replace_program(pair, node, program)
+        await run_some_tasks()
+        await finish_upgrade(pair, b, new)
+        assert len(fetched) < tasks
+
+        await set_rate("200/s")
+        async with a.open_client() as owner:
+            assert (await owner.wait_for_batch("items", timeout=300)).tasks == {"succeeded": tasks}
+
+    if kind == "folder":
+        stored = [n for (n,) in duckdb.execute(f"SELECT n FROM '{pair.root}/items/*.parquet'").fetchall()]
+    else:
+        stored = [row["n"] for row in database.fetch_rows("SELECT n FROM items")]
+    assert sorted(stored) == list(range(tasks))
 
 
 async def test_upgrade_keeps_pauses(pair: Mesh, programs: tuple[Path, Path]) -> None:
