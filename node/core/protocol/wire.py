@@ -106,6 +106,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     batch: TaskBatchMembership | None = None
     is_mesh_upgraded: bool = False
     """It refers to protocol 8. The stored forms of a later protocol need a field of their own."""
+    selectors: Fields = {}
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):
@@ -179,6 +180,7 @@ def _unpack_results(wire: WireJob) -> ShardResults:
         complete=wire.complete,
         had_records=wire.had_records,
         related=tuple(map(unpack_job, wire.related)),
+        selectors=wire.selectors,
     )
 
 
