@@ -321,6 +321,10 @@ class Totals(Fact, frozen=True, array_like=True):
         """Whether a listed target has failed or has never run, even if this run has left it out."""
         return self.targets is not None and self.targets.succeeded < self.targets.listed
 
+    def select_counts(self) -> "Totals":
+        """Return only the totals that grow by addition."""
+        return Totals(self.read, self.written, self.skipped, self.dead, self.bytes, self.drops, changed=self.changed)
+
     def add(self, other: "Totals") -> "Totals":
         changed = merge_drop_counts(self.changed, other.changed)
         schema_changes = merge_schema_changes(self.schema_changes, other.schema_changes)

@@ -15,7 +15,7 @@ import duckdb
 import pytest
 
 from collect_node.grouping import group_pairs
-from tests.scenarios.mesh import LAN_SETUP, Mesh, fetch_shards, submit_task, wait_for_end
+from tests.scenarios.mesh import LAN_SETUP, Mesh, fetch_shards, fetch_task, submit_task, wait_for_end
 from tests.support.ports import reserve_ports
 from tests.support.servers import find_program, run_server
 
@@ -87,9 +87,9 @@ async def test_each_page_arrives_once_and_the_delay_holds(pages: list[Path], por
             await asyncio.sleep(0.5)
         executors = [shard.node for shard in await fetch_shards(mesh.nodes[0], "manual") if shard.node]
         assert len(set(executors)) == len(mesh.nodes)
-        await mesh.get_node(executors[0]).kill()
+        await mesh.get_node((await fetch_task(mesh.nodes[0], "manual")).steward or "").kill()
         survivor = next(node for node in mesh.nodes if node.running)
-        await wait_for_end(survivor, "manual", 900)
+        ended = await wait_for_end(survivor, "manual", 900)
         async with survivor.open_client() as client:
             failed = await client.list_targets("manual", state="failed")
 
@@ -98,6 +98,8 @@ async def test_each_page_arrives_once_and_the_delay_holds(pages: list[Path], por
     stored = duckdb.execute(f"SELECT url, title FROM '{mesh.root}/out/*.parquet' ORDER BY 1").fetchall()
     assert stored == sorted((url, titles[page]) for url, page in good.items())
     assert failed.states == {"failed": len(urls) - len(good)}
+    assert ended.run is not None
+    assert ended.run.records.dead == len(urls) - len(good)
 
     requests = [line.split() for line in log.read_text().splitlines()]
     assert not any(path == f"/{pages[0].name}" for _, _, path in requests)

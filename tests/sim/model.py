@@ -270,7 +270,7 @@ class ModelRunner:
         copy = JobCounts(counts.read, counts.written, counts.skipped, counts.dead, counts.bytes)
         wire = WireReport(
             key=job.key, state=state, token=job.token, counts=copy, initial_records=self.opened.get(job.key),
-            seconds=0.1,
+            seconds=0.1, base=job.base,
             **fields,
         )  # fmt: skip
         return unpack_report(wire)

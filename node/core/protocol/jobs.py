@@ -11,7 +11,7 @@ of a `JobCall`. What the planner needs is no such part, because an inspection, a
 
 import zlib
 from collections.abc import Iterable, Iterator
-from typing import Any, ClassVar, Literal, TypedDict, TypeVar
+from typing import Any, ClassVar, Literal, NotRequired, TypedDict, TypeVar
 
 import msgspec
 
@@ -33,6 +33,7 @@ from state.facts import (
     StreamProfile,
     StreamState,
     TargetTotals,
+    Totals,
     merge_drop_counts,
     merge_schema_changes,
 )
@@ -212,11 +213,12 @@ class StepsInput(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class ReportHeader(TypedDict):
-    """The fields by which a report names its job."""
+    """The fields that a report repeats from its job."""
 
     key: JobKey
     token: Token
     attempt: int
+    base: NotRequired[Totals | None]
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
@@ -264,6 +266,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
     `batch`: None unless the task belongs to a batch.
     `is_mesh_upgraded`: see `SchedulerState.is_mesh_upgraded`. Only a lease has it.
+    `base`: the counts of the shard's earlier attempts. Reports repeat it, because a job that is still running may be
+    leased again, and the steward's totals then include a part of that job.
     """
 
     key: JobKey
@@ -318,6 +322,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     target_reloads: dict[str, int] = {}
     batch: TaskBatchMembership | None = None
     is_mesh_upgraded: bool = False
+    base: Totals | None = None
 
     @property
     def run_policy(self) -> RunPolicy:
@@ -338,7 +343,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def report_header(self) -> ReportHeader:
-        return {"key": self.key, "token": self.token, "attempt": self.attempt}
+        return {"key": self.key, "token": self.token, "attempt": self.attempt, "base": self.base}
 
     def with_related(self, jobs: "Iterable[Job]") -> "Job":
         """Return a job that publishes, with these jobs as its `ShardResults.related`."""
@@ -464,6 +469,7 @@ class BaseReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         position: The last one that the sink has committed.
         reached: How far the source was read, committed or not.
         counts: The totals of this attempt.
+        base: See `Job.base`. None from version 3.3.0.
         initial_records: The records that the sink already held when this attempt opened it; None if the sink does not
             know. If it is set, the shard's total is `initial_records + counts.written`.
         max_cursor: The largest value of the incremental field that this shard has committed.
@@ -476,6 +482,7 @@ class BaseReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     key: JobKey
     token: Token
     attempt: int = 1
+    base: Totals | None = None
     seconds: float = 0.0
     position: Any = None
     reached: Any = None

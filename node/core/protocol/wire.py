@@ -30,7 +30,7 @@ from node.core.protocol.jobs import (
     TaskBatchMembership,
     TaskPast,
 )
-from state.facts import BoundNames, Fields, StageTimes, StreamPlan, StreamProfile, StreamState
+from state.facts import BoundNames, Fields, StageTimes, StreamPlan, StreamProfile, StreamState, Totals
 
 ReportState = Literal["progress", "done", "planned", "failed", "stopped"]
 _REPORT_TYPES: dict[ReportState, type[JobReport]] = {each.state: each for each in get_args(JobReport)}
@@ -107,6 +107,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_mesh_upgraded: bool = False
     """It refers to protocol 8. The stored forms of a later protocol need a field of their own."""
     selectors: Fields = {}
+    base: Totals | None = None
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):
@@ -148,6 +149,7 @@ class WireReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     published: bool = False
     result: Any = None
     fault: Fault | None = None
+    base: Totals | None = None
 
 
 def pack_job(job: Job) -> WireJob:

@@ -30,7 +30,7 @@ from node.core.scheduling.task import LiveTask, derive_requirements
 from node.spec import effective
 from sharding.ids import format_task_ids
 from state.entries import SubmissionFacts
-from state.facts import FIRST_RUN
+from state.facts import FIRST_RUN, Totals
 from state.replication.messages import Send
 
 MAX_CONTENDED_BULK_LEASE = 32
@@ -242,6 +242,7 @@ class Leasing:
             spec=specs[0],
             token=self._scheduler.ensure_claim(group.slot),
             results=ShardResults(shards=("0",)),
+            base=Totals(),
             rate=spec.limits.rate,
             dead_budget=spec.errors.max if spec.errors.dead_letters else 0,
             min_records=spec.expect.records or 0,

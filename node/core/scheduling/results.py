@@ -309,7 +309,7 @@ class ResultRecorder:
 
     def _update_progress(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
         counts = report.counts
-        base = shard.base
+        base = report.base or shard.base
         before = shard.totals
         written_earlier = base.written if report.initial_records is None else report.initial_records
         written = written_earlier + counts.written
@@ -323,7 +323,7 @@ class ResultRecorder:
 
         # The counts of a report cover only the current attempt. `base` has those of the earlier ones.
         skipped = base.skipped + counts.skipped
-        dead = base.dead + counts.dead
+        dead = max(before.dead, base.dead + counts.dead)  # another node may have had the shard in between
         read = max(base.read + counts.read, written + skipped + dead)
         drops = model.merge_drop_counts(base.drops, counts.drops)
         fields = model.merge_fields(before.fields, run.record_new_fields(counts.fields))
@@ -336,7 +336,7 @@ class ResultRecorder:
             names = counts.names.subtract(run.shards.sum_totals().names).add(names) or None
         writes = counts.writes or before.writes
         targets = counts.targets or before.targets
-        known = merge_notices(base.notices, before.notices, changed, changes, warnings)
+        known = merge_notices(shard.base.notices, before.notices, changed, changes, warnings)
         notices = merge_notices(known, counts.notices, changed, changes, warnings)
         shard.totals = Totals(
             read,

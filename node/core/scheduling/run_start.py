@@ -612,6 +612,7 @@ def _build_task_job(
         hints={"shards": limits.shards or SHARDS_PER_NODE * max(1, nodes)},
         plan=None if covers_whole_run else ShardPlan(**structs.asdict(shard.plan)),
         resume=shard.position,
+        base=shard.base.select_counts(),
         rate=shard.rate,
         dead_budget=max(0, spec.errors.max - _count_committed_letters(run)) if spec.errors.dead_letters else 0,
         past=summarize_earlier_runs(task, run, mesh_id) if covers_whole_run else None,

@@ -199,6 +199,7 @@ class CoreHarness:
         if state != "progress":
             self.jobs.pop(job.key, None)
         fields.setdefault("seconds", 0.01)
+        fields.setdefault("base", job.base)
         fields.setdefault("counts", JobCounts(written, written))
         self.core.handle_runner_reports(
             [unpack_report(WireReport(key=job.key, state=state, token=job.token, **fields))], self.now, self.wall

@@ -5,9 +5,10 @@ import pytest
 from gossip.member import MemberState
 from node.core.machine import Core
 from node.core.protocol import messages
+from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.executor import HOLDING_INTERVAL
 from sharding.ownership import OwnershipConfig
-from state.facts import StewardClaim, make_fact_key
+from state.facts import StewardClaim, Totals, make_fact_key
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 
 OWNERSHIP = OwnershipConfig(takeover_delay=2.0, stable_after=10.0)
@@ -125,6 +126,39 @@ def test_an_executor_continues_a_job_that_a_new_steward_leases_again() -> None:
             harness.end_job(job)
     advance_all(rest, 1.0)
     assert rest[0].run_state(task) == "succeeded"
+
+
+def test_a_job_that_outlasts_its_steward_is_counted_once() -> None:
+    harnesses = make_mesh("a", "b", "c")
+    (task,) = harnesses[0].submit(make_spec("many"))
+    deliver_messages(*harnesses)
+    old = find_steward(harnesses, task)
+    planner = next(harness for harness in harnesses if harness.jobs)
+    planner.end_plan(planner.only_job("plan"), *"stuvwxyz")
+    advance_all(harnesses, 0.5)
+    rest = [harness for harness in harnesses if harness is not old]
+    running = [(harness, job) for harness in rest for job in harness.find_jobs("shard")]
+
+    def report_progress(counts: JobCounts) -> None:
+        for executor, job in running:
+            executor.end_job(job, "progress", position=counts.read, counts=counts, initial_records=0)
+
+    report_progress(JobCounts(read=10, written=5, skipped=3, dead=2, bytes=100))
+    advance_all(harnesses, 6.0)
+    for harness in rest:
+        harness.set_members(
+            *(make_member(d.name) for d in rest), make_member(old.name, state=MemberState.DEAD, since=old.now)
+        )
+    advance_all(rest, 6.0)
+    report_progress(JobCounts(read=20, written=10, skipped=6, dead=4, bytes=200))
+    advance_all(rest, 0.5)
+
+    (live,) = find_steward(rest, task).core.scheduler.tasks.values()
+    assert live.run is not None
+    shards = live.run.shards
+    kept = [shards[job.key.shard] for executor, job in running if shards[job.key.shard].node == executor.name]
+    assert kept
+    assert [shard.totals for shard in kept] == [Totals(20, 10, 6, 4, 200)] * len(kept)
 
 
 def test_a_dead_executors_shards_are_given_to_others() -> None:
