@@ -24,6 +24,7 @@ from node.copy.folders import explain_folder, is_local_folder, list_table_folder
 from node.copy.functions import add_functions, is_function_address
 from node.copy.headers import add_headers
 from node.copy.samples import apply_limit
+from node.core.scheduling.eligibility import find_secret_names
 from node.logins.local_connections import check_local_connection, find_connection
 from node.logins.passwords import complete_connection
 from node.spec import addresses
@@ -40,6 +41,7 @@ from node.terminal.inputs import parse_value
 from plugins.caller import CALLER
 from plugins.capabilities import ReadsOffsets
 from plugins.files.outputs import MANIFEST_FILE, is_table_of_targets
+from plugins.files.stores.schemes import get_store_option
 from plugins.registry import Registry
 from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
 from plugins.shared.options.decoding import list_secrets, suggest_nearest_name
@@ -279,6 +281,7 @@ def build_task(
     draft.secret_headers = secret_headers
     apply_limit(task, arguments.limit)
     _extract_all_secrets(draft, registry)
+    add_download_login(draft, registry)
     return draft
 
 
@@ -355,6 +358,29 @@ def _extract_all_secrets(draft: DraftTask, registry: Registry) -> None:
     for options in list_endpoint_options(task):
         # The credentials are in nested tables such as `headers`, which this copy shares with the task.
         extract_secrets(draft, "source", options | {"plugin": "http"}, registry, prefix=prefix)
+
+
+def add_download_login(draft: DraftTask, registry: Registry) -> None:
+    """Give the remote store of `source.download` the caller's credentials, as a sink at its address would get them.
+
+    The task has not been checked yet. Raises UsageError.
+    """
+    source = draft.table.get("source")
+    if not (isinstance(source, dict) and isinstance(download := source.get("download"), dict)):
+        return
+    address = str(download.get("path"))
+    if not (option := get_store_option(address)):
+        return
+    given = download.get(option, {})
+    # The table is malformed, which the check of the task reports, or it has a login of its own.
+    if not isinstance(given, dict) or find_secret_names([given]):
+        return
+
+    login = complete_connection(ConnectionSpec(url=address, options={option: given}))
+    if found := login.options[option]:
+        download[option] = found
+        only_download = {"plugin": source.get("plugin"), "download": download}
+        extract_secrets(draft, "source", only_download, registry, prefix=f"download_{hash_value(address)[:8]}")
 
 
 def list_endpoint_options(task: Table) -> list[Table]:

@@ -4,7 +4,7 @@ import copy
 import sys
 
 from collect_node.schema.connections import ConnectionSpec
-from node.copy.arguments import DraftTask, Table, extract_secrets
+from node.copy.arguments import DraftTask, Table, add_download_login, extract_secrets
 from node.copy.files import hash_value
 from node.copy.job import list_sinks
 from node.copy.messages import CopyFailed, format_message
@@ -40,6 +40,7 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
                 table.update(options)
                 # All secrets go into one environment, so each address needs names of its own.
                 extract_secrets(completed, role, table, registry, prefix=f"login_{hash_value(address)}")
+    add_download_login(completed, registry)
     return completed
 
 

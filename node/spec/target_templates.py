@@ -92,7 +92,7 @@ class SourceRenderer:
 
     Attributes:
         has_variable_host: The list has chosen a host that gets requests.
-        secrets: The name of each secret in the source -> whether the list has chosen it.
+        secrets: The name of each secret that such a host may get -> whether the list has chosen it.
 
     """
 
@@ -127,7 +127,11 @@ class SourceRenderer:
             template = value.get("secret")
             if value.keys() == {"secret"} and isinstance(template, str):
                 name = self._render_text(template, path, self._render_name)
-                self.secrets[name] = self.secrets.get(name) or name != template
+                is_variable = name != template
+                # The keys of `download` go only to its store, whose address takes no placeholder.
+                is_for_fixed_store = self._traits.saves_downloads and path[:1] == ("download",)
+                if is_variable or not is_for_fixed_store:
+                    self.secrets[name] = self.secrets.get(name) or is_variable
                 return {"secret": name}
             return {key: self._render_value(item, (*path, key)) for key, item in value.items()}
         if isinstance(value, str) and _MISSPELLED.search(value):  # it matches correct placeholders too

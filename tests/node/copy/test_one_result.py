@@ -18,10 +18,11 @@ import pytest
 from collect_node.schema.copy import CopyResult
 from tests.node.copy.conftest import COMMAND, read_error, read_result, read_tree, run_copy
 from tests.node.targets.sites import Sites, build_image, build_product, sites
+from tests.plugins.buckets import Files, bucket
 from tests.plugins.databases import query_sqlite
 from tests.support.waiting import block_until
 
-__all__ = ["sites"]
+__all__ = ["bucket", "sites"]
 pytestmark = pytest.mark.slow
 
 LIST = ("--targets", "list.txt", "--set", "retry.attempts=1")
@@ -108,6 +109,28 @@ def test_each_file_has_a_row_that_names_it(sites: Sites) -> None:
     result = read_result("{target.url}", "out.csv", *LIST, *CRAWL, "--set", "source.download.path=images", code=3)
     assert [*result.failed_targets] == [missing]
     stored = {url: Path(path).read_bytes() for url, path in select_rows("url, url_path", "out.csv")}
+    assert stored == {url: build_image(name) for url, name in images.items()}
+
+
+@pytest.mark.parametrize("form", [pytest.param("command", marks=pytest.mark.core), "file"])
+def test_files_go_to_a_bucket_with_the_keys_of_the_caller(
+    sites: Sites, bucket: Files, monkeypatch: pytest.MonkeyPatch, form: str
+) -> None:
+    monkeypatch.setenv("AWS_ENDPOINT_URL", bucket.url)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "me")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+    images = {f"{url}/image/{name}": name for url in sites.urls for name in ("a.jpg", "b.jpg", "plain")}
+    write_list(images)
+
+    arguments = ["{target.url}", "out.csv", *LIST, *CRAWL]
+    download = ["--set", f"source.download.path={bucket.base}/images"]
+    if form == "command":
+        read_result(*arguments, *download)
+    else:
+        assert run_copy(*arguments, "--save", "task.toml").returncode == 0
+        read_result("task.toml", *download)
+    objects = {f"{bucket.base}/{name}": data for name, data in bucket.read_files().items()}
+    stored = {url: objects[path] for url, path in select_rows("url, url_path", "out.csv")}
     assert stored == {url: build_image(name) for url, name in images.items()}
 
 
