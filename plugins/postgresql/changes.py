@@ -40,7 +40,7 @@ from plugins.postgresql.replication import ReplicationStream, format_lsn, parse_
 from plugins.postgresql.resume import MAX_PAGE_HEADER, ResumeCheck
 from plugins.postgresql.slot import ReplicationSlot, count_free_replication_slots
 from plugins.postgresql.standby import LOG_END, SERVER_START, explain_held_log
-from plugins.postgresql.transactions import TransactionReader
+from plugins.postgresql.transactions import EventReader
 from plugins.postgresql.visibility import LoadSnapshot, TransactionSnapshot, wait_for_primary, wait_for_writers
 from plugins.shared.concurrency import cancel_and_wait
 from plugins.shared.reading.row_security import HIDDEN_ROWS
@@ -110,7 +110,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsReplica
 
         self._tables = KnownTables(self, self._read_tables)
         self._decoders = TableDecoders(self, self._tables)
-        self._reader = TransactionReader(self, self._tables, self._decoders)
+        self._reader = EventReader(self, self._tables, self._decoders)
 
         self._database = ""
         self._origin: dict[str, Any] = {}

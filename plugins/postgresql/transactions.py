@@ -27,7 +27,7 @@ BYTES_PER_READ = 1 << 20
 _LOG_DIFFERS = "the log differs from what was read before; the server was restored from a backup"
 
 
-class TransactionReader:
+class EventReader:
     """`lsn`: the position after the last commit that was read."""
 
     def __init__(self, source: SqlChangeSource[Any], tables: KnownTables, decoders: TableDecoders) -> None:
