@@ -202,8 +202,10 @@ def _build_retry_refusal(reader: TaskReader, *, is_idle: bool) -> Refused:
         return build_refusal(409, ONLY_REJECTED_ROWS, f"there is no failed run to retry, only {letters}")
 
     remedy = f"; `collect run {ref}` starts a new run" if is_idle else ""
-    detail = f"the task is {task.state}; only failed or cancelled runs are retried{remedy}"
-    return build_refusal(409, "not-failed", detail)
+    situation = f"the task is {task.state}"
+    if task.state == "cancelled":
+        situation += ", but its last run had ended before"
+    return build_refusal(409, "not-failed", f"{situation}; only failed or cancelled runs are retried{remedy}")
 
 
 def is_unpublished(reader: TaskReader, run: Run) -> bool:
