@@ -45,7 +45,9 @@ def read_examples(page: Path, section: str = "") -> list[tuple[str, str]]:
     """Language and text of each block, of the whole page or below one heading. An indented block is `sh`."""
     text = page.read_text()
     if section:
-        text = text.split(f"\n## {section}\n")[1].split("\n## ")[0]
+        heading = re.search(rf"\n(##+) {re.escape(section)}\n", text)
+        assert heading, f"{page.name} has no section {section!r}"
+        text = re.split(rf"\n#{{2,{len(heading[1])}}} ", text[heading.end() :])[0]
     return [
         ("sh" if indented else language, textwrap.dedent(fenced or indented))
         for language, fenced, indented in BLOCK.findall(f"\n{text}")
@@ -57,8 +59,9 @@ def read_blocks(page: Path, language: str, section: str = "") -> list[str]:
 
 
 def read_commands(page: Path, section: str = "") -> list[str]:
-    """Without their comments."""
-    return [line.strip() for line in COMMAND.findall("".join(read_blocks(page, "sh", section)))]
+    """Each on one line, and without its comment."""
+    text = re.sub(r"\\\n *", "", "".join(read_blocks(page, "sh", section)))
+    return [line.strip() for line in COMMAND.findall(text)]
 
 
 def read_node_configs(page: Path) -> list[str]:

@@ -23,11 +23,13 @@ def _wrap_http_options(part: str) -> str:
     return source + sink + part if "batch" in part else sink + source + part
 
 
+PAGES_WITH_OWN_TESTS = ("scrape-a-shop", "many-urls")
+"""tests/scenarios/test_scrape_shop.py and test_many_urls.py run their tasks."""
 TASKS = {
     f"{page.stem.lower()}-{number}": text
     for page in GUIDES
     for number, text in enumerate(read_blocks(page, "toml"), 1)
-    if "source" in tomllib.loads(text) and page.stem != "scrape-a-shop"  # tests/scenarios/test_scrape_shop.py runs it
+    if "source" in tomllib.loads(text) and page.stem not in PAGES_WITH_OWN_TESTS
 } | {
     f"part-{number}": _wrap_http_options(part)
     for number, part in enumerate(read_blocks(DOCS / "plugins/http.md", "toml part"))

@@ -43,7 +43,12 @@ PREREQUISITES = {
     "cancel weather --run": ["task delete weather --yes", "submit endless.toml", "run weather"],
     "resume weather": ["task pause weather"],
     "prioritize": ["submit --bulk tasks.jsonl --batch prices"],
-    "retry weather( --wait)?$": ["task cancel weather"],
+    "retry weather( --wait)?$": [
+        "task delete weather --yes",
+        "submit endless.toml",
+        "task cancel weather",
+        "task set weather rate=none",
+    ],
     "(watch|wait|errors|export|run) weather": ["task delete weather --yes", "submit weather.toml --wait"],
     "retry weather.*--file": [
         "task delete weather --yes",

@@ -5,6 +5,7 @@ import os
 import re
 import subprocess
 import sys
+import tomllib
 import uuid
 from collections import Counter
 from pathlib import Path
@@ -16,10 +17,12 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from tests.docs.blocks import DOCS, read_blocks
+from tests.node.targets.sites import Sites, sites
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
 from tests.support.servers import find_program
 from tests.support.waiting import HANG_TIMEOUT
 
+__all__ = ["sites"]
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 
 PAGE = DOCS / "guides" / "many-urls.md"
@@ -175,3 +178,34 @@ async def test_a_batch_of_urls_is_collected(
 
     rows = await fetch_rows(f"{postgresql}/{database}", "SELECT id, cents FROM prices ORDER BY id")
     assert rows == [(product, product * 10) for product in range(URLS) if product != MISSING]
+
+
+async def test_a_query_lists_only_the_pages_that_the_table_lacks(sites: Sites, postgresql: str, tmp_path: Path) -> None:
+    database = f"dwh_{uuid.uuid4().hex}"
+    await fetch_rows(postgresql, f"CREATE DATABASE {database}")
+    dwh = f"{postgresql}/{database}"
+    await fetch_rows(dwh, "CREATE TABLE links (url text)")
+    await fetch_rows(dwh, re.findall(r"`(CREATE TABLE .*)`", PAGE.read_text())[0])
+    (example,) = read_blocks(PAGE, "toml")
+    task = tomllib.loads(example) | {"retry": {"attempts": 1}}
+    task["source"]["delay"] = 0
+    mesh = Mesh(tmp_path, "a")
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.1"]\n')
+
+    async def add_links_and_run(*names: str) -> set[str]:
+        """Return the names of the pages that were requested."""
+        for name in names:
+            await fetch_rows(dwh, f"INSERT INTO links VALUES ('{sites.urls[0]}/page/{name}')")
+        await client.run("pages", timeout=HANG_TIMEOUT, check=False)
+        return set(sites.count_requests())
+
+    async with mesh, mesh.nodes[0].open_client() as client:
+        await client.add_connection("dwh", dwh)
+        await client.submit(task)
+        sites.broken = {"b"}
+        assert await add_links_and_run("a", "b", "c") == {"a", "b", "c"}
+        sites.broken = set()
+        assert await add_links_and_run("d") == {"b", "d"}
+        assert await add_links_and_run() == set()
+
+    assert await fetch_rows(dwh, "SELECT heading FROM pages ORDER BY 1") == [(name,) for name in "abcd"]

@@ -278,11 +278,11 @@ async def test_sorting_holds_across_pages(client: AsyncClient) -> None:
 
 @pytest.mark.costly
 async def test_a_sorted_list_sees_all_tasks(client: AsyncClient) -> None:
-    crowd = {**VALID_TASK, "tenant": "crowd"}
+    crowd = {**VALID_TASK, "tenant": "sorted"}
     await client.submit_batch(encode_lines(*[crowd] * 2500, *[{**crowd, "priority": 9}] * 3))
-    page = await client.list_tasks(tenant="crowd", sort="-priority", limit=4)
+    page = await client.list_tasks(tenant="sorted", sort="-priority", limit=4)
     assert [task.priority == 9 for task in page.items] == [True, True, True, False]
-    last = await client.list_tasks(tenant="crowd", sort="priority", limit=10, cursor="2500")
+    last = await client.list_tasks(tenant="sorted", sort="priority", limit=10, cursor="2500")
     assert ({task.id for task in last.items}, last.next) == ({task.id for task in page.items[:3]}, None)
 
 
