@@ -14,9 +14,19 @@ from node.core.scheduling.bound_names import merge_task_names
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import LiveTask
 from state import coverage, merge
-from state.entries import RunFacts, RunHistory, TaskFacts
+from state.entries import BulkOutcome, RunFacts, RunHistory, TaskFacts
 from state.envelope import Writer
-from state.facts import CarriedState, Fact, PrunedRunsSummary, make_fact_key, merge_fields, split_into_fragments
+from state.facts import (
+    FIRST_RUN,
+    CarriedState,
+    Fact,
+    OutcomeGroup,
+    PrunedRunsSummary,
+    Totals,
+    make_fact_key,
+    merge_fields,
+    split_into_fragments,
+)
 from state.summaries import is_run_pruned, is_scheduled_run
 
 MAX_KEPT_SHARDS = 50_000
@@ -39,7 +49,21 @@ def _add_shard_count(count: int, _name: str, run: RunFacts) -> int:
 
 
 def find_expired_runs(task: LiveTask, ms: int) -> list[str]:
-    return _filter_removable_runs(task, takewhile(lambda name: _get_finished_ms(task, name) < ms, task.facts.runs))
+    """Return the runs that ended before this Unix time, and are no longer needed."""
+    expired = _filter_removable_runs(task, takewhile(lambda name: _get_finished_ms(task, name) < ms, task.facts.runs))
+
+    outcome = _find_run_without_facts(task)
+    has_later_run = bool(task.facts.runs.keys() - task.replay_runs)
+    if outcome and outcome.at_ms < ms and has_later_run:
+        return [FIRST_RUN, *expired]
+    return expired
+
+
+def _find_run_without_facts(task: LiveTask) -> BulkOutcome | None:
+    """Return the outcome of the first run, if that has ended in a bundle and is still listed."""
+    if FIRST_RUN in task.facts.runs or is_run_pruned(task.facts.summaries, FIRST_RUN):
+        return None
+    return task.submission.find_outcome(task.id.task_index)
 
 
 def _get_finished_ms(task: LiveTask, name: str) -> int:
@@ -83,13 +107,18 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
     """Return the facts that replace these runs and all earlier summaries."""
     task_facts = live_task.facts
     before = live_task.facts.summaries
-    old = TaskFacts(summaries=before, runs=RunHistory({name: task_facts.runs[name] for name in names}))
+    runs = {name: task_facts.runs[name] for name in names if name in task_facts.runs}
+    old = TaskFacts(summaries=before, runs=RunHistory(runs))
+    counts = _count_old_runs(old)
+    if FIRST_RUN in names and (outcome := _find_run_without_facts(live_task)):
+        counts = _add_bulk_run(counts, outcome.group)
+
     writers = (dict.fromkeys(map(str, run.writers), name) for name, run in old.runs.items())
     through = _merge_by_max([*(earlier.through for earlier in before), *writers])
     replaces = _merge_by_max({**earlier.replaces, earlier.writer: earlier.number} for earlier in before)
 
     summary = replace(
-        _count_old_runs(old),
+        counts,
         number=1 + max((earlier.number for earlier in before), default=0),
         writer=writer,
         replaces=replaces,
@@ -134,6 +163,15 @@ def _count_old_runs(old_runs: TaskFacts) -> PrunedRunsSummary:
         if not is_scheduled_run(name):
             requested[name] = state
     return PrunedRunsSummary(states=dict(states), totals=totals, due_ms=due_ms, requested=requested)
+
+
+def _add_bulk_run(counts: PrunedRunsSummary, group: OutcomeGroup) -> PrunedRunsSummary:
+    return replace(
+        counts,
+        states=dict(Counter(counts.states) + Counter([group.state])),
+        totals=counts.totals.add(Totals(group.read, group.written, group.skipped)),
+        requested={**counts.requested, FIRST_RUN: group.state},
+    )
 
 
 def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedState]:

@@ -26,6 +26,7 @@ from node.services.tasks.storage.replicas import CALL_TIMEOUT, READ_TASK, PathTa
 from node.services.tasks.storage.store import TaskStore
 from node.spec.masks import hides_values
 from node.spec.units import parse_duration
+from state.facts import FIRST_RUN
 
 LAST_RUN = "last"
 CURRENT_RUN = "current"
@@ -82,10 +83,12 @@ class LogReads:
     ) -> list[LogEntry]:
         """List the last changes, runs and handovers of a task, the newest first."""
         since_ms = _parse_since(since) if since else 0
-        run = await self._find_run(task, run) if run else None
+        about = None
+        if run:
+            about, run = await self._find_run(task, run)
         entries = await self.replicas.read_about(task, lambda task_id: ReadTimeline(task_id, run))
         if full:
-            about = await self.reads.fetch_task(task, run)
+            about = about or await self.reads.fetch_task(task)
             deleted_ms = await self.replicas.read_about(TaskRef(about.id), ReadDeletionTime)
             errors, current = await self._fetch_problems(about, format_timestamp(deleted_ms))
             lines, warnings = await self._fetch_lines(about, ReadNodeLog(about.id, run, since_ms, deleted_ms))
@@ -93,15 +96,17 @@ class LogReads:
         earliest = format_timestamp(since_ms)
         return [entry for entry in entries if _is_selected(entry, run, earliest)]
 
-    async def _find_run(self, task: TaskRef, run: str) -> str:
-        """Return the id of a run. Raises Refused 404 if the task has no such run."""
+    async def _find_run(self, task: TaskRef, run: str) -> tuple[Task, str]:
+        """Return the task with this run, and the run's id. Raises Refused 404 if the task has no such run."""
         is_latest = run in (LAST_RUN, CURRENT_RUN)
         about = await self.reads.fetch_task(task, None if is_latest else run)
+        if about.run is None and about.state == "running":
+            return about, FIRST_RUN  # a run in a bundle has no facts yet
         if about.run is None:
             raise build_refusal(404, "no-such-run", f"task {about.name or about.id} has not run yet")
         if run == CURRENT_RUN and about.run.finished_at:
             raise build_refusal(404, "no-such-run", f'task {about.name or about.id} has no run in progress; try "last"')
-        return about.run.id if is_latest else run
+        return about, about.run.id if is_latest else run
 
     async def _fetch_problems(self, task: Task, deleted_at: str) -> tuple[list[ErrorEntry], list[str]]:
         """Return the errors and the warnings of a task, without those of a deleted task with its name."""
