@@ -258,6 +258,8 @@ class SourceRenderer:
     def _render_url(self, template: str) -> str:
         if self._has_relative_urls:
             return self._render_resource(template)
+        if listed_url := self._find_url_below_connection(template):
+            return listed_url
         if start := PLACEHOLDER.match(template):
             return self._render_whole_url(start[0], template[start.end() :])
 
@@ -270,6 +272,25 @@ class SourceRenderer:
             raise ValueError("the list cannot set an option of the driver; write it in the task")
         form = _DATABASE if self._traits.has_dialect else _NAME  # other drivers parse a name again after decoding it
         return self._render_authority(url) + self._fill(url["rest"], form, _encode_url_part)
+
+    def _find_url_below_connection(self, template: str) -> str:
+        """Return the URL that the list gives in place of a path, if it lies below the source's connection; else "".
+
+        Any other URL is an argument, as for a web archive, and is escaped like every value.
+        """
+        base = str(self._source.get("connection_url", "")).partition("#")[0].rstrip("/") + "/"
+        placeholder = template.removeprefix(base)
+        if not (self._traits.is_api and base.startswith("http") and PLACEHOLDER.fullmatch(placeholder)):
+            return ""
+        if not to_text(self._get_value(placeholder)).startswith(base):
+            return ""
+
+        url = self._fill(placeholder, _HTTP_URL)
+        if has_parent_segment(re.split("[?#]", url)[0]):
+            raise ValueError(
+                f"{placeholder} must not have the segment .., which leaves the connection; correct the list"
+            )
+        return _escape_braces(url)
 
     def _render_resource(self, template: str) -> str:
         path, mark, query = template.partition("?")
@@ -287,7 +308,7 @@ class SourceRenderer:
         _require_host(url)
         if rest and re.search("[?#]", url):
             raise ValueError(f"{placeholder} must not have ? or #, because {rest[:100]} follows it; correct the list")
-        url = url.replace("{", "%7B").replace("}", "%7D")
+        url = _escape_braces(url)
         return (url.rstrip("/") if rest.startswith("/") else url) + self._render_resource(rest)
 
     def _render_authority(self, url: re.Match[str]) -> str:
@@ -312,6 +333,11 @@ class SourceRenderer:
         server = self._fill(host, whole if PLACEHOLDER.fullmatch(host) else _LABELS) + self._fill(port, _PORT)
         _require_host(scheme + server)
         return server
+
+
+def _escape_braces(url: str) -> str:
+    """Keep the source `http` from taking a listed URL for a template."""
+    return url.replace("{", "%7B").replace("}", "%7D")
 
 
 def _encode_url_part(text: str) -> str:

@@ -191,6 +191,29 @@ def test_each_target_has_its_connection() -> None:
     assert render_source(spec, "http://evil.test")["url"] == "https://a.example.org/v1/http%3A%2F%2Fevil.test"
 
 
+def test_a_listed_url_is_used_whole_only_below_its_connection() -> None:
+    base = "https://a.example.org/v1"
+    spec = check_task({"connection": "api-a", "url": "{target.v}"})
+    assert render_source(spec, f"{base}/items/7?q=a/b")["url"] == f"{base}/items/7?q=a/b"
+    assert render_source(spec, f"{base}0/7")["url"] == f"{base}/https%3A%2F%2Fa.example.org%2Fv10%2F7"
+
+    for value in generate_values(1500):
+        with contextlib.suppress(Permanent):
+            url = render_source(spec, f"{base}/{value}")["url"]
+            assert "{" not in url
+            assert str(URL(unquote(unquote(url)).replace("\\", "/"))).startswith(f"{base}/")
+
+
+def test_only_the_keys_of_a_download_need_no_hosts() -> None:
+    keys = {"access_key": "me", "secret_key": {"secret": "API_PASSWORD"}}
+    crawl = {"plugin": "crawl", "urls": ["{target.v}"], "download": {"path": "s3://files/a", "s3": keys}}
+    assert render_source(check_task(crawl), "https://example.org/a.jpg")["urls"] == ["https://example.org/a.jpg"]
+    with pytest.raises(InvalidSpec, match="must be bound"):
+        check_task(crawl | {"headers": {"X-Key": {"secret": "API_PASSWORD"}}})
+    with pytest.raises(InvalidSpec, match="cannot have a value of a target"):
+        check_task(crawl | {"download": {"path": "s3://files/a", "s3": keys | {"endpoint": "{target.v}"}}})
+
+
 @pytest.mark.costly
 async def test_a_server_gets_each_value_as_it_is_in_the_list() -> None:
     async def describe_request(request: web.Request) -> web.Response:
