@@ -49,7 +49,7 @@ def format_states(states: Mapping[str, int]) -> str:
     """Format the numbers of targets as in "3 targets: 1 failed, 2 succeeded"."""
     counts = ", ".join(f"{states[state]:,} {state}" for state in TARGET_STATES if states.get(state))
     if not counts:
-        return "the list of targets is empty, or not read yet"
+        return "no targets are counted: the first run has not ended, or the list is empty"
     total = sum(states.values())
     noun = "target" if total == 1 else "targets"
     return f"{total:,} {noun}: {counts}"

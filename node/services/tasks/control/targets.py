@@ -35,4 +35,8 @@ def check_target_action(spec: TaskSpec, action: str, options: ControlOptions) ->
     selects_letters = options.letters or options.codes or options.ids or options.dead_letters
     if action == "retry" and selects_letters:
         remedy = explain_reload("TASK", has_targets=True)
-        raise build_refusal(409, "targets", f"the dead letters of targets cannot be replayed; {remedy}")
+        detail = (
+            "these targets have scopes, so `collect task retry TASK` alone reads the failed ones again. "
+            f"Their rejected rows cannot be replayed; {remedy}"
+        )
+        raise build_refusal(409, "targets", detail)

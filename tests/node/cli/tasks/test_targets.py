@@ -39,7 +39,7 @@ class Chain(Shop):
         """
         Path("task.toml").write_text((head + text).replace("NAME", self.name))
         assert "targets" not in self.collect("submit task.toml")
-        assert "not read yet" in self.collect("show NAME --targets")
+        assert "the first run has not ended" in self.collect("show NAME --targets")
         self.collect("run NAME --wait", code)
 
     def read_targets(self) -> dict[str, Any]:
