@@ -8,6 +8,8 @@ import sys
 import tomllib
 import uuid
 from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from collect_node import AsyncClient
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.targets.sites import Sites, sites
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
@@ -31,6 +34,7 @@ FORBIDDEN = {7, 50, 99}
 """These products are refused until the shop is repaired."""
 MISSING = 20
 SHOP_TOKEN = "token-of-the-shop"
+FAILED, PARTIAL = 1, 3
 COMMAND_LINE = "sh batch"
 ACCEPTED = {
     COMMAND_LINE: rf"{URLS} accepted, 0 refused, stored on .*\nbatch prices\n",
@@ -67,9 +71,15 @@ class Shop:
 
 
 class Reader:
-    """Runs the blocks of one language in the current folder. `addresses`: what replaces those of the page."""
+    """Runs the blocks of one language in the current folder.
 
-    def __init__(self, language: str, addresses: dict[str, str], capture: pytest.CaptureFixture[str]) -> None:
+    `addresses`: what replaces those of the page. `wait_code`: the exit code of `--wait`, because some URLs fail.
+    """
+
+    def __init__(
+        self, language: str, addresses: dict[str, str], capture: pytest.CaptureFixture[str], *, wait_code: int
+    ) -> None:
+        self._wait_code = wait_code
         self._language, self._addresses, self._capture = language, addresses, capture
         self._python_names: dict[str, Any] = {}
         self._shell_function = read_blocks(PAGE, "sh curl")[0].splitlines()[0]
@@ -89,8 +99,7 @@ class Reader:
         done = await asyncio.to_thread(
             subprocess.run, command, input="", capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False
         )
-        waits_for_failed_tasks = "--wait" in block
-        assert done.returncode == int(waits_for_failed_tasks), done.stderr
+        assert done.returncode == (self._wait_code if "--wait" in block else 0), done.stdout + done.stderr
         return done.stdout + done.stderr
 
 
@@ -102,6 +111,65 @@ async def fetch_rows(url: str, statement: str) -> list[tuple[Any, ...]]:
         await connection.close()
 
 
+async def create_database(postgresql: str) -> str:
+    """Return its URL."""
+    name = f"dwh_{uuid.uuid4().hex}"
+    await fetch_rows(postgresql, f"CREATE DATABASE {name}")
+    return f"{postgresql}/{name}"
+
+
+@asynccontextmanager
+async def set_up_guide(
+    shop: Shop, hosts: str, dwh: str, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[tuple[AsyncClient, dict[str, str]]]:
+    """Start the shop and the nodes, and write the files of the guide. Yields a client, and `Reader`'s addresses."""
+    for program in ("curl", "jq"):
+        find_program(program)
+    mesh = Mesh(folder, hosts, shared=False, place=lambda _: LAN_SETUP)
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.1"]\n[resources]\nworkers = 1\n')
+    node = mesh.nodes[0]
+
+    async with RawTestServer(shop.answer_request) as server, mesh, node.open_client() as client:
+        token = (node.data / "api.token").read_text().strip()
+        for name, value in {"NODE": node.url, "TOKEN": token, "COLLECT_URL": node.url, "COLLECT_TOKEN": token}.items():
+            monkeypatch.setenv(name, value)
+        monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+        monkeypatch.chdir(folder)
+        site = str(server.make_url(""))
+        (folder / "urls.txt").write_text("".join(f"{site}/products/{n}\n" for n in range(URLS)))
+        (folder / "token.txt").write_text(SHOP_TOKEN)
+        addresses = {
+            "https://api.example.org": site,
+            "https://app.example.org": site,
+            "postgresql://loader@db.internal/dwh": dwh,
+        }
+        yield client, addresses
+
+
+async def test_a_list_is_shared_by_three_hosts(
+    postgresql: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    shop, dwh = Shop(), await create_database(postgresql)
+    shop.gate.set()
+    async with set_up_guide(shop, "abc", dwh, tmp_path, monkeypatch) as (client, addresses):
+        reader = Reader("sh list", addresses, capsys, wait_code=PARTIAL)
+        await reader.follow_section("Add the connections", COMMAND_LINE)
+        await reader.follow_section("On several hosts")
+        task = await client.get_task("prices")
+        assert task.run is not None
+        assert len(task.run.hosts) > 1
+
+        shop.is_repaired = True
+        before = shop.answers.copy()
+        assert "no such product" in await reader.follow_section("When lines fail")
+        assert shop.answers.keys() == set(range(URLS))
+        assert (shop.answers - before).keys() == {*FORBIDDEN, MISSING}
+        assert len(re.findall("/products/", (tmp_path / "failed.csv").read_text())) >= len(FORBIDDEN) + 1
+
+    rows = await fetch_rows(dwh, "SELECT id, cents FROM prices ORDER BY id")
+    assert rows == [(product, product * 10) for product in range(URLS) if product != MISSING]
+
+
 @pytest.mark.parametrize(("language", "hosts"), [(COMMAND_LINE, "abc"), ("sh curl", "a"), ("python", "a")])
 async def test_a_batch_of_urls_is_collected(
     language: str,
@@ -111,29 +179,9 @@ async def test_a_batch_of_urls_is_collected(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    for program in ("curl", "jq"):
-        find_program(program)
-    database = f"dwh_{uuid.uuid4().hex}"
-    await fetch_rows(postgresql, f"CREATE DATABASE {database}")
-    shop, mesh = Shop(), Mesh(tmp_path, hosts, shared=False, place=lambda _: LAN_SETUP)
-    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.1"]\n[resources]\nworkers = 1\n')
-    node = mesh.nodes[0]
-
-    async with RawTestServer(shop.answer_request) as server, mesh, node.open_client() as client:
-        token = (node.data / "api.token").read_text().strip()
-        for name, value in {"NODE": node.url, "TOKEN": token, "COLLECT_URL": node.url, "COLLECT_TOKEN": token}.items():
-            monkeypatch.setenv(name, value)
-        monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
-        monkeypatch.chdir(tmp_path)
-        site = str(server.make_url(""))
-        (tmp_path / "urls.txt").write_text("".join(f"{site}/products/{n}\n" for n in range(URLS)))
-        (tmp_path / "token.txt").write_text(SHOP_TOKEN)
-        addresses = {
-            "https://api.example.org": site,
-            "https://app.example.org": site,
-            "postgresql://loader@db.internal/dwh": f"{postgresql}/{database}",
-        }
-        reader = Reader(language, addresses, capsys)
+    shop, dwh = Shop(), await create_database(postgresql)
+    async with set_up_guide(shop, hosts, dwh, tmp_path, monkeypatch) as (client, addresses):
+        reader = Reader(language, addresses, capsys, wait_code=FAILED)
 
         async def is_running() -> bool:
             return (await client.get_batch("prices")).state == "running"
@@ -176,14 +224,12 @@ async def test_a_batch_of_urls_is_collected(
         assert shop.answers - before == Counter(FORBIDDEN)
         assert shop.callbacks == [URLS]
 
-    rows = await fetch_rows(f"{postgresql}/{database}", "SELECT id, cents FROM prices ORDER BY id")
+    rows = await fetch_rows(dwh, "SELECT id, cents FROM prices ORDER BY id")
     assert rows == [(product, product * 10) for product in range(URLS) if product != MISSING]
 
 
 async def test_a_query_lists_only_the_pages_that_the_table_lacks(sites: Sites, postgresql: str, tmp_path: Path) -> None:
-    database = f"dwh_{uuid.uuid4().hex}"
-    await fetch_rows(postgresql, f"CREATE DATABASE {database}")
-    dwh = f"{postgresql}/{database}"
+    dwh = await create_database(postgresql)
     await fetch_rows(dwh, "CREATE TABLE links (url text)")
     await fetch_rows(dwh, re.findall(r"`(CREATE TABLE .*)`", PAGE.read_text())[0])
     (example,) = read_blocks(PAGE, "toml")

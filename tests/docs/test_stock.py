@@ -30,6 +30,7 @@ BLOCKS = {
     ("many-urls.md", "python"): 7,  # test_many_urls.py
     ("many-urls.md", "sh batch"): 9,  # test_many_urls.py
     ("many-urls.md", "sh curl"): 7,  # test_many_urls.py
+    ("many-urls.md", "sh list"): 2,  # test_many_urls.py
     ("move-an-application.md", "sql"): 2,  # tests/interop/check_applications.py
     ("http.md", "toml graphql"): 1,  # tests/plugins/http/test_django.py
     ("curl.md", "sh curl"): 6,  # test_curl.py
