@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from gossip.versions import PROTOCOL
+from node.files import FORMAT, OLDEST_FORMAT
 from tests.scenarios import flights
 from tests.scenarios.mesh import (
     Mesh,
@@ -95,11 +96,12 @@ async def test_a_directory_of_a_later_format_is_refused(tmp_path: Path) -> None:
         node.send_signal(signal.SIGTERM)
         await node.wait_for_exit()
         written_format = (node.data / "format").read_text()
-        assert written_format.startswith(("format = 4", "format = 7"))  # it rises soon after the first task
-        (node.data / "format").write_text("format = 8\nversion = 7.0.0\n")
+        # The format rises soon after the first task.
+        assert written_format.startswith((f"format = {OLDEST_FORMAT}", f"format = {FORMAT}"))
+        (node.data / "format").write_text(f"format = {FORMAT + 1}\nversion = 7.0.0\n")
         code, stderr = await node.start_and_fail()
         assert code == 2
-        assert "was last used by collect-node 7.0.0 and has format 8; this version reads formats up to 7" in stderr
+        assert f"collect-node 7.0.0 and has format {FORMAT + 1}; this version reads formats up to {FORMAT}" in stderr
         (node.data / "format").write_text(written_format)
         await node.start()
 
