@@ -43,7 +43,7 @@ from plugins.shared.tables.scopes import get_scope_type
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
 from plugins.sql.writing.ownership import TableOwnership
-from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, ColumnValues, SinkPart, index_columns
+from plugins.sql.writing.schema_manager import AlterRounds, ColumnValues, SinkPart, index_columns
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -183,8 +183,8 @@ class TableFitter(SinkPart):
         fields = [await self.schemas.resolve_field(field) for field in declared.fields]
 
         # Each round fits the batch to the table as it is, and changes the table. The last finds nothing to change.
-        for attempts_left in reversed(range(MAX_ALTER_ATTEMPTS)):
-            table = await self.schemas.track_table(plan.table)
+        rounds = AlterRounds()
+        while rounds.begin_round(table := await self.schemas.track_table(plan.table)):
             if table is None:
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
@@ -215,7 +215,7 @@ class TableFitter(SinkPart):
             guessed = [column for column in columns if self._is_guessed(plan, stored, batch.schema, column.name)]
             if kept := await self._find_viewed_types(plan, stored, columns, declared):
                 self._kept_types |= kept
-            elif await self._try_change(plan, table, columns, guessed, may_fail=bool(attempts_left)):
+            elif await self._try_change(plan, table, columns, guessed, may_fail=rounds.has_more):
                 if self.schemas.scope and table is None:
                     await self.schemas.index_scopes(plan.table)
                 self._report_changes(plan.name, notices)

@@ -42,8 +42,36 @@ MAX_NAME_LENGTH = 190
 """Characters of a column that holds a name."""
 MAX_ALTER_ATTEMPTS = 8
 """Attempts to alter a table. Other shards may be changing it too."""
+MAX_ALTER_ROUNDS = 200
+"""The limit of `AlterRounds` while the table keeps changing."""
 MAX_EXACT_FLOAT = 2**53
 """A float64 holds all integers up to this one."""
+
+
+class AlterRounds:
+    """Limits the rounds in which a writer describes a table and tries to change it.
+
+    Only one of several writers succeeds in each round, so the last of twenty needs twenty. A round therefore uses up an
+    attempt only if nobody has changed the table in it.
+    """
+
+    def __init__(self) -> None:
+        self._rounds = 0
+        self._attempts = 1
+        self._table: TableSchema | None = None
+
+    def begin_round(self, table: TableSchema | None) -> bool:
+        """Count a round that begins with this description. Returns False if the writer should give up instead."""
+        if self._rounds and table == self._table:
+            self._attempts += 1
+        self._rounds += 1
+        self._table = table
+        return self._attempts <= MAX_ALTER_ATTEMPTS and self._rounds <= MAX_ALTER_ROUNDS
+
+    @property
+    def has_more(self) -> bool:
+        """Whether another round follows, even if this one changes nothing."""
+        return self._attempts < MAX_ALTER_ATTEMPTS and self._rounds < MAX_ALTER_ROUNDS
 
 
 class SchemaManager:

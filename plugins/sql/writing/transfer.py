@@ -38,7 +38,7 @@ from plugins.sql.writing.newest_rows import (
     track_marked_rows,
 )
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
-from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, SchemaManager
+from plugins.sql.writing.schema_manager import AlterRounds, SchemaManager
 from plugins.sql.writing.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
 from plugins.sql.writing.writer import OVERWRITTEN, RUN_COLUMN, build_soft_delete, name_key_table
 
@@ -116,8 +116,8 @@ class RowTransfer:
 
     async def _fit_table(self, name: str) -> None:
         """Create or change a table of the user to hold its staged rows."""
-        for _ in range(MAX_ALTER_ATTEMPTS):
-            table = await self._schemas.track_table(name)
+        rounds = AlterRounds()
+        while rounds.begin_round(table := await self._schemas.track_table(name)):
             staged = [column.field for column in self._staged[name][1]]
             may_redefine = table and self.starts_over and name in self._keys  # `_keys`: its staging is standalone
             if may_redefine and self._ownership.has_claim(name, TableClaim.PUBLISHED):

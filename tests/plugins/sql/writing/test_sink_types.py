@@ -36,6 +36,7 @@ from collect_node.plugin import (
 from collect_node.plugin.arrow import build_array
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.postgresql import copy as postgresql_copy
+from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, SchemaManager
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
 from tests.plugins.sql.writing.test_tables import SERVERS, Warehouse, open_warehouse
@@ -559,6 +560,28 @@ async def test_shards_that_change_a_table_at_once_lose_nothing(db: Loader, mode:
     await asyncio.gather(*(sink.shutdown() for sink in sinks))
     stored = db.run_sql("SELECT id, n, coalesce(own0, own1, own2, own3) AS own FROM t")
     assert stored == [tuple(row.values()) for row in rows]
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("mode", ["upsert", "append"])
+async def test_each_of_many_writers_gets_its_column(db: Loader, mode: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another writer adds a column each time, just before this one, and more often than it has attempts."""
+    db.run_sql("CREATE TABLE t (id bigint PRIMARY KEY)")
+    rivals = [f"rival{number}" for number in range(2 * MAX_ALTER_ATTEMPTS)]
+    change_table = SchemaManager.change_table
+
+    async def lose_race(schemas: SchemaManager, name: str, *arguments: Any) -> bool:
+        if name == "t" and rivals:
+            rival = schemas._db.editor.choose_column(Field(rivals.pop(), parse_type("int64")))
+            assert await change_table(schemas, name, await schemas.track_table(name), [rival])
+            return False
+        return await change_table(schemas, name, *arguments)
+
+    monkeypatch.setattr(SchemaManager, "change_table", lose_race)
+    schema = build_schema((), id="int64", own="int64")
+    assert await db.load([{"id": 1, "own": 7}], schema, mode) == []
+    assert not rivals
+    assert db.run_sql("SELECT id, own FROM t") == [(1, 7)]
 
 
 @pytest.mark.costly
