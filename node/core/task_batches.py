@@ -237,8 +237,11 @@ def choose_listed_batches(headers: Iterable[TaskBatchHeader], limit: int) -> lis
     return list(dict.fromkeys((header.tenant, header.name) for header in ranked))[:limit]
 
 
-def have_enough_nodes_answered(core: Core, answered: Collection[NodeId]) -> bool:
-    """Check that all live nodes have answered, and that no write on two disks can be on missing nodes alone."""
+def have_enough_nodes_answered(core: Core, answered: Collection[NodeId], enrolled: Iterable[NodeId] = ()) -> bool:
+    """Check that all live nodes have answered, and that no write on two disks can be on missing nodes alone.
+
+    `enrolled`: the nodes of the roster that are not revoked.
+    """
     if not all(node in answered for node in core.ownership.get_live_nodes()):
         return False
 
@@ -246,6 +249,10 @@ def have_enough_nodes_answered(core: Core, answered: Collection[NodeId]) -> bool
     electorates = core.leases.electorates
     voters = (voter for electorate in electorates.active for voter in electorate.candidates)
     regions = {voter.id: voter.region for voter in voters if voter.id not in electorates.removed}
+    # A node that was stopped just after it had joined has no electorate yet. Otherwise the roster is not used, because
+    # it also has nodes that left long ago.
+    if core.leases.waits_alone:
+        regions = dict.fromkeys(enrolled, core.config.region)
     for node, member in core.ownership.members.items():
         if member.state is MemberState.LEFT or node in electorates.forgotten:
             regions.pop(node, None)

@@ -188,3 +188,10 @@ def test_one_dead_node_may_be_missing_but_no_live_one(dead: str, answered: str, 
     states = {name: MemberState.DEAD if name in dead else MemberState.ALIVE for name in "abc"}
     harness.set_members(*(make_member(name, state=state) for name, state in states.items()))
     assert have_enough_nodes_answered(harness.core, list(map(NodeId, answered))) is is_enough
+
+
+@pytest.mark.parametrize(("enrolled", "is_enough"), [("a", True), ("ab", True), ("abc", False)])
+def test_a_node_that_restarts_before_its_first_vote_misses_those_of_its_roster(enrolled: str, is_enough: bool) -> None:
+    harness = CoreHarness()
+    assert harness.core.leases.waits_alone
+    assert have_enough_nodes_answered(harness.core, [harness.core.me], map(NodeId, enrolled)) is is_enough

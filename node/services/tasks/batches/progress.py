@@ -207,7 +207,9 @@ class TaskBatchReads:
             nodes = sorted({self._core.me, *self._core.ownership.get_live_nodes()})
         results = await asyncio.gather(*map(ask_node, nodes))
         answers = {node: answer for node, answer in zip(nodes, results, strict=True) if answer is not None}
-        return answers, self._host.health.is_authoritative and have_enough_nodes_answered(self._core, answers)
+        enrolled = (entry.id for entry in self._host.roster.list_entries() if not entry.revoked)
+        is_enough = have_enough_nodes_answered(self._core, answers, enrolled)
+        return answers, self._host.health.is_authoritative and is_enough
 
     async def _wait_at_nodes(self, key: TaskBatchKey, nodes: list[NodeId], deadline: float) -> None:
         """Return when the batch should be read again. `nodes`: those on which it is open."""
