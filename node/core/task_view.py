@@ -36,7 +36,7 @@ from collect_node.schema.tasks import (
     is_same_run,
 )
 from gossip.identity import NodeId
-from node.core.change_view import describe_changes
+from node.core.change_view import describe_changes, is_cancelled
 from node.core.conflict_view import explain_superseded_task, list_conflict_warnings, redact_urls
 from node.core.forecast.past_runs import GOOD_STATES
 from node.core.forecast.prediction import estimate_remaining_seconds
@@ -295,12 +295,12 @@ class TaskReader:
     def _get_final_state(self) -> tuple[str, str | None]:
         """Return the state and the reason of a task that has no run to do."""
         ended = self._find_last_outcome()
-        was_cancelled = self.desired.cancelled_at >= 0
-        if was_cancelled and self.effective.starts_itself:
+        if self.desired.cancelled_at >= 0 and self.effective.starts_itself:
             return "cancelled", None
         if not ended:
             return "cancelled", "cancelled before it ran"
-        if was_cancelled and ended[0] == "failed":
+        # A cancel dismisses a failure, but not that of a run which was requested later.
+        if ended[0] == "failed" and is_cancelled(self.live_task):
             return "cancelled", None
         return ended[:2]
 

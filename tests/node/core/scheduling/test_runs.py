@@ -320,6 +320,19 @@ def test_a_new_run_may_be_asked_for_after_a_cancel(harness: CoreHarness) -> None
     assert (harness.run_state(task), harness.run_state(task, "again")) == ("cancelled", "succeeded")
 
 
+def test_a_cancel_dismisses_only_the_failures_before_it(harness: CoreHarness) -> None:
+    (task,) = harness.submit(make_spec(retry={"attempts": 1}))
+    for run in ("again", "once-more"):
+        harness.end_job(harness.only_job("solo"), "failed", error="down", code="io")
+        harness.advance()
+        assert harness.get_reader(task).get_state()[0] == "failed"
+        harness.send_command(task, "cancel")
+        harness.advance()
+        assert harness.get_reader(task).get_state()[0] == "cancelled"
+        harness.send_command(task, "run", run=run)
+        harness.advance()
+
+
 def test_priority_is_obeyed_while_work_waits() -> None:
     harness = CoreHarness(concurrency=1)
     harness.set_members()
