@@ -36,8 +36,8 @@ BEFORE_RUN: Sequence[Callable[[PlannedRun], None]] = (
 BEFORE_PUBLICATION: Sequence[Callable[[FinishedRun], Awaitable[None]]] = (
     unusable_run.refuse_unusable_run,
     missing_cursor.refuse_missing_cursor,
+    _check_one_result,  # before the next, because a retry reads the targets again only after this error
     empty_input.refuse_empty_result,
-    _check_one_result,
     partial_partitions.refuse_partial_partitions,
 )
 

@@ -97,11 +97,12 @@ def test_a_retry_reads_only_the_failed_targets(task: ListTask, sites: Sites, sin
     assert (task.read_names(), task.list_failed()) == (NAMES, [])
 
 
-def test_many_failures_and_an_empty_list_leave_the_result(task: ListTask, sites: Sites) -> None:
+@pytest.mark.parametrize("failures", [20, len(NAMES)])
+def test_many_failures_and_an_empty_list_leave_the_result(task: ListTask, sites: Sites, failures: int) -> None:
     task.submit(TO_FOLDER)
     task.collect("run NAME --wait")
-    sites.broken = set(NAMES[:20])
-    assert "20 of 40 targets have failed" in task.collect("run NAME --wait", FAILED)
+    sites.broken = set(NAMES[:failures])
+    assert f"{failures} of 40 targets have failed" in task.collect("run NAME --wait", FAILED)
     assert task.read_names() == NAMES
 
     sites.broken = set()
