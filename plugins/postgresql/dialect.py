@@ -1202,7 +1202,8 @@ WHERE t.oid = to_regclass({PLACEHOLDER}::text) AND r.oid = reltype AND pg_get_us
                   AND defaclnamespace IN (0, relnamespace))
   AND NOT EXISTS (SELECT FROM pg_attribute JOIN pg_type ON oid = atttypid
                   WHERE attrelid = t.oid AND attnum > 0 AND (
-                  attacl IS NOT NULL OR attoptions IS NOT NULL OR attstattarget >= 0 OR attstorage <> typstorage
+                  attacl IS NOT NULL OR attstattarget >= 0 OR attstorage <> typstorage
+                  OR EXISTS (SELECT FROM unnest(attoptions) AS option WHERE option !~ '^pg_')
                   OR attcollation <> typcollation OR typtype = 'd'
                   OR to_jsonb(pg_attribute) ->> 'attcompression' <> ''))
   AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = t.oid AND (NOT indisprimary OR NOT indimmediate
@@ -1221,7 +1222,10 @@ WHERE t.oid = to_regclass({PLACEHOLDER}::text) AND r.oid = reltype AND pg_get_us
   AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE database = current_database())
   AND NOT EXISTS (SELECT FROM pg_publication_tables WHERE (schemaname, tablename) = (
                   (SELECT nspname FROM pg_namespace WHERE oid = relnamespace), relname))"""
-"""Views, foreign keys, indexes, triggers, defaults, checks, policies and statistics all appear in pg_depend."""
+"""Views, foreign keys, indexes, triggers, defaults, checks, policies and statistics all appear in pg_depend.
+
+Column options that begin with `pg_` are the server's own. PostgreSQL 15.20 gives each column one.
+"""
 _EXCLUSIVE_LOCKS = f"""
 SELECT 1 FROM pg_locks JOIN pg_class ON oid = relation
 WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock' AND relkind IN ('r', 'p')

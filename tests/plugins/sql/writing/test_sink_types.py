@@ -424,6 +424,7 @@ DEPENDENTS = [
     "ALTER TABLE t ENABLE ROW LEVEL SECURITY",
     "ALTER TABLE t OWNER TO pg_monitor",
     "ALTER TABLE t ALTER v SET DEFAULT 'x'",
+    "ALTER TABLE t ALTER v SET (n_distinct = 5)",
     "ALTER TABLE t ADD note text",
     "ALTER TABLE t SET (fillfactor = 50)",
 ]
