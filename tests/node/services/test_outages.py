@@ -76,9 +76,13 @@ async def test_a_restarted_node_and_a_new_one_know_that_a_server_had_worked(tmp_
         closing(RunningNode(tmp_path, "second", join=first.token, settings=SETTINGS)) as second,
     ):
         await wait_until(lambda: list_worked_keys(first) == worked, "the successes are loaded")
-        await wait_until_ready(second.app)
+        await wait_until_ready(first.app, second.app)
+
+        def has_asked() -> bool:
+            return bool(list_worked_keys(second) & worked)
+
         async with AsyncClient([first.url]) as client:
-            await wait_until(lambda: len(first.app.core.ownership.get_live_nodes()) == 2, "the nodes have met")
-            while not second.app.core.scheduler.bulk:  # the slot of a submission is random
+            # The slot of a submission is random, and just after a join it may still get another steward.
+            while not has_asked():
                 await submit_batch(client, "down")
-        await wait_until(lambda: bool(list_worked_keys(second) & worked), "the new node has asked the other")
+                await wait_until(lambda: has_asked() or not second.app.core.scheduler.bulk, "the new node has asked")
