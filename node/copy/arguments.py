@@ -377,8 +377,8 @@ def add_download_login(draft: DraftTask, registry: Registry) -> None:
         return
 
     login = complete_connection(ConnectionSpec(url=address, options={option: given}))
-    if found := login.options[option]:
-        download[option] = found
+    if access := login.options[option]:
+        download[option] = access
         only_download = {"plugin": source.get("plugin"), "download": download}
         extract_secrets(draft, "source", only_download, registry, prefix=f"download_{hash_value(address)[:8]}")
 
