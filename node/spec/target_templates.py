@@ -280,9 +280,9 @@ class SourceRenderer:
         """
         base = str(self._source.get("connection_url", "")).partition("#")[0].rstrip("/") + "/"
         placeholder = template.removeprefix(base)
-        if not (self._traits.is_api and base.startswith("http") and PLACEHOLDER.fullmatch(placeholder)):
-            return ""
-        if not to_text(self._get_value(placeholder)).startswith(base):
+        has_api_connection = self._traits.is_api and base.startswith("http")
+        is_whole_path = PLACEHOLDER.fullmatch(placeholder) is not None
+        if not (has_api_connection and is_whole_path and to_text(self._get_value(placeholder)).startswith(base)):
             return ""
 
         url = self._fill(placeholder, _HTTP_URL)

@@ -48,6 +48,12 @@ def _add_shard_count(count: int, _name: str, run: RunFacts) -> int:
     return count + len(run.ended)
 
 
+def has_several_runs(task: LiveTask) -> bool:
+    """Check whether the task lists more than its last run, which is never removed."""
+    runs = task.facts.runs
+    return len(runs) > 1 or bool(runs and _find_run_without_facts(task))
+
+
 def find_expired_runs(task: LiveTask, ms: int) -> list[str]:
     """Return the runs that ended before this Unix time, and are no longer needed."""
     expired = _filter_removable_runs(task, takewhile(lambda name: _get_finished_ms(task, name) < ms, task.facts.runs))

@@ -43,7 +43,7 @@ from plugins.traits import get_traits
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
 from state.commands import Delete
-from state.facts import FIRST_RUN, LetterFact
+from state.facts import LetterFact
 from state.storage.archive import CorruptData
 
 MAX_PROBLEM_LENGTH = 1000
@@ -322,8 +322,7 @@ class Sweeper:
 
         if rule.runs:
             for reader in self._open_task_readers(first, request, plain=False):
-                # A first run that has ended in a bundle has no facts.
-                if len(reader.facts.runs) + reader.live_task.has_bulk_outcome(FIRST_RUN) > 1:
+                if pruning.has_several_runs(reader.live_task):
                     await self._prune_runs(reader.id, _compute_cutoff(rule.runs), result)
 
     def _report_remains(self, reader: TaskReader, erasure: Erasure, result: DeletionReport) -> None:

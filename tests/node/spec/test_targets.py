@@ -197,11 +197,14 @@ def test_a_listed_url_is_used_whole_only_below_its_connection() -> None:
     assert render_source(spec, f"{base}/items/7?q=a/b")["url"] == f"{base}/items/7?q=a/b"
     assert render_source(spec, f"{base}0/7")["url"] == f"{base}/https%3A%2F%2Fa.example.org%2Fv10%2F7"
 
+    urls = []
     for value in generate_values(1500):
         with contextlib.suppress(Permanent):
-            url = render_source(spec, f"{base}/{value}")["url"]
-            assert "{" not in url
-            assert str(URL(unquote(unquote(url)).replace("\\", "/"))).startswith(f"{base}/")
+            urls.append(render_source(spec, f"{base}/{value}")["url"])
+    assert len(urls) > 1000
+    for url in urls:
+        assert "{" not in url
+        assert str(URL(unquote(unquote(url)).replace("\\", "/"))).startswith(f"{base}/")
 
 
 def test_only_the_keys_of_a_download_need_no_hosts() -> None:

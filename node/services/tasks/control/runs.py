@@ -204,7 +204,7 @@ def _build_retry_refusal(reader: TaskReader, *, is_idle: bool) -> Refused:
     remedy = f"; `collect run {ref}` starts a new run" if is_idle else ""
     situation = f"the task is {task.state}"
     if task.state == "cancelled":
-        situation += ", but its last run had ended before"
+        situation += ", but its last run had already ended"
     return build_refusal(409, "not-failed", f"{situation}; only failed or cancelled runs are retried{remedy}")
 
 

@@ -36,7 +36,7 @@ def check_target_action(spec: TaskSpec, action: str, options: ControlOptions) ->
     if action == "retry" and selects_letters:
         remedy = explain_reload("TASK", has_targets=True)
         detail = (
-            "these targets have scopes, so `collect task retry TASK` alone reads the failed ones again. "
+            "to read the failed targets again, use `collect task retry TASK` without --dead-letters. "
             f"Their rejected rows cannot be replayed; {remedy}"
         )
         raise build_refusal(409, "targets", detail)
