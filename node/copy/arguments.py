@@ -24,7 +24,6 @@ from node.copy.folders import explain_folder, is_local_folder, list_table_folder
 from node.copy.functions import add_functions, is_function_address
 from node.copy.headers import add_headers
 from node.copy.samples import apply_limit
-from node.core.scheduling.eligibility import find_secret_names
 from node.logins.local_connections import check_local_connection, find_connection
 from node.logins.passwords import complete_connection
 from node.spec import addresses
@@ -369,18 +368,18 @@ def add_download_login(draft: DraftTask, registry: Registry) -> None:
     if not (isinstance(source, dict) and isinstance(download := source.get("download"), dict)):
         return
     address = str(download.get("path"))
-    if not (option := get_store_option(address)):
+    option = get_store_option(address)
+    # `download` is part of the source's identity, so options that are added make a recurring copy read everything
+    # again. Therefore a table that the task gives stays as it is, and botocore finds the keys for AWS itself.
+    if not option or option in download:
         return
-    given = download.get(option, {})
-    # The table is malformed, which the check of the task reports, or it has a login of its own.
-    if not isinstance(given, dict) or find_secret_names([given]):
+    access = complete_connection(ConnectionSpec(url=address)).options.get(option)
+    if not access or (option == "s3" and "endpoint" not in access):
         return
 
-    login = complete_connection(ConnectionSpec(url=address, options={option: given}))
-    if access := login.options[option]:
-        download[option] = access
-        only_download = {"plugin": source.get("plugin"), "download": download}
-        extract_secrets(draft, "source", only_download, registry, prefix=f"download_{hash_value(address)[:8]}")
+    download[option] = access
+    only_download = {"plugin": source.get("plugin"), "download": download}
+    extract_secrets(draft, "source", only_download, registry, prefix=f"download_{hash_value(address)[:8]}")
 
 
 def list_endpoint_options(task: Table) -> list[Table]:

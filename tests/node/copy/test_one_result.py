@@ -1,5 +1,6 @@
 """`collect copy --targets` writes pages, files, feeds and API calls as one result. Other readers judge the output."""
 
+import copy
 import csv
 import json
 import random
@@ -16,6 +17,8 @@ import pymongo
 import pytest
 
 from collect_node.schema.copy import CopyResult
+from node.copy.arguments import DraftTask, add_download_login
+from plugins.registry import Registry
 from tests.node.copy.conftest import COMMAND, read_error, read_result, read_tree, run_copy
 from tests.node.targets.sites import Sites, build_image, build_product, sites
 from tests.plugins.buckets import Files, bucket
@@ -132,6 +135,18 @@ def test_files_go_to_a_bucket_with_the_keys_of_the_caller(
     objects = {f"{bucket.base}/{name}": data for name, data in bucket.read_files().items()}
     stored = {url: objects[path] for url, path in select_rows("url, url_path", "out.csv")}
     assert stored == {url: build_image(name) for url, name in images.items()}
+
+
+@pytest.mark.parametrize("download", [{}, {"s3": {"endpoint": "http://store.example.org"}}])
+def test_the_variables_of_aws_do_not_change_a_crawl_that_works_without_them(
+    download: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION"):
+        monkeypatch.setenv(name, "today")
+    task = {"source": {"plugin": "crawl", "download": {"path": "s3://files/images", **download}}}
+    draft = DraftTask(table=copy.deepcopy(task))
+    add_download_login(draft, Registry.from_entry_points())
+    assert draft.table == task
 
 
 def test_feeds_give_their_entries(sites: Sites) -> None:
