@@ -227,6 +227,13 @@ class History:
             poll(has_outcome)
         stop = self._task.find_stop()
         stored = count_rows(self._sink.read_rows(self._table))
+
+        # Two runs of a site may have the same rows. While the second replaces the first, MongoDB shows both.
+        may_show_two_runs = self.case.route == "site" and self.case.sink == "mongodb"
+        if may_show_two_runs and not stop and stored != wanted:
+            poll(has_outcome)
+            stored = count_rows(self._sink.read_rows(self._table))
+
         if stop:
             assert is_allowed_stop(self.case, self.step, stop), f"it has stopped: {stop}"
             # One changed document does not show that a field is gone, so it may be stored before the stop.
