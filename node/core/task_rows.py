@@ -308,8 +308,8 @@ def _read_sort_value(reader: TaskReader, key: str) -> SortValue:
     if key == "lag" and value is not None:
         grows_evenly = find_change_position(task) is None
         return SortValue(round(value * 1000) - reader.wall_ms, math.inf if grows_evenly else reader.wall_ms)
-    if key == "lag" and task.scheduled:  # it has a lag as soon as its first run is due
-        return SortValue(None, task.find_next_start_time(reader.wall_ms))
+    if key == "lag" and task.scheduled:  # its first run is not due, or a node whose clock is ahead ran the last one
+        return SortValue(None, task.find_lag_start())
     if key == "rate" and reader.live_run is not None and value is not None:  # an idle run loses its rate, even 0
         return SortValue(value, reader.wall_ms)
     return SortValue(value)

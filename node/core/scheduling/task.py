@@ -230,17 +230,22 @@ class LiveTask:
         return self.run.request.at_ms / 1000 + deadline - (seconds.high if seconds else 0)
 
     def measure_lag(self, wall_ms: int) -> float | None:
-        """Return the seconds since the last good run of a scheduled task began, or else since its first run was due.
+        """Return the seconds since `find_lag_start`. None before that time, and for a task without a schedule."""
+        if not self.scheduled:
+            return None
+        since = self.find_lag_start()
+        return (wall_ms - since) / 1000 if wall_ms >= since else None
+
+    def find_lag_start(self) -> int:
+        """Return when the last good run of a scheduled task began, or else when its first run is due.
 
         With targets, it is the last success of the stalest one in the list that counts.
         """
-        if not self.scheduled:
-            return None
         last = self.past_runs.last_good
         since = last.started_ms if last else self.find_next_start_time(self.submission.created_ms)
         if self.effective.spec.has_target_scopes and (targets := self.find_target_totals()):
-            since = targets.oldest_success_ms or since
-        return (wall_ms - since) / 1000 if wall_ms >= since else None
+            return targets.oldest_success_ms or since
+        return since
 
     def measure_lateness(self, wall_ms: int) -> float | None:
         """Return the seconds since the due run should have ended. None if it is not late."""

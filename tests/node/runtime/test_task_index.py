@@ -181,3 +181,21 @@ async def test_a_schedule_that_no_steward_has_adopted_is_not_pending(tmp_path: P
             harness.core.steward._release_slot(slot)
 
         assert compare_index(TaskIndex(host.driver.compactor), slots) == {("t", "pending"): 1, ("t", "scheduled"): 2}
+
+
+async def test_a_run_that_began_in_the_future_gets_its_lag_when_that_time_comes(tmp_path: Path) -> None:
+    """The node that ran it had a clock that was ahead."""
+    harness = CoreHarness()
+    harness.set_members()
+    async with open_host(harness, tmp_path) as host:
+        tasks = harness.submit(*[make_spec("solo", schedule="0 0 1 1 *")] * 10)
+        harness.advance()
+        harness.send_command(max(tasks), "run", run="second")  # without a lag, it is not on the first page
+        harness.advance()
+        [job] = harness.find_jobs("solo")
+        harness.end_job(job)
+        harness.advance()
+
+        for step_ms in (-60_000, 60_000):
+            harness.core.scheduler.wall_ms += step_ms
+            compare_index(host.driver.index, list(range(8)))
