@@ -40,6 +40,8 @@ _STORED_BODY = "body_fields"
 
 
 def add_options(endpoint: Endpoint, options: Mapping[str, Any]) -> Endpoint:
+    if not options:  # a copy would check all options again
+        return endpoint
     merged = {name: _merge_values(getattr(endpoint, name), value) for name, value in options.items()}
     return msgspec.structs.replace(endpoint, **merged)
 
@@ -93,7 +95,7 @@ class Choices:
 
     def set_options(self, options: dict[str, Any]) -> None:
         self.options = options
-        self.endpoint = add_options(self._stated, options) if options else self._stated
+        self.endpoint = add_options(self._stated, options)
         self.paging = Paginator(self.endpoint, is_chosen="params" in options)
         self.path = Selector(self.endpoint.records)
 

@@ -94,13 +94,13 @@ class HttpResponse:
         """The beginning of the body, to be searched. It may quote a credential, so show `excerpt` instead."""
         return self.body[: 4 * EXCERPT_CHARS].decode("utf-8", "replace")
 
-    @property
+    @functools.cached_property
     def excerpt(self) -> str:
         """The beginning of the body on one line."""
         text = self.request.mask_credentials(self.unmasked_start)
         return " ".join(text.split())[:EXCERPT_CHARS]
 
-    @property
+    @functools.cached_property
     def summary(self) -> str:
         """The request, the status and the start of the body, for an error message."""
         return ": ".join(filter(None, [f"{self.request}", f"{self.status} {self.reason}".rstrip(), self.excerpt]))

@@ -190,6 +190,8 @@ class JobNotices:
 
     def mask_text(self, text: str) -> str:
         """Remove the secrets and the hidden values from a text."""
+        if not text:  # as most parts of a `Fault` are
+            return text
         return replace_surrogates(mask_secrets(self.hide_values(text), self._secret_values))
 
     def _mask_notice(self, text: str) -> str:

@@ -24,8 +24,9 @@ Invariant: a member that is not published has written nothing.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 
+from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, CollectContext, CollectError, Sink, SinkHistory
@@ -45,8 +46,11 @@ from node.execution.pipeline.transforms import needs_transforms
 from node.execution.stages.assembly import has_only_member_stages
 from node.execution.stages.choices import report_choices
 from node.execution.stages.error_documents import may_replace_by_document, reject_error_document
+from node.spec.effective import can_queue_in_bulk
+from node.spec.shape_keys import derive_shapes
 from node.spec.streams import needs_source_key
 from plugins.capabilities import HasTimeZone, RunCommit
+from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN
 
 
@@ -146,6 +150,31 @@ class LeaseContext:
                 await setup.transforms.open()
             return setup
         return None
+
+
+class LateBundles:
+    """Joins jobs that were leased one by one, such as retries, if they could have been one `JobBundle`.
+
+    Use an instance only for jobs that start together. A context reads its connections once, and a later job must see
+    their changes.
+    """
+
+    def __init__(self) -> None:
+        self._leases: dict[Hashable, LeaseContext] = {}
+
+    def ensure_lease(self, plugins: JobPlugins) -> LeaseContext | None:
+        """Return the context that the job shares with similar ones. None: it could be in no bundle."""
+        facts = plugins.facts
+        job = facts.job
+        task = parse_task_id(job.key.task)
+        if task is None or job.key.kind != "solo" or job.batch is None or not can_queue_in_bulk(facts.task_spec):
+            return None
+
+        other_fields = encode(replace(job, key=replace(job.key, task=""), spec=b""))
+        key = task.slot, task.submission, *derive_shapes([job.spec]), other_fields
+        if key not in self._leases:
+            self._leases[key] = LeaseContext(job, plugins.process_host)
+        return self._leases[key]
 
 
 class Member:

@@ -35,7 +35,7 @@ from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, replace_surrogates
 from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
 from node.execution.jobs.job import JobRun, build_refusal_report
-from node.execution.jobs.members import LeaseContext
+from node.execution.jobs.members import LateBundles, LeaseContext
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
     Heartbeat,
@@ -87,6 +87,7 @@ class NodeConnection(asyncio.Protocol):
         self._on_tick()
 
     def data_received(self, data: bytes) -> None:
+        late_bundles = LateBundles()
         for message in self._frames.feed(data):
             match message:
                 case WorkerSetup():
@@ -94,7 +95,7 @@ class NodeConnection(asyncio.Protocol):
                 case StartBundle(number, bundle):
                     self._start_members(number, bundle)
                 case StartJob(job):
-                    self._start_job(job)
+                    self._start_job(job, late_bundles.ensure_lease)
                 case StopWorkerJob(key, drain) if key in self._job_runs:
                     self._job_runs[key].control.request_stop(StopReason.DRAIN if drain else StopReason.STOP)
                 case SetWorkerRate(key, rate) if key in self._job_runs:
@@ -141,12 +142,12 @@ class NodeConnection(asyncio.Protocol):
         lease = LeaseContext(bundle.first, self._host)
         for job in bundle:
             self._bundle_numbers[job.key] = number
-            self._start_job(job, lease)
+            self._start_job(job, lambda _: lease)
 
-    def _start_job(self, job: Job, lease: LeaseContext | None = None) -> None:
+    def _start_job(self, job: Job, find_lease: Callable[[JobPlugins], LeaseContext | None]) -> None:
         try:
             plugins = JobPlugins(job, self._host)
-            job_run = self._job_runs[job.key] = JobRun(plugins, self._host, self._send_report, lease)
+            job_run = self._job_runs[job.key] = JobRun(plugins, self._host, self._send_report, find_lease(plugins))
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
             self._send_report(build_refusal_report(job, error))
         else:

@@ -28,7 +28,7 @@ from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
-from node.execution.jobs.members import LeaseContext
+from node.execution.jobs.members import LateBundles, LeaseContext
 from node.execution.pipeline.pipeline import Pipeline
 from node.spec.connections import Connection
 from plugins.http import buffering
@@ -138,6 +138,10 @@ class Worker:
         self.runs = [JobRun(JobPlugins(job, self._host), self._host, keep_report, lease) for job in jobs]
         await asyncio.gather(*(run.run() for run in self.runs))
         return [reports[job.key] for job in jobs]
+
+    def find_late_leases(self, jobs: Sequence[Job]) -> list[LeaseContext | None]:
+        bundles = LateBundles()
+        return [bundles.ensure_lease(JobPlugins(job, self._host)) for job in jobs]
 
     def select(self, columns: str = "id") -> list[tuple[Any, ...]]:
         return query_sqlite(self._file, f"SELECT {columns} FROM items ORDER BY id")
@@ -293,6 +297,27 @@ async def test_leases_with_other_start_times_or_mask_keys_share_no_results(worke
         assert "(mask key)" in str(report.counts.names)
     first, again, second = worker.select("hidden")[3:]
     assert first == again != second
+
+
+async def test_single_jobs_share_a_lease_only_if_they_could_be_one_bundle(worker: Worker) -> None:
+    first, second, stranger = (worker.build_job() for _ in range(3))
+    others = [
+        worker.build_job(load_ms=2000),
+        worker.build_job(transform=[use_fields(drop=["n"])]),
+        msgspec.structs.replace(second, tenant="other"),
+        msgspec.structs.replace(second, attempt=2),
+        msgspec.structs.replace(second, key=msgspec.structs.replace(second.key, run="r2")),
+        msgspec.structs.replace(
+            stranger, key=JobKey(stranger.key.task.replace("alwf", "blwf"), FIRST_RUN, "solo", "0")
+        ),
+    ]
+    unbundled = [worker.build_job(after_batch="earlier"), msgspec.structs.replace(second, batch=None)]
+
+    lease, same, *own = worker.find_late_leases([first, second, *others])
+
+    assert lease is same
+    assert len({lease, *own} - {None}) == 1 + len(others)
+    assert worker.find_late_leases(unbundled) == [None, None]
 
 
 async def test_invalid_options_of_the_sink_show_before_any_request(worker: Worker) -> None:
