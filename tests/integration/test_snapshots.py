@@ -73,7 +73,7 @@ class Bank:
         return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
     def check_snapshot(self, task: Task, tables: int = 2, rows: list[dict[str, Any]] | None = None) -> None:
-        assert (task.state, task.warnings) == ("succeeded", []), task
+        assert (task.state, task.warnings) == ("succeeded", []), task.reason
         rows = self.read_copy(task.name or "") if rows is None else rows
         assert (len(rows), sum(row["balance"] for row in rows)) == (tables * ROWS, tables * ROWS * BALANCE)
 
@@ -362,6 +362,7 @@ async def test_an_incremental_task_restarts_with_all_its_streams(postgresql: str
             with transfer_money(writer.run):
                 sink = {"plugin": "sql", "url": target.url, "table": "{stream}", "mode": "append"}
                 spec = {"name": "mixed", "mode": "incremental", "incremental": {"field": "at"}, "sink": sink}
+                spec["streams"] = {table: {"mode": "replace"} for table in TABLES}  # they have no cursor
                 await bank.client.submit_task(
                     spec | {"source": bank.source, "limits": {"rate": SLOW_RATE, "shards": 4}}
                 )
