@@ -65,5 +65,6 @@ async def _identify_source_table(context: PluginContext, schema: str | None, nam
 
 async def _identify_sink_table(context: PluginContext, schema: str | None, name: str) -> tuple[object, ...]:
     # No rows are read. With these settings, the pool has the connection that has just inspected the sink.
-    async with await connect_database(context, allow_hidden_rows=True) as db:
-        return await db.catalog.identify_table(schema, name)
+    with blame_endpoint("sink"):
+        async with await connect_database(context, allow_hidden_rows=True) as db:
+            return await db.catalog.identify_table(schema, name)

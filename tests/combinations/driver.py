@@ -70,6 +70,8 @@ def _list_transforms(case: Case) -> list[dict[str, Any]]:
         steps.append({"plugin": "fields", "compute": {"ref": f"'k' || {key_column}"}})
     if "keep" in options:
         options["keep"] = sorted({*options["keep"], key_column, *["ref"] * len(steps)})
+        if case.route == "one-result":  # a scope gets the column after the transforms
+            options["keep"].append("_target")
     if options:
         steps.append({"plugin": "fields", **options})
     if case.source == case.sink == "mongodb" and case.key == "other-key":  # an upsert cannot change an _id

@@ -24,6 +24,7 @@ _CASES = (
     "postgresql incremental all-tables targets primary-key filter postgresql our-table default edit_task",
     "jsonl full one-table targets other-key rename postgresql user-table delete truncate",
     "sqlite full one-table one-result primary-key mask mongodb our-table delete add_column edit_task",
+    "postgresql full one-table one-result primary-key keep postgresql user-table default",
     "jsonl full one-table one-result no-key filter postgresql our-table default add_bad_input replay",
 )
 

@@ -121,6 +121,10 @@ class PluginAccess(NamedTuple):
     connection: connections.Connection | None
 
 
+class OwnTables(Permanent):
+    """A sink would write into a table that the source reads."""
+
+
 class JobPlugins:
     """The factory for the plugins of one job, which it makes from the job's `facts`, `credentials` and `notices`.
 
@@ -339,11 +343,8 @@ class JobPlugins:
         if self.facts.writes_to_buffer:
             return cast("Sink", load_extension("buffer:sink")(self))
         plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
-        may_share_database = TRAITS[table["plugin"]].has_dialect and (
-            TRAITS[self.facts.source].has_dialect or self.facts.captures_changes
-        )
-        if may_share_database:
-            await self._refuse_own_tables(table)
+        if not self.facts.spec.has_one_result:  # `TargetReader` checks each target
+            await self.refuse_own_tables(table, asks_databases=self.facts.job.key.kind != "shard")
 
         if issubclass(plugin_class, RoutesChanges) and self.facts.follows_log:
             table = locate_change_sink(self.facts.spec, table, self.facts.registry)
@@ -359,9 +360,15 @@ class JobPlugins:
         async with self.open_sink(index) as sink:
             return await sink.read_content(self.facts.job.key.task) if isinstance(sink, Verifiable) else SinkContent()
 
-    async def _refuse_own_tables(self, sink: dict[str, Any]) -> None:
-        """Raise Permanent if the sink would write into the source. A connection may have changed since the check."""
-        if self.facts.job.key.kind not in ("plan", "solo", "shard") or self.facts.job.site:
+    async def refuse_own_tables(self, sink: dict[str, Any], *, asks_databases: bool) -> None:
+        """Raise OwnTables if the sink would write into the source. A connection may have changed since the check.
+
+        `asks_databases`: False if the plan of the run has done so. Only the addresses are then compared.
+        """
+        may_share_database = TRAITS[sink["plugin"]].has_dialect and (
+            TRAITS[self.facts.source].has_dialect or self.facts.captures_changes
+        )
+        if not may_share_database or self.facts.job.key.kind not in ("plan", "solo", "shard") or self.facts.job.site:
             return
 
         source = self.facts.spec.source
@@ -373,9 +380,9 @@ class JobPlugins:
         if writes_into_source(
             source, sink, lambda name: used.info if (used := self.credentials.read_connection(name)) else None
         ):
-            raise Permanent(f"{OWN_TABLES} reads; {remedy}", code="options")
-        if self.facts.job.key.kind != "shard" and await self._reaches_source_table(source, sink):
-            raise Permanent(f"{OWN_TABLES} reads, in the same database; {remedy}", code="options")
+            raise OwnTables(f"{OWN_TABLES} reads; {remedy}", code="options")
+        if asks_databases and await self._reaches_source_table(source, sink):
+            raise OwnTables(f"{OWN_TABLES} reads, in the same database; {remedy}", code="options")
 
     async def _reaches_source_table(self, source: dict[str, Any], sink: dict[str, Any]) -> bool:
         """Ask the databases, because one server or file can have several addresses."""

@@ -13,7 +13,7 @@ from collect_node.plugin.context import TARGET, Scope
 from collect_node.plugin.data import SelectorMatches, list_batch_fields
 from node.core.protocol.jobs import CONCURRENCY_HINT
 from node.core.protocol.run_notes import MATCHED, TRIED
-from node.execution.host.plugins import JobPlugins, PluginAccess
+from node.execution.host.plugins import JobPlugins, OwnTables, PluginAccess
 from node.execution.host.records import close_stream
 from node.execution.jobs.job import JobFailure, build_failure_report
 from node.execution.pipeline.transforms import check_batch_type
@@ -22,6 +22,7 @@ from node.spec.targets import Target, has_variable_connection
 from node.targets.lists import render_spec
 from node.targets.scope import limit_target_rate
 from plugins.capabilities import VisitsSites
+from plugins.shared.network.endpoint_errors import EndpointUnavailable
 from plugins.shared.tables.scopes import is_scope_field
 
 MAX_TARGET_BYTES = 64 << 20
@@ -41,7 +42,7 @@ class TargetReader:
 
     @contextlib.asynccontextmanager
     async def open_source(self, target: Target) -> AsyncIterator[Source]:
-        """Create the source of a target. Raises CollectError, which concerns only that target."""
+        """Create the source of a target. Raises CollectError; see `_concerns_all_targets`."""
         task = self._task
         spec = render_spec(task, target)
         spec.limits = replace(spec.limits, concurrency=self._connections)
@@ -54,6 +55,10 @@ class TargetReader:
         if not has_variable_connection(task.facts.spec.source):
             self._first = self._first or (plugins, await plugins.build_source_access())
             plugins.join_lease(*self._first)
+        for index, sink in enumerate(spec.sink):
+            if not task.facts.is_sink_remote(index):
+                await plugins.refuse_own_tables(sink, asks_databases=True)
+
         async with plugins.open_source() as source:
             if isinstance(source, VisitsSites):
                 source.join_list(self._sites)
@@ -74,7 +79,9 @@ class TargetReader:
                     if seconds is None:
                         raise
                     raise Retryable(f"took longer than limits.timeout ({seconds:g} s)", code="timeout") from None
-        except Exception as error:  # noqa: BLE001 -- the other targets continue
+        except Exception as error:
+            if _concerns_all_targets(error):
+                raise
             report = build_failure_report(error, "", task)
             return JobFailure(report.code, report.error, report.retryable, report.after, report.give_up_after)
 
@@ -114,6 +121,13 @@ class TargetReader:
             finally:
                 await close_stream(stream)
         return batches
+
+
+def _concerns_all_targets(error: Exception) -> bool:
+    """Check for an error that must fail the job. After any other one, the other targets continue."""
+    if isinstance(error, EndpointUnavailable):
+        return error.role == "sink"
+    return isinstance(error, OwnTables)  # the rows of the others would replace those of this target
 
 
 def _join_batches(batches: Sequence[Batch], target: Target) -> Batch:

@@ -1,10 +1,12 @@
 """`collect copy --targets` writes pages, files, feeds and API calls as one result. Other readers judge the output."""
 
+import contextlib
 import copy
 import csv
 import json
 import random
 import shlex
+import sqlite3
 import subprocess
 import tomllib
 from collections.abc import Iterable
@@ -196,6 +198,29 @@ def test_a_good_result_outlasts_many_failures_and_an_empty_list(sites: Sites, si
     write_list([])
     assert read_result(*arguments).warnings == ["the list of targets is empty, so nothing was changed"]
     assert count_rows() == 10
+
+
+def test_a_result_may_have_the_name_of_its_tables_but_never_replaces_one() -> None:
+    for name in ("north", "south"):
+        with contextlib.closing(sqlite3.connect(f"{name}.db")) as db:
+            db.executescript(
+                f"CREATE TABLE orders (id int PRIMARY KEY, shop text); INSERT INTO orders VALUES (1, '{name}')"
+            )
+    Path("alias.db").symlink_to("south.db")
+    write_list(["north", "south"])
+    options = ("--table", "orders", "--sink-table", "orders", *LIST, "--set", "targets.one_result=true")
+
+    done = run_copy("{target.id}.db", "all.db", *options)
+    assert done.returncode == 0, done.stderr
+    assert query_sqlite(Path("all.db"), "SELECT _target, shop FROM orders ORDER BY 1") == [
+        ("north",) * 2,
+        ("south",) * 2,
+    ]
+
+    for sink in ("south.db", "alias.db"):
+        refused = run_copy("{target.id}.db", sink, *options, "--write-mode", "replace")
+        assert "would write into the tables that the source" in " ".join(refused.stderr.split())
+        assert query_sqlite(Path("south.db"), "SELECT * FROM orders") == [(1, "south")]
 
 
 def test_a_parameter_named_like_a_credential_must_be_declared(sites: Sites) -> None:
