@@ -242,7 +242,8 @@ def test_a_table_that_failed_in_an_earlier_command_can_be_added_to_the_task() ->
     collect("run", "retry", "--wait")
     saved = Path("retry.toml").read_text()
     Path("retry.toml").write_text(saved.replace("country = 'DE'", "id > 0") + "[streams.tags]\nskip = false\n")
-    collect("task", "apply", "retry.toml")
+    assert "another filter" in collect("task", "apply", "retry.toml", code=2)
+    collect("task", "apply", "retry.toml", "--yes")
     collect("run", "retry", "--wait")
     assert read_rows("retry-copy.db", "tags") == [(1, 1)]
 

@@ -46,8 +46,8 @@ def test_a_file_goes_into_a_table_and_back() -> None:
     assert run_diff("a.csv", "table").returncode == 0
     DeltaTable("table").update({"name": "'x'"}, predicate="id = 1")
     assert run_diff("a.csv", "table").returncode == 1
-    assert "--yes" in run_copy("b.csv", "table").stderr
-    assert (result := run_copy("b.csv", "table", "--yes")).returncode == 0, result.stderr
+    assert "--write-mode replace" in run_copy("b.csv", "table").stderr
+    assert (result := run_copy("b.csv", "table", "--write-mode", "replace")).returncode == 0, result.stderr
     assert sorted(read_delta(Path(), "table")["name"].to_pylist()) == ["a", "b"]
 
 

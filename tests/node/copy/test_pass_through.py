@@ -164,6 +164,6 @@ def test_each_edit_of_the_copy_is_noticed_before_it_is_replaced(postgresql: str)
     swap = "body = (SELECT body FROM saved.t AS other WHERE other.id <> t.id)"
     for edit in ("a = b, b = a", "note = coalesce(note, '')", "amount = amount * 1.0", swap):
         run_psql(sink, f"UPDATE t SET {edit}")
-        assert "--yes" in read_error(source, sink, code=2)[1], edit
+        assert "somebody else has added or changed" in read_error(source, sink, code=2)[1], edit
         run_psql(sink, "DELETE FROM t; INSERT INTO t TABLE saved.t")
     read_result(source, sink)

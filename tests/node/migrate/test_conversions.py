@@ -108,8 +108,10 @@ def test_a_mysql_sink_converts_too(mariadb: str) -> None:
     )
     sink.run("CREATE TABLE t (name varbinary(9) PRIMARY KEY, body text, made datetime, seen binary(14))")
     read_report(source.url, sink.url, "--accept", "digits:*")
-    assert sink.fetch_rows("SELECT CAST(concat_ws('|', name, body, made, seen) AS char) AS line FROM t") == [
-        {"line": "YQ==|ä|2023-11-14 22:13:20|20240131100000"}
+    # Beside a binary value, `concat_ws` would take the bytes of `body` in whichever character set the server has.
+    line = "CAST(concat_ws('|', name, made, seen) AS char) AS line"
+    assert sink.fetch_rows(f"SELECT body, {line} FROM t") == [
+        {"body": "ä", "line": "YQ==|2023-11-14 22:13:20|20240131100000"}
     ]
 
 
