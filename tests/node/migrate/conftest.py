@@ -55,7 +55,8 @@ SHOP_WRITES = (
 )
 STEPS = {
     "prepare": "CREATE TABLE public.orders",
-    "load": "CREATE TABLE .*_collect_[0-9a-f]{16}",
+    "load": "CREATE TABLE .*_collect_(?!migration)",
+    "stage": "CREATE TABLE .*_collect_[0-9a-f]{16}",
     "index": "CREATE INDEX by_customer",
     "compare": "CREATE TRIGGER _collect_migration_guard",
     "cut over": "FOREIGN KEY",

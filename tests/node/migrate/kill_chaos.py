@@ -26,9 +26,11 @@ from tests.node.migrate.test_verdicts import FORUM, FORUM_QUERIES, FORUM_ROWS, F
 from tests.plugins.databases import ScratchDatabase
 from tests.support.waiting import block_until
 
+KILLS = [(step, follows) for step in STEPS for follows in (False, True) if follows or step != "stage"]
+"""Without `--follow`, these tables are loaded without a staging table."""
 
-@pytest.mark.parametrize("follows", [False, True], ids=["once", "follow"])
-@pytest.mark.parametrize("step", STEPS)
+
+@pytest.mark.parametrize(("step", "follows"), KILLS)
 def test_the_same_command_continues_after_a_kill(postgresql_logical: str, step: str, follows: bool) -> None:
     source = create_database(postgresql_logical, SHOP)
     sink = create_sink(postgresql_logical)

@@ -166,7 +166,7 @@ def test_a_large_table_is_loaded_without_staging_and_survives_a_kill(postgresql:
     )
     sink = create_sink(postgresql)
     gate = Gate(sink)
-    gate.close_at("CREATE TABLE .*_collect_(?!migration)")
+    gate.close_at(STEPS["load"])
     copies = """SELECT 1 FROM pg_stat_activity WHERE wait_event = 'transactionid' AND query LIKE 'COPY %"a=""b"%'"""
     with start_migration(source, sink) as migration, connect_session(sink) as session:
         migration.wait_for(gate.is_holding)
@@ -214,7 +214,7 @@ def test_a_conflict_is_resolved_by_deleting_the_row_that_was_loaded(postgresql: 
     source = create_database(postgresql, f"{table}; {rows}")
     sink = create_sink(postgresql, f"{table}; CREATE UNIQUE INDEX ON t (code)")
     gate = Gate(sink)
-    gate.close_at("CREATE TABLE .*_collect_(?!migration)")
+    gate.close_at(STEPS["load"])
     with start_migration(source, sink) as migration:
         migration.wait_for(gate.is_holding)
     gate.open()
