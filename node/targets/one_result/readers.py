@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from collect_node.plugin import Batch, CollectContext, Permanent, Retryable, Schema, ShardPlan, Source
+from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Retryable, Schema, ShardPlan, Source
 from collect_node.plugin.context import TARGET, Scope
 from collect_node.plugin.data import SelectorMatches, list_batch_fields
 from node.core.protocol.jobs import CONCURRENCY_HINT
@@ -24,6 +24,7 @@ from node.targets.scope import limit_target_rate
 from plugins.capabilities import VisitsSites
 from plugins.shared.network.endpoint_errors import EndpointUnavailable
 from plugins.shared.tables.scopes import is_scope_field
+from plugins.traits import TRAITS
 
 MAX_TARGET_BYTES = 64 << 20
 """The rows of a target wait in memory until it has ended."""
@@ -40,9 +41,26 @@ class TargetReader:
         """The plugins of the first target, and what they may reach. That is the same for all others."""
         self._sites: dict[str, Any] = {}
 
-    @contextlib.asynccontextmanager
-    async def open_source(self, target: Target) -> AsyncIterator[Source]:
-        """Create the source of a target. Raises CollectError; see `_concerns_all_targets`."""
+    async def refuse_own_tables(self, targets: Sequence[Target]) -> None:
+        """Raise OwnTables if a target has the address of a sink. Call it before an upsert can store the first rows.
+
+        No database is asked, because some may be down. `open_source` does that, and so finds an alias.
+        """
+        if not TRAITS[self._task.facts.source].has_dialect:  # a list of URLs may be very long
+            return
+        for target in targets:
+            try:
+                await self._check_sinks(self._derive_plugins(target), asks_databases=False)
+            except CollectError as error:
+                if _concerns_all_targets(error):  # any other one is reported when the target is read
+                    raise
+
+    async def _check_sinks(self, plugins: JobPlugins, *, asks_databases: bool) -> None:
+        for index, sink in enumerate(plugins.facts.spec.sink):
+            if not plugins.facts.is_sink_remote(index):
+                await plugins.refuse_own_tables(sink, asks_databases=asks_databases)
+
+    def _derive_plugins(self, target: Target) -> JobPlugins:
         task = self._task
         spec = render_spec(task, target)
         spec.limits = replace(spec.limits, concurrency=self._connections)
@@ -51,13 +69,16 @@ class TargetReader:
         plugins = JobPlugins(job, task.process_host, task.credentials.used)
         plugins.notices = task.notices
         plugins.budget = limit_target_rate(task)
+        return plugins
 
-        if not has_variable_connection(task.facts.spec.source):
+    @contextlib.asynccontextmanager
+    async def open_source(self, target: Target) -> AsyncIterator[Source]:
+        """Create the source of a target. Raises CollectError; see `_concerns_all_targets`."""
+        plugins = self._derive_plugins(target)
+        if not has_variable_connection(self._task.facts.spec.source):
             self._first = self._first or (plugins, await plugins.build_source_access())
             plugins.join_lease(*self._first)
-        for index, sink in enumerate(spec.sink):
-            if not task.facts.is_sink_remote(index):
-                await plugins.refuse_own_tables(sink, asks_databases=True)
+        await self._check_sinks(plugins, asks_databases=True)
 
         async with plugins.open_source() as source:
             if isinstance(source, VisitsSites):

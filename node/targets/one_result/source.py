@@ -94,7 +94,10 @@ class TargetsSource(Source[PluginOptions]):
         return Stream(name=name)
 
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
-        groups = group_by_host(self._spec.source, await self._read_list())
+        targets = await self._read_list()
+        await TargetReader(self._task).refuse_own_tables([target for target in targets if not target.error])
+
+        groups = group_by_host(self._spec.source, targets)
         if not groups:
             self._task.notices.warn("the list of targets is empty, so nothing was changed")
         count = min(request.hints.get("shards", 1), MAX_SHARDS)

@@ -217,8 +217,13 @@ def test_a_result_may_have_the_name_of_its_tables_but_never_replaces_one() -> No
         ("south",) * 2,
     ]
 
-    for sink in ("south.db", "alias.db"):
-        refused = run_copy("{target.id}.db", sink, *options, "--write-mode", "replace")
+    others = [f"north{number}" for number in range(60)]  # an upsert would store some before it reads the last
+    for name in others:
+        Path(f"{name}.db").symlink_to("north.db")
+    write_list([*others, "south"])
+    for sink, mode in (("south.db", "upsert"), ("south.db", "replace"), ("alias.db", "replace")):
+        refused = run_copy("{target.id}.db", sink, *options, "--write-mode", mode)
+        assert refused.returncode == 1
         assert "would write into the tables that the source" in " ".join(refused.stderr.split())
         assert query_sqlite(Path("south.db"), "SELECT * FROM orders") == [(1, "south")]
 
