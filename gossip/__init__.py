@@ -41,12 +41,14 @@ One faulty or malicious member cannot remove a member that answers:
 - A report that a member left needs a second reporter, unless the member itself says so.
 - One message can raise an incarnation by at most 2^20.
 - Each member may start only a limited number of suspicions.
-- A packet from an earlier boot of its sender changes nothing.
+- A packet from an earlier boot of its sender changes nothing, once the sender itself has spoken with a later one.
 
 Such a member can still delay and disturb others. The remedy is to revoke its key.
 
 Invariant (I14): only the subject raises its incarnation. A node's view of another member, ordered by
-(incarnation, state), never moves backwards. Incarnations start at `boot << 32`, so a later boot always wins.
+(incarnation, state), never moves backwards. Incarnations start at `boot << 32`, so a later boot wins. The
+exception is a member's own packet, which corrects a boot that is only hearsay or long dead (see `boots`). If that
+packet was a late one of a boot that has ended, the next claim of the running boot sets the view right again.
 
 Invariant (I13): once all live nodes can reach each other again, they come to agree. Two halves of a mesh that
 declared each other dead meet again because dead members and seeds are retried for 24 hours.

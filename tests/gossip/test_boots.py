@@ -82,6 +82,21 @@ def test_the_first_message_of_a_member_corrects_a_made_up_boot(way: str) -> None
     assert list_changes(report_boot(evil, swim, Peer("victim", boot=9), "news", 2.2)) == []
 
 
+def test_a_late_packet_of_an_ended_boot_misleads_only_until_the_member_speaks_again() -> None:
+    """The late packet cannot be told from the correction of a made-up boot."""
+    swim = make_swim()
+    (b,) = add_peers(swim, "b")
+    ended, running = Peer("victim", boot=1), Peer("victim", boot=2)
+    report_boot(b, swim, running, "news", 2.0)
+    ended.send(swim, Ping(1, ME), now=2.1)
+    assert swim.members[VICTIM].boot == 1
+
+    assert Ping(0, VICTIM) in sent_messages(report_boot(b, swim, running, "news", 2.2))
+    running.send(swim, Ack(0), now=2.3)
+    assert swim.members[VICTIM].boot == 2
+    assert list_changes(ended.send(swim, Ping(2, ME), ended.make_alive(), now=2.4)) == []
+
+
 def test_a_returning_member_corrects_a_made_up_boot() -> None:
     swim = make_swim()
     evil, _, victim = add_peers(swim, "evil", "b", "victim")

@@ -33,11 +33,11 @@ def copies_are_kept(world: "World") -> None:
 
 
 def members_agree(world: "World") -> None:
-    """I13: all live nodes have equal member lists, and nobody who lives is dead to anyone."""
-    expected = {node.name for node in world.members}
+    """I13: all live nodes have equal member lists, with the current boots, and nobody who lives is dead to anyone."""
+    expected = {node.name: node.boot for node in world.members}
     for node in world.members:
-        alive = {m.id for m in node.get_members().values() if m.state is MemberState.ALIVE}
-        assert alive == expected, f"I13: {node.name} sees {sorted(alive)}"
+        alive = {m.id: m.boot for m in node.get_members().values() if m.state is MemberState.ALIVE}
+        assert alive == expected, f"I13: {node.name} sees {sorted(alive.items())}"
 
 
 def replicas_agree(world: "World") -> None:

@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
+from gossip.codec import decode_packet
+from gossip.effects import Effect, Event, Received
 from gossip.identity import NodeId
 from gossip.member import LIVE, RANK, Member, MemberState
 from node.core.protocol.jobs import Job, JobKey, Jobs
@@ -31,6 +33,8 @@ class Watch:
         self._epochs: dict[object, int] = {}
         self._tokens: dict[object, Any] = {}
         self._claimed: dict[object, tuple[int, int]] = {}
+        self._boots_heard: dict[object, int] = {}
+        """The latest boot in the packets that one life of a node has received from a member itself."""
         self._holders: dict[tuple[str, int, int], Token] = {}
         self._handed: set[tuple[str, int, int]] = set()
         self._writers: dict[str, tuple[str, int]] = {}
@@ -49,7 +53,13 @@ class Watch:
         node.core.listeners.append(lambda slot, changes, author: self._on_facts_changed(node, slot, changes, author))
 
         taken, lease = node.core.steward.accept_handover, node.core.steward.leasing._send_jobs
-        execute = node.core.executor.accept_jobs
+        execute, gossip = node.core.executor.accept_jobs, node.swim.handle
+
+        def gossiped(event: Event, now: float) -> list[Effect]:
+            if isinstance(event, Received):
+                where = (node.name, node.life, event.sender)
+                self._boots_heard[where] = max(self._boots_heard.get(where, 0), decode_packet(event.payload).boot)
+            return gossip(event, now)
 
         def handover(slots: list[int]) -> None:
             mine = node.core.steward.scheduler.owned_slots
@@ -65,6 +75,7 @@ class Watch:
             for job in jobs:
                 self._check_lease_token(node, job.key)
 
+        replace_method(node.swim, "handle", gossiped)
         replace_method(node.core.executor, "accept_jobs", executed)
         replace_method(node.core.steward, "accept_handover", handover)
         replace_method(node.core.steward.leasing, "_send_jobs", leased)
@@ -76,14 +87,17 @@ class Watch:
         """I14: only the subject raises its incarnation; what a node believes of a member never gets older.
 
         A member whose disk was replaced while its clock was set back begins its next life with a smaller boot. It is
-        right to believe in the life that it has now. The same goes for a running clone that contradicts hearsay.
+        right to believe in the life that it has now. It is also right to believe a member's own packet rather than
+        hearsay. That packet may be a late one of a life that has ended; `members_agree` checks that the error passes.
         """
         where = (node.name, node.life, member.id)
         belief = (member.incarnation, RANK[member.state])
         before = self._claimed.get(where, (0, 0))
         subject = self.world.find_node(member.id)
-        current = member.boot < before[0] >> 32 and self.world.is_boot_running(member.id, member.boot)
-        assert belief >= before or current, f"I14: {node.name} went from {before} to {belief} about {member.id}"
+        is_earlier_boot = member.boot < before[0] >> 32
+        is_latest_heard = member.boot == self._boots_heard.get(where)
+        corrected = is_earlier_boot and (is_latest_heard or self.world.is_boot_running(member.id, member.boot))
+        assert belief >= before or corrected, f"I14: {node.name} went from {before} to {belief} about {member.id}"
         self._claimed[where] = belief
         if subject is not None and subject.boot == member.boot and hasattr(subject, "swim"):
             own = subject.swim.members[subject.name].incarnation
