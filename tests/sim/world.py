@@ -23,6 +23,7 @@ from node.spec.rules import MIN_PAUSE_REPLICAS
 from sharding.ownership import OwnershipConfig
 from sharding.slots import DEFAULT_REGION, make_slot
 from state import merge
+from state.entries import TaskFacts
 from tests.sim import checkers, coverage, faults, secrecy, tenants
 from tests.sim.batches import Batches
 from tests.sim.clock import Clock
@@ -236,6 +237,7 @@ class World:
         self.edits.settle()
         self._check_pause_and_cancel()
         self._resume_all()
+        self._cancel_orphaned_runs()
         self.wait_until(60.0, checkers.tasks_end)
         self._run_growing_again()
         self.clock.run_for(1.0)
@@ -297,6 +299,15 @@ class World:
         for task, node, entry in self._list_known_tasks():
             if merge.merge_commands(entry.list_commands(task.index)).paused:
                 self.workload.send_command(node, task, "resume")
+
+    def _cancel_orphaned_runs(self) -> None:
+        """A run whose request was lost with a disk waits, and its status tells the user to cancel it. Do that."""
+        for task, node, entry in self._list_known_tasks():
+            facts = entry.tasks.get(task.index) or TaskFacts()
+            lost = [run for run, names in task.runs.items() if not any(map(self.count_copies, names))]
+            if any(run in facts.runs and not self.workload.has_run_ended(node, task, run) for run in lost):
+                self.hits["run cancelled after its request was lost"] += 1
+                self.workload.send_command(node, task, "cancel")
 
     def _run_growing_again(self) -> None:
         for task, node, _ in self._list_known_tasks():
