@@ -13,9 +13,10 @@ out of reach, and only what has changed crosses the wide area when it returns. T
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,7 +31,16 @@ from state import snapshot
 from state.entries import SubmissionFacts
 from state.envelope import Writer
 from state.ledger import Ledger
-from state.storage.archive import REMEDY, ArchiveRow, CorruptData, Heads, compress_facts, decompress_facts, select_heads
+from state.storage.archive import (
+    REMEDY,
+    ArchiveRow,
+    CorruptData,
+    Heads,
+    compress_facts,
+    decompress_facts,
+    merge_rows,
+    select_heads,
+)
 
 log = get_logger(__name__)
 
@@ -387,19 +397,27 @@ class Compactor:
         self.mark_slot_changed(slot)
         self._flush_soon()
 
-    def import_row(self, slot: int, row: ArchiveRow, heads: Heads | None = None) -> None:
-        """Store a row from another replica. If part of its submission is live here, all of it becomes live again.
+    def import_row(self, slot: int, copies: Sequence[ArchiveRow], heads: Heads | None = None) -> None:
+        """Merge and store the copies that replicas have of one row.
+
+        The submission becomes live again if part of it is live here, or if the copies differ. In that case the counts
+        in their headers may all be wrong for the merged facts, and the next compaction counts again.
 
         `heads`: those that the slot has with this row, if they are known.
         """
+        row = functools.reduce(merge_rows, copies)
         facts = decompress_facts(row.data)
         self.submissions.put(slot, row, None if heads is None else select_heads(heads, facts))
         for listener in self.on_restore:
             listener(slot, row)
+
         ledger = self.core.replicator.ledgers.get(slot)
-        if ledger is not None and row.submission in ledger.submissions:
+        is_live = ledger is not None and row.submission in ledger.submissions
+        copies_differ = len(copies) > 1 and any(set(decompress_facts(copy.data)) != set(facts) for copy in copies)
+        if is_live or copies_differ:
             self.submissions.mark_submission_live(slot, row)
             self.core.replicator.restore_submission(slot, facts)
+            self.mark_slot_changed(slot)
 
     def _track_orphan_submissions(self, now: float) -> None:
         """Record when each unknown submission was first seen, and find the submissions whose facts changed after

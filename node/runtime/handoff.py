@@ -22,7 +22,7 @@ from node.runtime.compaction import Compactor
 from sharding.slots import is_valid_slot
 from state.envelope import Writer, chunk_by_size
 from state.snapshot import BadSnapshot, Snapshot, decode_snapshot
-from state.storage.archive import ArchiveRow, CorruptData, Heads, decompress_facts, has_reached_heads, merge_rows
+from state.storage.archive import ArchiveRow, CorruptData, Heads, decompress_facts, has_reached_heads
 
 log = get_logger(__name__)
 
@@ -156,7 +156,7 @@ class SlotTransfer:
             local_row = None
             with contextlib.suppress(CorruptData):  # then only the other replica's row counts
                 local_row = self._submissions.archive.get(snapshot.slot, row.submission)
-            self._compactor.import_row(snapshot.slot, row if local_row is None else merge_rows(local_row, row), heads)
+            self._compactor.import_row(snapshot.slot, [row] if local_row is None else [local_row, row], heads)
 
     def _merge_snapshot(self, snapshot: Snapshot) -> None:
         """Take the snapshot. It is durable before anything that builds on it is acknowledged."""

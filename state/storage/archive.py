@@ -155,7 +155,8 @@ def verify_checksum(checksum: bytes, computed: bytes) -> None:
 def merge_rows(local: ArchiveRow, remote: ArchiveRow) -> ArchiveRow:
     """Combine the facts of two rows. If both have a key, the newer value wins; on a tie, the shorter one.
 
-    Values of the same age differ only by what was erased.
+    Values of the same age differ only by what was erased. The header is that of the row that ended last, so its
+    counts hold only if that row had all the facts.
     """
     facts = {fact.key: fact for fact in decompress_facts(local.data)}
     for fact in decompress_facts(remote.data):

@@ -1,6 +1,7 @@
 """Real nodes with archived tasks: what a return costs, what expires, and when a search ends."""
 
 import asyncio
+import contextlib
 import itertools
 from pathlib import Path
 from typing import Any
@@ -9,6 +10,7 @@ import pytest
 
 from collect_node import AsyncClient
 from node.app import NodeApp
+from node.config.config import Config
 from node.runtime.compaction import TaskBatchExpiry
 from node.services.tasks.queries.listing import SlotSearch
 from node.services.tasks.service import TaskService
@@ -83,6 +85,43 @@ async def test_a_node_that_returns_gets_only_what_it_has_missed(tmp_path: Path) 
     finally:
         await second.stop(leave=False)
         await first.stop(leave=False)
+
+
+async def test_tasks_that_two_nodes_deleted_while_apart_are_not_counted(tmp_path: Path) -> None:
+    """Each node has archived the submission with two tasks left, but only one is left of both copies."""
+    configs = [make_local_config(tmp_path, name) for name in "ab"]
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def start_node(config: Config, join: str | None = None) -> NodeApp:
+            app = NodeApp(config, join=join)
+            await app.start()
+            stack.push_async_callback(app.stop, leave=False)
+            return app
+
+        first = await start_node(configs[0])
+        second = await start_node(configs[1], get_join_token(first))
+        await wait_until_ready(first, second)
+        async with AsyncClient(first.url) as client:
+            await client.submit_bulk(encode_lines(SPEC, SPEC, SPEC), batch="three")
+            await finish(client, "three")
+            tasks = (await client.list_tasks()).items
+        await archive_tasks(first, 3)
+        await archive_tasks(second, 3)
+        await stack.aclose()
+
+        for config, task in zip(configs, tasks, strict=False):
+            alone = await start_node(config)
+            async with AsyncClient(alone.url) as client:
+                await client.delete_task(task.id)
+            await archive_tasks(alone, 2)
+            await stack.aclose()
+
+        first = await start_node(configs[0])
+        second = await start_node(configs[1], get_join_token(first))  # both have new ports
+        await archive_tasks(first, 1)
+        await archive_tasks(second, 1)
+        async with AsyncClient(first.url) as client:
+            assert (await finish(client, "three")).tasks == {"succeeded": 1}
 
 
 async def test_a_batch_keeps_its_ended_tasks_until_it_has_ended(tmp_path: Path) -> None:

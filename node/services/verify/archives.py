@@ -8,7 +8,6 @@ repairs the row automatically.
 
 import asyncio
 import contextlib
-import functools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypedDict
 
@@ -182,5 +181,5 @@ class ArchiveCheck:
             if local is not None:
                 copies.append(local)
         if copies:
-            self._driver.compactor.import_row(slot, functools.reduce(merge_rows, copies))
+            self._driver.compactor.import_row(slot, copies)
         return bool(copies)
