@@ -247,12 +247,13 @@ def have_enough_nodes_answered(core: Core, answered: Collection[NodeId], enrolle
 
     # After a restart, gossip does not list a node that it cannot reach, but the electorates do.
     electorates = core.leases.electorates
-    voters = (voter for electorate in electorates.active for voter in electorate.candidates)
+    known = [*electorates.active, *electorates.for_requests]
+    voters = (voter for electorate in known for voter in electorate.candidates)
     regions = {voter.id: voter.region for voter in voters if voter.id not in electorates.removed}
-    # A node that was stopped just after it had joined has no electorate yet. Otherwise the roster is not used, because
-    # it also has nodes that left long ago.
-    if core.leases.waits_alone:
-        regions = dict.fromkeys(enrolled, core.config.region)
+    # A node that is new or has lost its disk does not know all voters until one of them has answered. Otherwise the
+    # roster is not used, because it also has nodes that left long ago.
+    if not electorates.for_requests:
+        regions = dict.fromkeys(enrolled, core.config.region) | regions
     for node, member in core.ownership.members.items():
         if member.state is MemberState.LEFT or node in electorates.forgotten:
             regions.pop(node, None)

@@ -110,7 +110,8 @@ class Batches:
             list(index.refresh())
             list(index.report_batches(keys, None, reports))
 
-        is_enough = have_enough_nodes_answered(asker.core, [node.name for node in answering])
+        enrolled = [*(node.name for node in self._world.members), *self._world.gone]
+        is_enough = have_enough_nodes_answered(asker.core, [node.name for node in answering], enrolled)
         return {
             key: merge_reports(
                 key,

@@ -195,3 +195,15 @@ def test_a_node_that_restarts_before_its_first_vote_misses_those_of_its_roster(e
     harness = CoreHarness()
     assert harness.core.leases.waits_alone
     assert have_enough_nodes_answered(harness.core, [harness.core.me], map(NodeId, enrolled)) is is_enough
+
+
+@pytest.mark.parametrize("seconds", [0.0, 3.0])
+@pytest.mark.parametrize(("enrolled", "is_enough"), [("abc", True), ("abcd", False)])
+def test_a_node_with_a_new_disk_misses_those_of_its_roster_until_a_voter_answers(
+    enrolled: str, is_enough: bool, seconds: float
+) -> None:
+    """After a second it has made an electorate of the two nodes that it sees. That says nothing of the others."""
+    harness = CoreHarness()
+    harness.set_members(make_member("a"), make_member("b"))
+    harness.advance(seconds)
+    assert have_enough_nodes_answered(harness.core, list(map(NodeId, "ab")), map(NodeId, enrolled)) is is_enough
