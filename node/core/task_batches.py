@@ -7,6 +7,10 @@ Invariant (I27): if a batch is called finished, all its tasks have ended, as far
 acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of a region may
 be missing, so such a request is on a node that has answered. That node reports its tasks as open until they have ended.
 
+A node that has announced its stop is not missing, and its disk is not one of the two: it has handed its data over, and
+the rest of a small mesh must be able to go on. So a request is overlooked if that node starts again where the others
+cannot reach it, and stores the request together with the one missing node. The batch reopens when they meet.
+
 A finished batch also writes no more rows, as far as the nodes that have answered run its jobs. A cancelled task ends
 only after its jobs. A deleted task is not counted, and a new steward knows no job, so each node reports its jobs too.
 """

@@ -57,7 +57,13 @@ class Batches:
     def _check_ended(self, task: "SubmittedTask", answering: list[SimNode]) -> None:
         entries = [entry for node in answering if (entry := node.find_entry(task.slot, task.submission))]
         for run, names in {FIRST_RUN: task.names, **task.runs}.items():
-            is_on_two_disks = any(self._world.count_copies(name) >= 2 for name in names)
+            # A node that has left may fetch a copy before it stops. That counts only if the client was promised it.
+            is_promised = run == FIRST_RUN and task.acked >= 2
+            departed = [] if is_promised else [node for node in self._world.members if node.has_left]
+            is_on_two_disks = any(
+                self._world.count_copies(name) - sum(name in node.disk.by_name for node in departed) >= 2
+                for name in names
+            )
             is_on_live_node = any(name in node.disk.by_name for name in names for node in answering)
             if is_on_two_disks or is_on_live_node:
                 states = {get_run_state(entry, task.index, run) for entry in entries if entry.parts}
