@@ -251,8 +251,8 @@ def have_enough_nodes_answered(core: Core, answered: Collection[NodeId], enrolle
 
     # After a restart, gossip does not list a node that it cannot reach, but the electorates do.
     electorates = core.leases.electorates
-    known = [*electorates.active, *electorates.for_requests]
-    voters = (voter for electorate in known for voter in electorate.candidates)
+    known_electorates = [*electorates.active, *electorates.for_requests]
+    voters = (voter for electorate in known_electorates for voter in electorate.candidates)
     regions = {voter.id: voter.region for voter in voters if voter.id not in electorates.removed}
     # A node that is new or has lost its disk does not know all voters until one of them has answered. Otherwise the
     # roster is not used, because it also has nodes that left long ago.

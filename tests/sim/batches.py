@@ -12,6 +12,7 @@ from sharding.ids import TaskId
 from state.facts import FIRST_RUN
 from state.merge import TERMINAL
 from tests.sim.checkers import get_run_state
+from tests.sim.disk import RecordId
 from tests.sim.node import SimNode
 
 if TYPE_CHECKING:
@@ -57,17 +58,19 @@ class Batches:
     def _check_ended(self, task: "SubmittedTask", answering: list[SimNode]) -> None:
         entries = [entry for node in answering if (entry := node.find_entry(task.slot, task.submission))]
         for run, names in {FIRST_RUN: task.names, **task.runs}.items():
-            # A node that has left may fetch a copy before it stops. That counts only if the client was promised it.
-            is_promised = run == FIRST_RUN and task.acked >= 2
-            departed = [] if is_promised else [node for node in self._world.members if node.has_left]
-            is_on_two_disks = any(
-                self._world.count_copies(name) - sum(name in node.disk.by_name for node in departed) >= 2
-                for name in names
-            )
+            were_two_promised = run == FIRST_RUN and task.acked >= 2
+            is_on_two_disks = any(self._count_copies(name, were_two_promised=were_two_promised) >= 2 for name in names)
             is_on_live_node = any(name in node.disk.by_name for name in names for node in answering)
             if is_on_two_disks or is_on_live_node:
                 states = {get_run_state(entry, task.index, run) for entry in entries if entry.parts}
                 assert states & TERMINAL, f"I27: the batch of {task.id} is finished, but its run {run} is {states}"
+
+    def _count_copies(self, name: RecordId, *, were_two_promised: bool) -> int:
+        copies = self._world.count_copies(name)
+        if were_two_promised:
+            return copies
+        # A node that has left may fetch a copy before it stops. That counts only if the client was promised it.
+        return copies - sum(name in node.disk.by_name for node in self._world.members if node.has_left)
 
     def check_counts(self, world: "World") -> None:
         """I27: in a calm mesh, every node gets complete counts, and they equal a scan of all tasks."""
