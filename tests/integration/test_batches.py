@@ -238,6 +238,29 @@ async def test_a_request_that_the_steward_lacks_keeps_the_batch_open(
             assert not (await client.list_batches()).complete
 
 
+async def test_a_node_that_joins_in_an_outage_finishes_no_batch(tmp_path: Path) -> None:
+    """The new node sees one other node. Until a voter answers, only the roster tells it of the three that are down."""
+    async with start_mesh(tmp_path, 4) as apps, AsyncClient(apps[0].url) as client:
+        await client.submit_bulk(encode_lines(SPEC, SPEC), batch="one")
+        await finish(client, "one")
+        await wait_until(lambda: len(apps[0].core.leases.electorates.members) == len(apps), "all nodes vote")
+
+    async with AsyncExitStack() as stack:
+        survivor = NodeApp(apps[0].config)
+        await survivor.start()
+        stack.push_async_callback(survivor.stop, leave=False)
+        joiner = NodeApp(make_local_config(tmp_path, "joiner"), join=get_join_token(survivor))
+        await joiner.start()
+        stack.push_async_callback(joiner.stop, leave=False)
+        await wait_until(lambda: survivor.core.me in joiner.core.ownership.members, "the nodes have met")
+
+        async with AsyncClient(joiner.url) as client, asyncio.timeout(HANG_TIMEOUT):
+            while not joiner.core.leases.electorates.for_requests:
+                assert not (await client.get_batch("one")).complete
+                await asyncio.sleep(0.01)
+            assert not (await client.get_batch("one")).complete
+
+
 async def test_counts_follow_commands_for_many_tasks(
     app: NodeApp, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:

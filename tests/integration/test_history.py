@@ -12,8 +12,11 @@ from collect_node import AsyncClient
 from node.app import NodeApp
 from node.config.config import Config
 from node.runtime.compaction import TaskBatchExpiry
+from node.runtime.handoff import SlotTransfer
 from node.services.tasks.queries.listing import SlotSearch
 from node.services.tasks.service import TaskService
+from node.services.verify.archives import RepairRow
+from sharding.ids import parse_task_id
 from sharding.slots import digest_to_slot, hash_name
 from state.storage.archive_index import RowSearch
 from tests.integration.test_batches import SPEC, encode_lines, finish, make_failing, start_mesh
@@ -87,7 +90,10 @@ async def test_a_node_that_returns_gets_only_what_it_has_missed(tmp_path: Path) 
         await first.stop(leave=False)
 
 
-async def test_tasks_that_two_nodes_deleted_while_apart_are_not_counted(tmp_path: Path) -> None:
+@pytest.mark.parametrize("merged_by", ["transfer", "repair"])
+async def test_tasks_that_two_nodes_deleted_while_apart_are_not_counted(
+    merged_by: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Each node has archived the submission with two tasks left, but only one is left of both copies."""
     configs = [make_local_config(tmp_path, name) for name in "ab"]
     async with contextlib.AsyncExitStack() as stack:
@@ -116,8 +122,17 @@ async def test_tasks_that_two_nodes_deleted_while_apart_are_not_counted(tmp_path
             await archive_tasks(alone, 2)
             await stack.aclose()
 
+        if merged_by == "repair":
+            monkeypatch.setattr(SlotTransfer, "_import_rows", lambda *_: None)
         first = await start_node(configs[0])
         second = await start_node(configs[1], get_join_token(first))  # both have new ports
+        if merged_by == "repair":
+            await wait_until_ready(first, second)
+            task_id = parse_task_id(tasks[0].id)
+            assert task_id is not None
+            for app in (first, second):
+                assert await app.driver.rpc.call_local(RepairRow(task_id.slot, task_id.submission)) == {"mended": True}
+
         await archive_tasks(first, 1)
         await archive_tasks(second, 1)
         async with AsyncClient(first.url) as client:
