@@ -123,6 +123,7 @@ async def test_tasks_that_two_nodes_deleted_while_apart_are_not_counted(
             await stack.aclose()
 
         if merged_by == "repair":
+            # Otherwise a transfer merges the copies when the nodes meet, and leaves nothing to repair.
             monkeypatch.setattr(SlotTransfer, "_import_rows", lambda *_: None)
         first = await start_node(configs[0])
         second = await start_node(configs[1], get_join_token(first))  # both have new ports
