@@ -196,6 +196,28 @@ class ListSortedTasks(TaskSearch[SortedTasks], name="sorted", kw_only=True):
     ids: list[str] | None = None
 
 
+class ReferenceTask(msgspec.Struct):
+    """A task that has succeeded, and whose request a health check may repeat. `roots`, `home_node`: its `Home`."""
+
+    spec: bytes
+    roots: dict[str, str]
+    home_node: str
+    created_ms: int
+
+
+class FindReferenceTasks(Call[list[ReferenceTask]], name="reference-tasks"):
+    """Health checks -> tasks: find such tasks in the whole mesh, best first.
+
+    `server`: as in `ServerKey`. The later fields are those of the failing `Workload`.
+    """
+
+    tenant: str
+    server: int
+    login: int
+    batch: str
+    endpoint: str
+
+
 class RecordAuditEntry(Call[None], name="audit-record"):
     """A service -> its own node: record a change that no request has made."""
 

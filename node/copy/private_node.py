@@ -24,10 +24,12 @@ from node.copy.files import shorten_paths
 from node.core import user_facts
 from node.core.protocol.effects import Notice
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, PRIVATE_MESH_ID, BookmarkDraft, Job, JobKey, JobReport
+from node.core.protocol.run_policy import COPY_POLICY
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
 from node.execution.host.facts import decode_job_spec
 from node.execution.host.job_calls import JobCall
+from node.execution.host.notices import WAIT_EVENT
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots
 from node.execution.host.rotation import ROTATION_EVENT
@@ -61,8 +63,7 @@ if TYPE_CHECKING:
 
 INSPECT_TIMEOUT = 900.0
 """Seconds. The plugins have their own, shorter timeouts."""
-ATTEMPTS = 5
-"""With the default delays, a copy outlasts a failure of 15 seconds."""
+ATTEMPTS = COPY_POLICY.default_attempts
 
 
 class AlertCollector(Service):
@@ -100,17 +101,21 @@ class RunService(Service):
 class GroupCounts(TaskLogs):
     """Keeps the number of small tables, and of their rows, that the plan of the current run has copied.
 
-    Also prints what has become of a rotated token.
+    Also prints what has become of a rotated token, and why a list waits.
     """
 
     tables = 0
     rows = 0
+    _has_reported_wait = False
 
     def log_event(self, event: str, /, **fields: Any) -> None:
         if event == GROUP_EVENT:
             self.tables = int(fields["tables"])
             self.rows = int(fields["rows"])
         elif event == ROTATION_EVENT:
+            print(fields["text"], file=sys.stderr, flush=True)
+        elif event == WAIT_EVENT and not self._has_reported_wait:  # each shard reports it
+            self._has_reported_wait = True
             print(fields["text"], file=sys.stderr, flush=True)
         super().log_event(event, **fields)
 

@@ -28,7 +28,7 @@ def describe_outage(outages: Outages, outage: Outage) -> BatchOutage:
     gives_up_at = since + timedelta(seconds=round(min(limit, MAX_SHOWN_LIMIT)))
     basis = "the setting tasks.max_outage" if limit == outages.max_wait else "it has not worked recently"
     remedy = f"{_suggest_action(outage)}, or fail at about {gives_up_at:{_TIME_FORMAT}} ({basis})"
-    if not outage.has_untried_tasks:
+    if outage.spends_attempts:
         remedy += ", and sooner if they use up their attempts, as each has failed already"
     return BatchOutage(cause=outage.cause, since=since, gives_up_at=gives_up_at, summary=summary, remedy=remedy)
 

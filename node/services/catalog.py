@@ -13,6 +13,7 @@ from node.services.doctor import DoctorService
 from node.services.enrollment import EnrollmentService
 from node.services.events import EventService
 from node.services.external_stores.service import MirrorService
+from node.services.health_checks import HealthCheckService
 from node.services.locks import LockService
 from node.services.metrics import MetricsService
 from node.services.outages import OutageService
@@ -36,6 +37,7 @@ SERVICES: tuple[type[Service], ...] = (
     SettingService,
     ResourceService,
     OutageService,
+    HealthCheckService,
     EventService,
     LockService,
     CacheService,

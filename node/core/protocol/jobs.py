@@ -42,6 +42,8 @@ AFTER_ALL_TRANSFORMS = 1 << 16
 """The step of a dead letter that a sink has refused; see `Replay.passed`."""
 CONNECTION_TEST = "test-connection"
 """The `shard` in the key of a job of the kind "try" that only connects and signs in."""
+HEALTH_CHECK = "health-check"
+"""The `shard` in the key of a job of the kind "try" that only sends the first request of its source."""
 CONCURRENCY_HINT = "concurrency"
 """In `Job.hints` of a task with `limits.concurrency`: the shard's share of that limit."""
 ACCEPT_NEW_HINT = "accept_new"

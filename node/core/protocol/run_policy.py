@@ -5,6 +5,8 @@
 
 import msgspec
 
+from collect_node.schema.spec import DEFAULT_ATTEMPTS
+
 
 class RunPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """What a run can rely on, and what it must find out or store by itself."""
@@ -30,11 +32,21 @@ class RunPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     Otherwise each shard reads the list itself, because other copies may store theirs in the same place.
     """
+    default_attempts: int
+    """Attempts of a job whose task does not set them. With the default delays, five outlast a failure of 15 seconds."""
 
 
 TASK_POLICY = RunPolicy(
-    keeps_state_in_sink=False, tracks_edits=True, inspects_sinks_first=False, shares_target_list=True
+    keeps_state_in_sink=False,
+    tracks_edits=True,
+    inspects_sinks_first=False,
+    shares_target_list=True,
+    default_attempts=DEFAULT_ATTEMPTS,
 )
 COPY_POLICY = RunPolicy(
-    keeps_state_in_sink=True, tracks_edits=False, inspects_sinks_first=True, shares_target_list=False
+    keeps_state_in_sink=True,
+    tracks_edits=False,
+    inspects_sinks_first=True,
+    shares_target_list=False,
+    default_attempts=5,
 )

@@ -19,6 +19,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `rate_queues`: small tasks wait for their `rate_key` by priority, and without a place
 - `closed_keys`: the circuit breaker: when a closed key is probed, and by which task
 - `server_keys`, `failure_streaks`, `outages`: the keys of a task's servers, when they close, and how a backlog waits
+- `health_checks`: tells a run of bad ids from an outage, by repeating a GET that has worked
 - `bulk_commands`: pauses, cancels, fails or reprioritises the tasks of a bulk group together
 - `flows`: a share of jobs for work that would otherwise queue behind an unrelated slow server
 - `eligibility`: whether a node can run a task, and why not

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from node.core.scheduling.health_checks import Workload
 from node.core.scheduling.server_keys import ServerKey
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
@@ -25,7 +26,7 @@ STREAK_TIMEOUT = 600.0
 FALSE_ALARM_FACTOR = 4
 FALSE_ALARM_SECONDS = 60.0
 """After a false alarm, the next streak must be this many times as long, for this time. So a stretch of bad tasks costs
-the good ones behind it only a few pauses.
+the good ones behind it only a few pauses. This applies only to tasks that can have no health check.
 """
 BUSY_MS = 3000
 """A key that another task has used so recently has a backlog, even if the tasks arrive one by one."""
@@ -43,12 +44,16 @@ class _Success(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Streak:
-    """`tasks`: those that have failed, and whether each is in a batch. `answers`: other errors since the last."""
+    """`tasks`: those that have failed, each with its workload. `answers`: other errors since the last."""
 
     since: float
     last_at: float
-    tasks: dict[TaskKey, bool] = field(default_factory=dict)
+    tasks: dict[TaskKey, Workload] = field(default_factory=dict)
     answers: int = 0
+
+    def is_ended_by_success(self, key: ServerKey, leased_at: float) -> bool:
+        """A job that has logged in before the token expired says nothing about the token."""
+        return not key.login or leased_at > self.since
 
 
 class FailureStreaks:
@@ -61,28 +66,25 @@ class FailureStreaks:
         self._raised_thresholds: dict[ServerKey, tuple[int, float]] = {}
         """Key -> the length that a streak needs, and until when."""
 
-    def record_success(self, key: ServerKey, leased_at: float) -> bool:
-        """Record the success of a job. Returns whether it has ended a streak."""
+    def record_success(self, key: ServerKey, leased_at: float) -> None:
+        """Record the success of a job, which ends the streak of its key."""
         earlier = self.worked.pop(key, _Success(0))
         self.worked[key] = _Success(self._scheduler.wall_ms, max(leased_at, earlier.leased_at))
         if len(self.worked) > MAX_WORKED_KEYS:
             self.worked.popitem(last=False)
 
         streak = self.streaks.get(key)
-        # A job that has logged in before the token expired says nothing about the token.
-        if streak is None or (key.login and leased_at <= streak.since):
-            return False
-        del self.streaks[key]
-        return True
+        if streak is not None and streak.is_ended_by_success(key, leased_at):
+            del self.streaks[key]
 
-    def record_failure(self, key: ServerKey, task: LiveTask, leased_at: float) -> bool:
+    def record_failure(self, key: ServerKey, task: LiveTask, workload: Workload, leased_at: float) -> bool:
         """Record the failure of a job, before `task.failed_keys` has it. Returns whether the key must close."""
         now = self._scheduler.now
         is_repeated = key in task.failed_keys
         is_overtaken = not key.login and leased_at <= self.worked.get(key, _Success(0)).leased_at
         # Otherwise the bad tasks of a batch would look like an outage, as soon as only they are left.
         if not (is_repeated or is_overtaken):
-            self.streaks.setdefault(key, Streak(now, now)).tasks[task.id] = bool(task.submission.batch)
+            self.streaks.setdefault(key, Streak(now, now)).tasks[task.id] = workload
 
         streak = self.streaks.get(key)
         if streak is None or task.id not in streak.tasks:
@@ -98,7 +100,7 @@ class FailureStreaks:
             return False
         # Lone tasks that have failed one after the other are no backlog.
         live = self._scheduler.tasks
-        streak.tasks = {task: in_batch for task, in_batch in streak.tasks.items() if in_batch or task in live}
+        streak.tasks = {task: workload for task, workload in streak.tasks.items() if workload.batch or task in live}
         return len(streak.tasks) >= threshold
 
     def _get_threshold(self, key: ServerKey) -> int:

@@ -8,7 +8,13 @@ its coordinator knows nothing of sinks. So an outage needs no message and no maj
 from each steward. Nothing is stored: a new steward finds the outage again, and its time limit starts again.
 
 Only a backlog waits: the one-off tasks that are small or in a batch. While the key is closed, their failures use up no
-attempt. But if only tasks that have failed remain, they may be the fault. They then probe with their own attempts.
+attempt. But the tasks themselves may be the fault, as with a run of bad ids. A source is therefore asked for something
+that it has delivered before; see `health_checks`. Without such a check, the tasks probe with their own attempts once
+all of them have failed.
+
+One endpoint of an API may be broken while the others work. So if a workload that has not failed has a success, the
+outage becomes *partial*: the key stays closed only for the workloads that have failed. The design had a key for each
+batch instead. That would multiply probes and alerts, and a batch of a few tasks would never find an outage.
 
 Invariant: each held task is released or failed. A key stays closed only while its probes fail, and only until its time
 limit.
@@ -27,10 +33,26 @@ from node.core.protocol.jobs import FailedReport, JobReport
 from node.core.scheduling.bulk_commands import drop_empty_groups
 from node.core.scheduling.closed_keys import MIN_BACKOFF, KeyClosure, admit_probe, get_batch, list_probe_candidates
 from node.core.scheduling.failure_streaks import FailureStreaks, Streak
+from node.core.scheduling.health_checks import (
+    PROBES_PER_CHECK,
+    CheckVerdict,
+    HealthCheck,
+    HealthChecks,
+    PostponedFailure,
+    Workload,
+    can_repeat_request,
+    identify_item_workload,
+)
 from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.rate_queues import RateQueue
 from node.core.scheduling.retries import get_retry_policy
-from node.core.scheduling.server_keys import ServerKey, derive_server_keys, find_failed_key, name_server
+from node.core.scheduling.server_keys import (
+    ServerKey,
+    derive_server_keys,
+    find_failed_key,
+    has_server_answered,
+    name_server,
+)
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
@@ -48,6 +70,8 @@ MIN_ANSWERS = 3
 """Other errors in a row that show a server to be up. A single 404 may come from a proxy in front of it."""
 RETRY_PROBE_INTERVAL = 4
 """One of so many probes is a task that has failed. It goes to another node, and some servers fail each URL once."""
+MAX_EARLY_PROBES = 5
+"""Workloads that may probe as soon as they begin to wait, because they may use a healthy endpoint."""
 LOGIN_DELAY = 3.0
 """Seconds for which a task with a refused login waits, to see whether others are refused too."""
 MAX_COMPARED_ITEMS = 100
@@ -66,6 +90,11 @@ class Outage:
         report: The last failure. Its job has masked the text.
         since_ms: When the key closed. `closed_at` is the same on the boot-time clock.
         retry_seconds: For how long one of its tasks would be retried alone.
+        workloads: Those that have failed. For a source, each of them gets a health check.
+        is_partial: Whether the server works for other workloads, so that only those wait.
+        waiting_workloads: The first few others that have begun to wait. `early_probes` has an item of each.
+        is_check_due: Whether a health check starts as soon as none is running.
+        has_failed_check: Whether a request that had worked now fails too.
         is_confirmed: Whether it has lasted long enough to tell users.
         is_abandoned: Whether its time is up, so that the steward fails the waiting tasks.
         has_untried_tasks: Whether any task had not failed yet, at the last probe.
@@ -82,6 +111,12 @@ class Outage:
     closed_at: float
     queue: RateQueue[BacklogItem] = field(default_factory=RateQueue)
     closure: KeyClosure = field(default_factory=KeyClosure)
+    workloads: dict[Workload, None] = field(default_factory=dict)
+    is_partial: bool = False
+    waiting_workloads: set[Workload] = field(default_factory=set)
+    early_probes: list[BacklogItem] = field(default_factory=list)
+    is_check_due: bool = False
+    has_failed_check: bool = False
     retry_seconds: float = 0.0
     failed_probes: int = 0
     probes_until_retry: int = 0
@@ -97,9 +132,20 @@ class Outage:
         return f"the {self.key.side} {name_server(self.spec, self.key.side)} {problem}"
 
     @property
+    def spends_attempts(self) -> bool:
+        """Whether the probes use their own attempts: all tasks have failed, and nothing shows the server to be down."""
+        return not (self.has_untried_tasks or self.has_failed_check)
+
+    @property
     def is_taking_turns(self) -> bool:
-        """Whether only failed tasks remain, and probe without growing pauses. Refused logins could lock an account."""
-        return not (self.has_untried_tasks or self.key.login)
+        """Whether such probes follow each other without growing pauses. Refused logins could lock an account."""
+        return self.spends_attempts and not self.key.login
+
+    def add_workload(self, workload: Workload) -> None:
+        """Record that a task of this workload has failed."""
+        if workload not in self.workloads:
+            self.workloads[workload] = None
+            self.is_check_due = True
 
 
 class Outages:
@@ -109,6 +155,7 @@ class Outages:
         self.max_wait = DEFAULT_MAX_WAIT
         self.closed: dict[ServerKey, Outage] = {}
         self.history = FailureStreaks(scheduler)
+        self.checks = HealthChecks(scheduler)
         self._scheduler = scheduler
         self._queues = scheduler.backlog.rate_queues
 
@@ -138,46 +185,71 @@ class Outages:
         """Record a success if the job has finished or committed. Call it before the report changes the shard."""
         has_committed = report.state == "progress" and report.position not in (None, shard.position)
         if has_committed or report.state in ("done", "planned"):
-            self.record_success(self._list_task_keys(task), shard.leased_at)
+            self.record_success(task, self._list_task_keys(task), shard.leased_at)
 
-    def record_success(self, keys: Iterable[ServerKey], leased_at: float) -> None:
-        """Record that jobs with these keys have finished or committed. `leased_at`: when the last was leased."""
+    def record_success(self, item: BacklogItem, keys: Iterable[ServerKey], leased_at: float) -> None:
+        """Record that jobs of the item have finished or committed. `leased_at`: when the last was leased."""
         for key in keys:
-            has_ended_streak = self.history.record_success(key, leased_at)
-            if not has_ended_streak or key not in self.closed:
+            self.history.record_success(key, leased_at)
+            if not (self.closed or self.checks):  # the usual case, in which the workload is not needed
                 continue
-            outage = self.closed[key]
-            was_probe = leased_at > outage.closed_at
-            if was_probe and not (outage.is_confirmed or key.login):
-                self.history.record_false_alarm(key, len(outage.streak.tasks))
-            self._open_key(key)
+
+            workload = identify_item_workload(self._scheduler, item)
+            self.checks.record_success(key, workload, leased_at)
+            outage = self.closed.get(key)
+            if outage is None or not outage.streak.is_ended_by_success(key, leased_at):
+                continue
+            if key.side == "source" and workload not in outage.workloads:
+                self._narrow_outage(outage)
+            else:
+                self._note_false_alarm(outage, leased_at)
+                self._open_key(key)
+
+    def _note_false_alarm(self, outage: Outage, leased_at: float) -> None:
+        """Make the key slower to close if an early probe has succeeded, unless a health check can do better."""
+        was_probe = leased_at > outage.closed_at
+        has_checks = outage.key.side == "source" and can_repeat_request(outage.spec)
+        if was_probe and not (outage.is_confirmed or outage.key.login or has_checks):
+            self.history.record_false_alarm(outage.key, len(outage.streak.tasks))
 
     def record_failure(self, task: LiveTask, report: FailedReport, leased_at: float) -> FailedReport:
         """Record the failure of a job. Returns the report to which the task's retry policy applies."""
         keys = self._list_task_keys(task)
+        if not keys:
+            return report
+        workload = identify_item_workload(self._scheduler, task)
         failed_key = find_failed_key(keys, report)
         if failed_key is None:
             for key in keys:
                 is_unreached = key.side == "sink" and (report.fault is None or report.fault.side != "sink")
-                self._record_other_error(key, leased_at, has_answered=not is_unreached)
+                self._record_other_error(key, workload, leased_at, has_answered=not is_unreached)
             return report
 
         position = keys.index(failed_key)
         for key in keys[:position]:
-            self._record_other_error(key, leased_at, has_answered=True)
+            self._record_other_error(key, workload, leased_at, has_answered=True)
         # The job has not got as far as the later keys. Their probes must pause too, or they would hit the failed one.
         for key in keys[position:]:
-            if key in self.closed and leased_at > self.closed[key].closed_at:
-                self._record_failed_probe(self.closed[key])
+            outage = self._find_holding_outage(key, workload)
+            if outage is not None and leased_at > outage.closed_at:
+                self._record_failed_probe(outage)
 
-        verdict = self._judge_failure(failed_key, task, report, leased_at)
+        verdict = self._judge_failure(failed_key, task, workload, report, leased_at)
         task.failed_keys |= {failed_key}
         return verdict
 
-    def _judge_failure(self, key: ServerKey, task: LiveTask, report: FailedReport, leased_at: float) -> FailedReport:
-        if key not in self.closed and self.history.record_failure(key, task, leased_at):
-            self._close_key(key, task, report)
-        outage = self.closed.get(key)
+    def _judge_failure(
+        self, key: ServerKey, task: LiveTask, workload: Workload, report: FailedReport, leased_at: float
+    ) -> FailedReport:
+        assert task.run is not None
+        if check := self.checks.find_blaming_check(key, workload):
+            check.failures += 1
+            check.report = report
+            return report
+
+        outage = self._find_holding_outage(key, workload)
+        if outage is None and self.history.record_failure(key, task, workload, leased_at):
+            outage = self._close_key(key, task.tenant, task.run.effective.spec, report)
         if outage is None:
             # A refused login is final, so the first tasks would have failed by the time that the key closes.
             is_first_refusal = key.login and not report.retryable and key not in task.failed_keys
@@ -186,6 +258,7 @@ class Outages:
             return report
 
         retry, attempts = get_retry_policy(self._scheduler, task)
+        outage.add_workload(workload)
         outage.retry_seconds = max(outage.retry_seconds, report.give_up_after or sum_retry_delays(retry, attempts))
         outage.report = report
         outage.streak.answers = 0
@@ -193,11 +266,31 @@ class Outages:
             outage.closure.close("", report.after, self._scheduler.now)
         self._unsorted.appendleft(task)
 
-        # The server may have acted on the request, and the user has asked that it is not repeated.
-        is_sent_once = attempts == 1 and not key.login
-        if is_sent_once or not outage.has_untried_tasks:
+        if self._is_sent_once(key, task) or outage.spends_attempts:
             return replace(report, retryable=True)
         return _convert_to_wait(report, report.after or 0.0)
+
+    def _is_sent_once(self, key: ServerKey, task: LiveTask) -> bool:
+        """Check whether the server may have acted on a failed request that the user does not want to be repeated."""
+        _, attempts = get_retry_policy(self._scheduler, task)
+        return attempts == 1 and not key.login
+
+    def postpone_failure(self, task: LiveTask, shard: LiveShard, report: FailedReport) -> bool:
+        """Postpone a failure that would end the shard, if it relies on a health check that began before it.
+
+        Returns:
+            Whether the caller must schedule another attempt. The failure is then among `checks.confirmed` if the server
+            turns out to be up before that attempt.
+
+        """
+        key = find_failed_key(self._list_task_keys(task), report) if self.checks else None
+        if key is None or report.give_up_after is not None or self._is_sent_once(key, task):
+            return False
+        check = self.checks.find_blaming_check(key, identify_item_workload(self._scheduler, task))
+        if check is None or check.verdict is not CheckVerdict.UP:
+            return False
+        check.postponed.append(PostponedFailure(task, shard, shard.attempt + 1, report, self._scheduler.now))
+        return True
 
     def _has_backlog(self, key: ServerKey, task: LiveTask, leased_at: float) -> bool:
         """Check whether other tasks probably use the same login."""
@@ -209,24 +302,31 @@ class Outages:
         groups = itertools.islice(itertools.chain.from_iterable(reversed(scheduler.bulk.values())), MAX_COMPARED_ITEMS)
         return any(len(group) and key in group.list_server_keys(group.pending) for group in groups)
 
-    def _record_other_error(self, key: ServerKey, leased_at: float, *, has_answered: bool) -> None:
+    def _record_other_error(self, key: ServerKey, workload: Workload, leased_at: float, *, has_answered: bool) -> None:
         """Record a failure that says nothing against this key. If it was a probe, the next one need not wait."""
-        streak = self.history.streaks.get(key)
-        outage = self.closed.get(key)
+        outage = self._find_holding_outage(key, workload)
+        streak = self.history.streaks.get(key) if outage is None else outage.streak
         if streak is None or (outage is not None and leased_at <= outage.closed_at):
             return
 
         if has_answered:
             streak.answers += 1
-        if streak.answers >= MIN_ANSWERS:
+        is_server_up = streak.answers >= MIN_ANSWERS
+        if outage is None:
+            if is_server_up:
+                del self.history.streaks[key]
+        elif is_server_up:
             self._open_key(key)
-        elif outage is not None:
+        else:
             outage.closure.close("", 0.0, self._scheduler.now)
 
     def _record_failed_probe(self, outage: Outage) -> None:
         outage.failed_probes += 1
         if outage.failed_probes >= CONFIRMING_PROBES:
             outage.is_confirmed = True
+        if outage.failed_probes % PROBES_PER_CHECK == 1:
+            outage.is_check_due = True
+
         time_left = outage.closed_at + self.compute_time_limit(outage) - self._scheduler.now
         if outage.failed_probes >= MIN_PROBES and time_left <= 0:
             outage.is_abandoned = True
@@ -234,21 +334,61 @@ class Outages:
             closure = outage.closure
             closure.close(closure.probe or "", None, self._scheduler.now, max_backoff=max(time_left, MIN_BACKOFF))
 
+    # ---- health checks
+
+    def _start_due_check(self, outage: Outage) -> None:
+        """Check the workload that has waited longest for its turn. One key has one check at a time."""
+        key = outage.key
+        has_asked_to_wait = bool(outage.report.after)
+        if key.side != "source" or not outage.is_check_due or has_asked_to_wait or self.checks.is_running(key):
+            return
+        outage.is_check_due = False
+        workload = min(outage.workloads, key=lambda workload: self.checks.get_start_time(key, workload))
+        check = HealthCheck(key=key, workload=workload, tenant=outage.tenant, spec=outage.spec, report=outage.report)
+        self.checks.start_check(check)
+
+    def record_verdict(self, check: HealthCheck, verdict: CheckVerdict) -> None:
+        """Act on the result of a check that `checks.send` has started."""
+        had_blamed_tasks = check.blames_tasks
+        self.checks.record_verdict(check, verdict)
+        if verdict is CheckVerdict.UP:
+            self.history.learn_success(check.key, self._scheduler.wall_ms)
+        if verdict is CheckVerdict.DOWN and had_blamed_tasks:  # an outage has followed the bad ids
+            self._close_key(check.key, check.tenant, check.spec, check.report).workloads[check.workload] = None
+
+        outage = self.closed.get(check.key)
+        if outage is None:
+            return
+        if verdict is CheckVerdict.DOWN:
+            outage.has_failed_check = True
+            return
+
+        if check.blames_tasks:
+            self._release_workload(outage, check.workload, is_server_up=verdict is CheckVerdict.UP)
+        starts = (self.checks.get_start_time(check.key, workload) for workload in outage.workloads)
+        if any(start < outage.closed_at for start in starts):
+            outage.is_check_due = True
+
     # ---- closing and opening
 
-    def _close_key(self, key: ServerKey, task: LiveTask, report: FailedReport) -> None:
-        assert task.run is not None
+    def _close_key(self, key: ServerKey, tenant: str, spec: TaskSpec, report: FailedReport) -> Outage:
+        """Close the key for all workloads. It may be closed for some already."""
         now = self._scheduler.now
-        outage = self.closed[key] = Outage(
-            key=key,
-            tenant=task.tenant,
-            spec=task.run.effective.spec,
-            report=report,
-            streak=self.history.streaks[key],
-            since_ms=self._scheduler.wall_ms,
-            closed_at=now,
-        )
-        outage.closure.close("", None, now)
+        streak = self.history.streaks.setdefault(key, Streak(now, now))
+        outage = self.closed.get(key)
+        if outage is None:
+            since_ms = self._scheduler.wall_ms
+            outage = self.closed[key] = Outage(
+                key=key, tenant=tenant, spec=spec, report=report, streak=streak, since_ms=since_ms, closed_at=now
+            )
+            outage.closure.close("", None, now)
+
+        outage.streak = streak
+        outage.is_partial = False
+        outage.sweep = 0
+        for workload in streak.tasks.values():
+            outage.add_workload(workload)
+        return outage
 
     def _open_key(self, key: ServerKey) -> None:
         self.history.streaks.pop(key, None)
@@ -257,19 +397,54 @@ class Outages:
             return
         if outage.is_abandoned:  # so the next batch does not wait for hours again
             self.history.worked.pop(key, None)
+        self._return_to_backlog(self._queues.empty_queue(outage.queue))
 
+    def _narrow_outage(self, outage: Outage) -> None:
+        """Let all workloads go on that have not failed, because the server works for one of them."""
+        if outage.is_partial:
+            return
+        outage.is_partial = True
+        self.history.streaks.pop(outage.key, None)  # only new failures may close the key for all again
+        self._restart_probes(outage)  # the server may be back for the others too
+        self._release_items(outage)
+
+    def _release_workload(self, outage: Outage, workload: Workload, *, is_server_up: bool) -> None:
+        """Let a workload go on whose tasks now use their own attempts."""
+        outage.workloads.pop(workload, None)
+        outage.streak.tasks = {task: own for task, own in outage.streak.tasks.items() if own != workload}
+        if not outage.workloads:
+            self._open_key(outage.key)
+        elif is_server_up and not outage.is_partial:
+            self._narrow_outage(outage)
+        else:
+            self._release_items(outage)
+
+    def _release_items(self, outage: Outage) -> None:
+        """Return the items to the backlog that the outage no longer concerns."""
+        items = [*outage.queue.admitted, *outage.queue.list_held_items()]
+        self._return_to_backlog([item for item in items if not self._must_wait(item, outage)])
+
+    def _must_wait(self, item: BacklogItem, outage: Outage) -> bool:
+        if isinstance(item, LiveTask) and item.run is None:
+            return False
+        return self._find_holding_outage(outage.key, identify_item_workload(self._scheduler, item)) is not None
+
+    def _return_to_backlog(self, items: Iterable[BacklogItem]) -> None:
         # The tasks that have failed were at the head of the backlog.
         backlog = self._scheduler.backlog
-        for item in sorted(self._queues.empty_queue(outage.queue), key=lambda item: isinstance(item, BulkGroup)):
+        for item in sorted(items, key=lambda item: isinstance(item, BulkGroup)):
             backlog.remove(item)
             backlog.push(item)
             backlog.report_change(item)
 
     def probe_at_once(self, outage: Outage) -> None:
         """Start again with the shortest pauses, because a connection or a secret of the key has changed."""
+        self._restart_probes(outage)
+        outage.failed_probes = 0  # the change may not have reached the node of the first probe
+
+    def _restart_probes(self, outage: Outage) -> None:
         outage.closure = KeyClosure()
         outage.closure.close("", 0.0, self._scheduler.now)
-        outage.failed_probes = 0  # the change may not have reached the node of the first probe
 
     # ---- holding tasks back
 
@@ -282,16 +457,27 @@ class Outages:
         assert isinstance(item, LiveTask)
         return not item.desired.paused and self._hold_for_keys(item, self._list_task_keys(item))
 
+    def _find_holding_outage(self, key: ServerKey, workload: Workload) -> Outage | None:
+        """Return the outage of this key, if the tasks of the workload must wait for it."""
+        outage = self.closed.get(key)
+        if outage is None or self.checks.find_blaming_check(key, workload):
+            return None
+        return outage if workload in outage.workloads or not outage.is_partial else None
+
     def _hold_for_keys(self, item: BacklogItem, keys: Iterable[ServerKey]) -> bool:
-        outage = next((self.closed[key] for key in keys if key in self.closed), None)
-        if outage is not None:
-            self._scheduler.backlog.move_to_queue(item, outage.queue)
-        return outage is not None
+        for key in filter(self.closed.__contains__, keys):
+            workload = identify_item_workload(self._scheduler, item)
+            if outage := self._find_holding_outage(key, workload):
+                self._scheduler.backlog.move_to_queue(item, outage.queue)
+                _queue_early_probe(outage, item, workload)
+                return True
+        return False
 
     def _hold_group(self, group: BulkGroup) -> bool:
         if not group.pending_count:
             return False
-        keys = [key for key in group.list_server_keys(group.pending) if key in self.closed]
+        workload = identify_item_workload(self._scheduler, group)
+        keys = [key for key in group.list_server_keys(group.pending) if self._find_holding_outage(key, workload)]
         if group.servers is None:
             return self._hold_for_keys(group, keys)
 
@@ -329,7 +515,9 @@ class Outages:
 
     def tick(self) -> None:
         now = self._scheduler.now
+        self.checks.tick()
         for outage in self.closed.values():
+            self._start_due_check(outage)
             outage.streak.last_at = now  # it must last as long as its outage
             if now >= outage.closed_at + CONFIRMING_SECONDS:
                 outage.is_confirmed = True
@@ -348,7 +536,11 @@ class Outages:
             if outage.queue.is_empty:
                 if self._is_deserted(outage):
                     self._open_key(outage.key)
-            elif not (outage.is_abandoned or outage.queue.admitted or outage.closure.compute_wait(now)):
+            elif outage.is_abandoned or outage.queue.admitted:
+                continue
+            elif outage.early_probes:
+                self._start_early_probe(outage)
+            elif not outage.closure.compute_wait(now):
                 self._start_probe(outage)
 
     def _is_deserted(self, outage: Outage) -> bool:
@@ -356,6 +548,12 @@ class Outages:
         last_whole_sweep = self._sweeps - 1 if self._unsorted else self._sweeps
         is_probing = outage.closure.probe is not None and outage.closure.is_closed(self._scheduler.now)
         return 0 < outage.sweep <= last_whole_sweep and not is_probing
+
+    def _start_early_probe(self, outage: Outage) -> None:
+        item = outage.early_probes.pop()
+        is_still_waiting = self._queues.find_queue(item) is outage.queue and item.pending_count
+        if is_still_waiting:
+            self._queues.admit_one_job(item)
 
     def _start_probe(self, outage: Outage) -> None:
         now = self._scheduler.now
@@ -406,6 +604,16 @@ class Outages:
             if tasks:
                 counts[get_batch(self._scheduler, item)] += tasks
         return counts
+
+
+def _queue_early_probe(outage: Outage, item: BacklogItem, workload: Workload) -> None:
+    """Let the first task of a workload probe without a pause, if the server may be failing for one endpoint only."""
+    may_be_one_endpoint = outage.key.side == "source" and has_server_answered(outage.report)
+    is_new = workload not in outage.workloads and workload not in outage.waiting_workloads
+    has_asked_to_wait = bool(outage.report.after)
+    if may_be_one_endpoint and is_new and not has_asked_to_wait and len(outage.waiting_workloads) < MAX_EARLY_PROBES:
+        outage.waiting_workloads.add(workload)
+        outage.early_probes.append(item)
 
 
 def _convert_to_wait(report: FailedReport, seconds: float) -> FailedReport:

@@ -39,6 +39,7 @@ from node.core.scheduling.dead_letters import (
 )
 from node.core.scheduling.eligible_nodes import EligibleNodes
 from node.core.scheduling.fault_hosts import find_failed_node, get_local_fault, name_hosts
+from node.core.scheduling.health_checks import POSTPONED_RETRY_DELAY, PostponedFailure
 from node.core.scheduling.outages import Outages
 from node.core.scheduling.past import is_starting_over
 from node.core.scheduling.quarantine import count_crash, reset_crashes_on_progress
@@ -251,7 +252,7 @@ class ResultRecorder:
 
     def _record_bulk_success(self, group: BulkGroup, sizes: dict[int, int], counts: JobCounts) -> None:
         leased_at = group.leased[next(iter(sizes))].at  # they are of one bundle
-        self._outages.record_success(group.list_server_keys(sizes), leased_at)
+        self._outages.record_success(group, group.list_server_keys(sizes), leased_at)
         group.mark_tasks_succeeded(sizes, counts)
         self._bulk_dirty.setdefault((group.slot, group.submission), self.scheduler.now)
 
@@ -535,15 +536,13 @@ class ResultRecorder:
         quarantined = report.blamed and count_crash(self.scheduler, task, run, shard)
         if quarantined or failure.should_retry():
             delay = failure.compute_delay()
-            shard.release()
-            shard.attempt += 1
-            shard.retry_at = self.scheduler.now + delay
-            heapq.heappush(run.retries, shard.retry_at)
-            shard.retry_ms = self.scheduler.wall_ms + int(delay * 1000)
-            self.scheduler.schedule_wakeup(task, shard.retry_at)
+            self._schedule_attempt(task, run, shard, delay)
             self.scheduler.emit_notice(
                 task, "retrying", shard=shard.key, error=report.error, fault=report.fault, after=round(delay, 3)
             )
+            return
+        if self._outages.postpone_failure(task, shard, report):
+            self._schedule_attempt(task, run, shard, POSTPONED_RETRY_DELAY)
             return
 
         # A sink may refuse to publish a stream alone, because of its foreign keys; see `streams`.
@@ -551,6 +550,27 @@ class ResultRecorder:
             self._advance_run(task, run)
             return
         self._fail_shard(task, run, shard, report)
+
+    def _schedule_attempt(self, task: LiveTask, run: LiveRun, shard: LiveShard, delay: float) -> None:
+        shard.release()
+        shard.attempt += 1
+        shard.retry_at = self.scheduler.now + delay
+        heapq.heappush(run.retries, shard.retry_at)
+        shard.retry_ms = self.scheduler.wall_ms + int(delay * 1000)
+        self.scheduler.schedule_wakeup(task, shard.retry_at)
+
+    def apply_postponed_failure(self, failure: PostponedFailure) -> None:
+        """Fail a shard whose server has turned out to be up, unless something else has happened to it meanwhile."""
+        task = failure.task
+        shard = failure.shard
+        run = task.run
+        if run is None or self.scheduler.tasks.get(task.id) is not task or task.desired.paused:
+            return
+        is_unchanged = shard.state == "pending" and shard.attempt == failure.attempt
+        if is_unchanged and run.find_shard(failure.report.key) is shard:
+            shard.attempt -= 1  # the attempt that was scheduled does not take place
+            self.scheduler.unrecorded[task.id] = task
+            self._fail_shard(task, run, shard, failure.report)
 
     def fail_waiting_task(self, task: LiveTask, report: FailedReport) -> None:
         """Fail the jobs of a task that wait for a lease, with the error of another task at the same server."""

@@ -4,6 +4,7 @@ A failure belongs to one of them. So a dead host holds back only its own tasks, 
 use it, even if they share a `rate_key` with others. See `outages`.
 """
 
+import enum
 import functools
 import hashlib
 import re
@@ -27,6 +28,14 @@ _SERVER_ERROR = re.compile(r"HTTP Error 5\d\d|5\d\d Server Error|Server error '5
 _LOGIN_ERROR = re.compile(r"HTTP Error 401|401 Client Error|Client error '401|Error: 401|invalid_(grant|client)")
 """The same for a 401, and the refusals of OAuth 2.0, which come with status 400 (RFC 6749, section 5.2)."""
 _URL_HOST = re.compile(r"[\w+]+://(?:[^/?#]*@)?([^/?#]+)")
+
+
+class ServerError(enum.Enum):
+    """The kinds of errors that may concern all tasks of a server, and not only the one that has met them."""
+
+    UNAVAILABLE = enum.auto()
+    """The server cannot be reached, or answers with a 5xx."""
+    REFUSED_LOGIN = enum.auto()
 
 
 class ServerKey(NamedTuple):
@@ -57,9 +66,15 @@ def derive_server_keys(tenant: str, spec: TaskSpec) -> list[ServerKey]:
     for side in ("source", "sink"):
         key = ServerKey(_hash_names(tenant), side, _hash_names(name_server(spec, side)))
         keys.append(key)
-        if credentials := list_credentials(tenant, spec, side):
-            keys.append(key._replace(login=_hash_names(*credentials)))
+        if login := hash_login(tenant, spec, side):
+            keys.append(key._replace(login=login))
     return keys
+
+
+def hash_login(tenant: str, spec: TaskSpec, side: str) -> int:
+    """Return a digest of the names of the credentials that one side uses, or 0 if it uses none."""
+    credentials = list_credentials(tenant, spec, side)
+    return _hash_names(*credentials) if credentials else 0
 
 
 def map_source_servers(indices: Sequence[int], specs: Iterable[bytes]) -> "array[int] | None":
@@ -86,21 +101,43 @@ def list_credentials(tenant: str, spec: TaskSpec, side: str) -> list[str]:
     return connections + sorted(find_secret_names(tables))
 
 
-def find_failed_key(keys: Iterable[ServerKey], report: FailedReport) -> ServerKey | None:
-    """Return the key whose server was unavailable, or whose login was refused. None for any other error."""
-    fault = report.fault
-    if fault is None:
+def classify_failure(report: FailedReport) -> ServerError | None:
+    """Return how a failure may concern all tasks of its server, or None if it is the fault of its own task.
+
+    Backlogs and lists both decide by this function.
+    """
+    if report.fault is None:
         return None
+    may_be_local = report.fault.may_be_local
 
     names_login = report.code in _LOGIN_CODES or bool(_LOGIN_ERROR.search(report.error))
     # A 403 may instead refuse the address of one host, or report a rate limit.
-    is_refused = names_login and not fault.may_be_local and report.give_up_after is None
-    is_unavailable = report.retryable and (
-        report.code.startswith(_UNAVAILABLE_CODES) or fault.may_be_local or _SERVER_ERROR.search(report.error)
-    )
-    if not (is_refused or is_unavailable):
+    if names_login and not may_be_local and report.give_up_after is None:
+        return ServerError.REFUSED_LOGIN
+
+    names_outage = report.code.startswith(_UNAVAILABLE_CODES) or bool(_SERVER_ERROR.search(report.error))
+    if report.retryable and (names_outage or may_be_local):
+        return ServerError.UNAVAILABLE
+    return None
+
+
+def may_be_bad_id(report: FailedReport) -> bool:
+    """Check for an error with which many servers answer one unknown or private id. A function's 5xx counts too."""
+    return report.code in ("http-500", "http-403") or bool(_SERVER_ERROR.search(report.error))
+
+
+def has_server_answered(report: FailedReport) -> bool:
+    """Check whether a failure is an answer of the server, as opposed to a connection that could not be made."""
+    return report.fault is not None and not report.fault.may_be_local
+
+
+def find_failed_key(keys: Iterable[ServerKey], report: FailedReport) -> ServerKey | None:
+    """Return the key whose server was unavailable, or whose login was refused. None for any other error."""
+    error = classify_failure(report)
+    if error is None or report.fault is None:
         return None
-    return next((key for key in keys if key.side == fault.side and bool(key.login) == is_refused), None)
+    is_refused = error is ServerError.REFUSED_LOGIN
+    return next((key for key in keys if key.side == report.fault.side and bool(key.login) == is_refused), None)
 
 
 def is_connection_failure(code: str) -> bool:

@@ -296,6 +296,8 @@ class Steward:
         self.outages.tick()
         if self.outages.closed:
             self._fail_abandoned_tasks()
+        while self.outages.checks.confirmed:
+            self.results.apply_postponed_failure(self.outages.checks.confirmed.pop())
         if scheduler.now >= self._next_unpark:
             self._next_unpark = scheduler.now + UNPARK_INTERVAL
             self.readiness.update_slot_leases()

@@ -22,6 +22,8 @@ from state.facts import SinkWrites, merge_fields
 
 MAX_NOTICE_LENGTH = 300
 """Characters."""
+WAIT_EVENT = "a list waits for its server"
+"""A command prints the field `text` of the first such log event, so that the user knows why nothing happens."""
 OUTPUT_NOT_KEPT = "the output of Python functions is not kept, because this task masks or drops a field"
 
 

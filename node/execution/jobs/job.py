@@ -42,6 +42,7 @@ from collect_node.plugin.notices import merge_notices
 from collect_node.plugin.remedies import KEEP_SLOT, Phrase
 from node.core.protocol.jobs import (
     CONNECTION_TEST,
+    HEALTH_CHECK,
     DoneReport,
     FailedReport,
     FixedPlan,
@@ -71,6 +72,7 @@ from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
 from node.execution.jobs import probe
 from node.execution.jobs.commit_queue import queue_commit
+from node.execution.jobs.health_check import run_health_check
 from node.execution.jobs.inspection import InspectJob, TaskInspector
 from node.execution.jobs.members import LeaseContext, Member
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
@@ -247,6 +249,10 @@ class JobRun:
             case "try" if self.job.key.shard in (CONNECTION_TEST, probe.LIST):
                 self._step = f"connection {probe.get_probed_table(self.plugins.facts.spec).get('connection', 'test')}"
                 return self._describe_result(await probe.probe_connection(self.plugins))
+            case "try" if self.job.key.shard == HEALTH_CHECK:
+                self._step = f"source {self.plugins.facts.source}"
+                await run_health_check(self.plugins)
+                return DoneReport(**self.job.report_header)
             case "try":
                 self._step = f"source {self.plugins.facts.source}"
                 return self._describe_result(await read_short_sample(self.plugins))

@@ -45,6 +45,7 @@ from node.services.tasks.queries.listing import SlotSearch, TaskLists
 from node.services.tasks.queries.log_reads import LogReads
 from node.services.tasks.queries.node_dependents import DependentTasks
 from node.services.tasks.queries.read import TaskReads
+from node.services.tasks.queries.reference_tasks import ReferenceTasks
 from node.services.tasks.queries.report import RunReports
 from node.services.tasks.queries.streams import StreamLists, TaskStreams
 from node.services.tasks.queries.task_text import TaskTexts
@@ -141,6 +142,7 @@ class TaskService(Service):
             self._paths,
             DependentTasks(locator, self.lists, search),
             CodeUsage(self.lists, search),
+            ReferenceTasks(self.lists, search),
             StreamLists(host, self.lists, search, diffs.list_differing_streams),
             Exporter(host.registry, host.roots, host.quotas.get_policy),
             CopyTakeovers(replicas, store),

@@ -29,16 +29,18 @@ HostGroups = list[list[bytes]]
 decode_target = msgspec.msgpack.Decoder(Target).decode
 
 
+def find_host(source: PluginTable, target: Target) -> str:
+    """Return the host that a target reads, or "" if the source has no URL."""
+    address = str(source.get("url") or source.get("path") or next(iter(source.get("urls", ())), ""))
+    url = PLACEHOLDER.sub(lambda match: str(target.fields.get(match[1], "")), address)
+    match = _HOST.match(url.lower())
+    return (match and match[1]) or ""
+
+
 def group_by_host(source: PluginTable, targets: Iterable[Target]) -> HostGroups:
     """Group the targets by the host that they read. A source without a URL has one group."""
-    address = str(source.get("url") or source.get("path") or next(iter(source.get("urls", ())), ""))
-
-    def find_host(target: Target) -> str:
-        url = PLACEHOLDER.sub(lambda match: str(target.fields.get(match[1], "")), address)
-        match = _HOST.match(url.lower())
-        return (match and match[1]) or ""
-
-    return list(group_pairs((find_host(target), msgspec.msgpack.encode(target)) for target in targets).values())
+    pairs = ((find_host(source, target), msgspec.msgpack.encode(target)) for target in targets)
+    return list(group_pairs(pairs).values())
 
 
 def deal_targets(groups: HostGroups, count: int, *, keeps_hosts_whole: bool) -> list[HostGroups]:
@@ -55,10 +57,11 @@ def deal_targets(groups: HostGroups, count: int, *, keeps_hosts_whole: bool) -> 
     return [part for part in parts if part]
 
 
-async def store_part(cache: Cache, number: int, part: HostGroups) -> ShardPlan:
-    """Store the targets of a shard, and return its plan. Raises Retryable."""
+async def store_part(cache: Cache, number: int, part: HostGroups, *, hosts: int) -> ShardPlan:
+    """Store the targets of a shard, and return its plan. `hosts`: their number in the whole list. Raises Retryable."""
     data = zlib.compress(msgspec.msgpack.encode(part), 1)
-    digest = hashlib.blake2b(data, digest_size=16).hexdigest()
+    # Version 3.4.0 allows no further word in `columns`, but it takes any text for the digest.
+    digest = f"{hashlib.blake2b(data, digest_size=16).hexdigest()}:{hosts}"
     offsets = range(0, len(data), PIECE_BYTES)
     for index, offset in enumerate(offsets):
         piece = {f"{digest} {index}": data[offset : offset + PIECE_BYTES]}
@@ -68,6 +71,13 @@ async def store_part(cache: Cache, number: int, part: HostGroups) -> ShardPlan:
     return ShardPlan(
         key=format_shard_key(number, size), start=0, end=size, weight=size, columns=f"{digest} {len(offsets)}"
     )
+
+
+def count_list_hosts(plan: ShardPlan, part: HostGroups) -> int:
+    """Return the number of hosts in the whole list. A plan of version 3.4.0 lacks it, so those of its part count."""
+    digest, _ = plan.columns.split()
+    _, _, hosts = digest.partition(":")
+    return int(hosts) if hosts else len(part)
 
 
 async def load_part(cache: Cache, plan: ShardPlan) -> HostGroups:

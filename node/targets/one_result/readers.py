@@ -11,11 +11,13 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Retryable, Schema, ShardPlan, Source
 from collect_node.plugin.context import TARGET, Scope
 from collect_node.plugin.data import SelectorMatches, list_batch_fields
-from node.core.protocol.jobs import CONCURRENCY_HINT
+from node.core.protocol.jobs import CONCURRENCY_HINT, FailedReport
 from node.core.protocol.run_notes import MATCHED, TRIED
+from node.core.scheduling.health_checks import CHECK_TIMEOUT, CheckVerdict, can_repeat_request, judge_failed_check
 from node.execution.host.plugins import JobPlugins, OwnTables, PluginAccess
 from node.execution.host.records import close_stream
-from node.execution.jobs.job import JobFailure, build_failure_report
+from node.execution.jobs.health_check import build_check_source, send_first_request
+from node.execution.jobs.job import build_failure_report
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.scoping import add_scope
 from node.spec.targets import Target, has_variable_connection
@@ -60,10 +62,12 @@ class TargetReader:
             if not plugins.facts.is_sink_remote(index):
                 await plugins.refuse_own_tables(sink, asks_databases=asks_databases)
 
-    def _derive_plugins(self, target: Target) -> JobPlugins:
+    def _derive_plugins(self, target: Target, *, is_check: bool = False) -> JobPlugins:
         task = self._task
         spec = render_spec(task, target)
         spec.limits = replace(spec.limits, concurrency=self._connections)
+        if is_check:
+            spec.source = build_check_source(spec.source)
         hints = {"shards": 1, CONCURRENCY_HINT: 1}
         job = replace(task.facts.job, spec=msgspec.json.encode(spec), hints=hints, replay=None, stream=None)
         plugins = JobPlugins(job, task.process_host, task.credentials.used)
@@ -71,10 +75,12 @@ class TargetReader:
         plugins.budget = limit_target_rate(task)
         return plugins
 
-    @contextlib.asynccontextmanager
-    async def open_source(self, target: Target) -> AsyncIterator[Source]:
+    def open_source(self, target: Target) -> contextlib.AbstractAsyncContextManager[Source]:
         """Create the source of a target. Raises CollectError; see `_concerns_all_targets`."""
-        plugins = self._derive_plugins(target)
+        return self._open_derived_source(self._derive_plugins(target))
+
+    @contextlib.asynccontextmanager
+    async def _open_derived_source(self, plugins: JobPlugins) -> AsyncIterator[Source]:
         if not has_variable_connection(self._task.facts.spec.source):
             self._first = self._first or (plugins, await plugins.build_source_access())
             plugins.join_lease(*self._first)
@@ -85,7 +91,7 @@ class TargetReader:
                 source.join_list(self._sites)
             yield source
 
-    async def read_target(self, target: Target, context: CollectContext) -> Batch | JobFailure:
+    async def read_target(self, target: Target, context: CollectContext) -> Batch | FailedReport:
         """Return all that a target has as one batch without positions, or else its error. `context`: of the shard."""
         task = self._task
         seconds = task.facts.spec.limits.timeout
@@ -103,8 +109,23 @@ class TargetReader:
         except Exception as error:
             if _concerns_all_targets(error):
                 raise
-            report = build_failure_report(error, "", task)
-            return JobFailure(report.code, report.error, report.retryable, report.after, report.give_up_after)
+            return build_failure_report(error, "", task)
+
+    async def check_health(self, target: Target) -> CheckVerdict:
+        """Send the first request of a target that has worked again, to see whether its host is up."""
+        try:
+            plugins = self._derive_plugins(target, is_check=True)
+            if not can_repeat_request(plugins.facts.spec):
+                return CheckVerdict.UNKNOWN
+            async with asyncio.timeout(CHECK_TIMEOUT), self._open_derived_source(plugins) as source:
+                await send_first_request(plugins, source)
+        except TimeoutError:
+            return CheckVerdict.DOWN
+        except Exception as error:
+            if _concerns_all_targets(error):
+                raise
+            return judge_failed_check(build_failure_report(error, "", self._task))
+        return CheckVerdict.UP
 
     def _report_selectors(self, selectors: Sequence[SelectorMatches]) -> None:
         for each in selectors:

@@ -30,16 +30,29 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.context import NO_CACHE, TARGET
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import CONCURRENCY_HINT
+from node.core.protocol.jobs import CONCURRENCY_HINT, FailedReport
+from node.core.scheduling.health_checks import CheckVerdict
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.execution.host.dead_letters import ReplaySource
+from node.execution.host.notices import WAIT_EVENT
 from node.execution.host.plugin_calls import TenantCache
 from node.execution.host.plugins import JobPlugins
 from node.spec.targets import Target, build_failed_entry, is_failed_entry, parse_failed_entry
+from node.spec.units import format_duration
 from node.targets.lists import read_targets
-from node.targets.one_result.lists import HostGroups, deal_targets, decode_target, group_by_host, load_part, store_part
-from node.targets.one_result.queues import Attempt, TargetQueues
+from node.targets.one_result.lists import (
+    HostGroups,
+    count_list_hosts,
+    deal_targets,
+    decode_target,
+    group_by_host,
+    load_part,
+    store_part,
+)
+from node.targets.one_result.queues import Attempt, HostCheck, TargetQueues
 from node.targets.one_result.readers import TargetReader
+from node.targets.one_result.references import SharedReferences
+from node.targets.one_result.waiting import WaitPolicy
 from node.targets.planning import LIST_TIMEOUT, MAX_SHARDS
 from node.targets.scope import TARGETS_PER_NODE
 from plugins.capabilities import VisitsSites
@@ -103,7 +116,7 @@ class TargetsSource(Source[PluginOptions]):
         count = min(request.hints.get("shards", 1), MAX_SHARDS)
         # Only the shard of a site knows when its last request was sent.
         parts = deal_targets(groups, count, keeps_hosts_whole=self._visits_sites)
-        return [await store_part(self._cache, number, part) for number, part in enumerate(parts)]
+        return [await store_part(self._cache, number, part, hosts=len(groups)) for number, part in enumerate(parts)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         batches = self._replay_letters(context) if self._task.facts.job.replay else self._collect_shard(context)
@@ -115,8 +128,9 @@ class TargetsSource(Source[PluginOptions]):
         position = context.resume
         done = BitMap.deserialize(base64.b64decode(position["bits"])) if position else BitMap()
         groups = await load_part(self._cache, context.shard)
+        hosts = count_list_hosts(context.shard, groups)
 
-        async with contextlib.aclosing(self._read_targets(groups, done, context)) as rounds:
+        async with contextlib.aclosing(self._read_targets(groups, done, context, hosts=hosts)) as rounds:
             async for results in rounds:
                 for _, alike in itertools.groupby(results, lambda result: result.batch.schema):
                     ended = list(alike)
@@ -137,7 +151,7 @@ class TargetsSource(Source[PluginOptions]):
 
         # Each letter is a batch of its own, in order. So all results are needed first.
         groups = group_by_host(self._spec.source, {target.id: target for target in targets.values()}.values())
-        async with contextlib.aclosing(self._read_targets(groups, BitMap(), context)) as rounds:
+        async with contextlib.aclosing(self._read_targets(groups, BitMap(), context, hosts=len(groups))) as rounds:
             results = {result.id: [result] async for ended in rounds for result in ended}
 
         rows = ReplaySource(replay.letters, replay.letter_types, self._task.facts.stream)
@@ -161,21 +175,33 @@ class TargetsSource(Source[PluginOptions]):
         )
 
     async def _read_targets(
-        self, groups: HostGroups, done: BitMap, context: CollectContext
+        self, groups: HostGroups, done: BitMap, context: CollectContext, *, hosts: int
     ) -> AsyncGenerator[list[_Result], None]:
-        """Read the targets that are not `done`, and yield those that have ended whenever a batch is due."""
+        """Read the targets that are not `done`, and yield those that have ended whenever a batch is due.
+
+        `hosts`: their number in the whole list.
+        """
+        job = self._task.facts.job
         places, per_host = self._count_places(context)
         bounds = itertools.pairwise(itertools.accumulate(map(len, groups), initial=0))
-        hosts = (BitMap(range(*bound)) - done for bound in bounds)
-        queues = TargetQueues(hosts, self._spec.retry, per_host=per_host)
+        indexes = (BitMap(range(*bound)) - done for bound in bounds)
+        waits = WaitPolicy(self._spec.retry, hosts, job.run_policy.default_attempts)
+        queues = TargetQueues(indexes, waits, per_host=per_host, is_retry=bool(job.replay), on_wait=self._report_wait)
+
+        # With many hosts, each would cost a call to the cache.
+        references = SharedReferences(self._cache if waits.has_few_hosts else NO_CACHE, job.key.task, self._spec.source)
         reader = TargetReader(self._task, connections=per_host * SHARDS_PER_NODE)
-        reading = _ShardReading(self._spec, list(itertools.chain(*groups)), queues, reader, context)
+        reading = _ShardReading(self._spec, list(itertools.chain(*groups)), queues, reader, references, context)
 
         try:
             while queues.open_targets or reading.results:
                 yield await reading.read_round(places)
         finally:
             await cancel_and_wait(*reading.running)
+
+    def _report_wait(self, failure: FailedReport, seconds: float) -> None:
+        text = f"the list waits for its server, for up to {format_duration(round(seconds))}: {failure.error}"
+        self._task.notices.log_event(WAIT_EVENT, level="warning", text=text)
 
     def _count_places(self, context: CollectContext) -> tuple[int, int]:
         """Return how many targets the shard reads at once: in all, and of one host."""
@@ -194,12 +220,19 @@ class _ShardReading:
     """The attempts that are `running`, and the `results` of the targets that have ended since the last round."""
 
     def __init__(
-        self, spec: TaskSpec, targets: list[bytes], queues: TargetQueues, reader: TargetReader, context: CollectContext
+        self,
+        spec: TaskSpec,
+        targets: list[bytes],
+        queues: TargetQueues,
+        reader: TargetReader,
+        references: SharedReferences,
+        context: CollectContext,
     ) -> None:
         self._spec = spec
         self._targets = targets
         self._queues = queues
         self._reader = reader
+        self._references = references
         self._context = replace(context, accepts_structs=False)
         self.running: set[asyncio.Task[None]] = set()
         self.results: list[_Result] = []
@@ -216,7 +249,8 @@ class _ShardReading:
             if self.results and now >= due:
                 break
             while len(self.running) < places and (attempt := self._queues.take_attempt(now)):
-                self.running.add(task := asyncio.create_task(self._run_attempt(attempt)))
+                work = self._run_check(attempt) if isinstance(attempt, HostCheck) else self._run_attempt(attempt)
+                self.running.add(task := asyncio.create_task(work))
                 task.add_done_callback(self._on_attempt_end)
 
             wakeup = min(self._queues.next_time if len(self.running) < places else math.inf, max(due, now + 0.1))
@@ -240,13 +274,24 @@ class _ShardReading:
         if not task.cancelled():
             self._fault = self._fault or task.exception()
 
+    async def _run_check(self, check: HostCheck) -> None:
+        if check.reference is not None:
+            reference: Target | None = decode_target(self._targets[check.reference])
+        else:
+            reference = await self._references.find_target(decode_target(self._targets[check.failed]))
+            check.has_worked_elsewhere = reference is not None
+
+        verdict = CheckVerdict.UNKNOWN if reference is None else await self._reader.check_health(reference)
+        self._queues.record_verdict(check, verdict, time.monotonic())
+
     async def _run_attempt(self, attempt: Attempt) -> None:
         target = decode_target(self._targets[attempt.index])
         outcome = attempt.refusal or await self._reader.read_target(target, self._context)
         if isinstance(outcome, Batch):
+            await self._references.share_target(target)
             self._queues.record_success(attempt)
         elif self._queues.record_failure(attempt, outcome, time.monotonic()):
-            letter = Rejected(build_failed_entry(self._spec, target), outcome.message, outcome.code)
+            letter = Rejected(build_failed_entry(self._spec, target), outcome.error, outcome.code)
             outcome = Batch("", [], None, None, rejected=[letter])
         else:
             return

@@ -15,5 +15,6 @@ diffs            starts a comparison of source and sink, and reads its result
 task_text        converts a task between JSON and TOML
 backlog_age      measures for how long the oldest waiting task has been due
 node_dependents  lists the tasks that cannot run without a node
+reference_tasks  finds the succeeded tasks whose request a health check may repeat
 code_usage       finds the code that tasks still name
 """

@@ -497,6 +497,27 @@ class SlotSearch:
                 # The task may have changed while the caller awaited.
                 yield reader if not reader.desired.deleted and _has_state(reader, search.state) else None
 
+    def iter_newest_first(self, search: TaskSearch[Any]) -> Iterator[TaskReader | None]:
+        """Yield as `_iter_matching` does, but roughly from the task that has ended last to the one that ended first."""
+        candidates = Candidates(self.index, search)
+        in_memory = yield from candidates.list_in_memory()
+        in_memory.sort(key=self._get_creation_time, reverse=True)
+
+        entries = chain(in_memory, candidates.iter_archived(by_end=True, is_descending=True))
+        for match in self._iter_matches(entries, search):
+            if match is None:
+                yield None
+                continue
+            indices = reversed(match.indices.to_array())
+            for reader in self._iter_readers(match.entry.slot, match.entry.submission, indices, read_wall_ms()):
+                yield reader if not reader.desired.deleted and _has_state(reader, search.state) else None
+
+    def _get_creation_time(self, entry: IndexEntry) -> int:
+        """Return Unix milliseconds, or 0 if the submission has left the memory meanwhile."""
+        ledger = self.core.replicator.ledgers.get(entry.slot)
+        submission = ledger.submissions.get(entry.submission) if ledger else None
+        return submission.created_ms if submission else 0
+
     # ---- sorted
 
     @handles

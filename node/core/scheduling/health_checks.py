@@ -1,0 +1,275 @@
+"""Tells a run of bad ids from an outage, by repeating a GET that has worked.
+
+An API may answer 500 or 401 for thousands of ids in a row, and it answers the same when it is down or a token has
+expired. No count and no time limit separates the two. So, like Envoy, we add an active *health check* to the counted
+errors: the request of a task that has succeeded is sent again, and its answer is thrown away. If it still works, the
+server is up, and the failing tasks use their own attempts.
+
+A verdict holds for one `Workload`. Otherwise a healthy endpoint would vouch for a broken one of the same API.
+
+The backlog is not held back while the verdict is `UP`, because a long run of bad ids would then be slow. The check is
+repeated in the background instead, and a failure that would end a task is postponed until the next verdict.
+
+Invariant: while the verdict is `UP`, a task ends with such an error only if a request that began afterwards has worked.
+So an outage that follows a run of bad ids fails no good task.
+
+This module decides when a check is due, and `outages` acts on its verdict. `node.services.health_checks` finds the
+request and has it sent. Lists have checks of their own; see `node.targets.one_result.queues`.
+"""
+
+import enum
+import math
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from collect_node.schema.spec import TaskSpec
+from node.core.protocol.jobs import FailedReport
+from node.core.scheduling.queue import BacklogItem, BulkGroup
+from node.core.scheduling.server_keys import ServerKey, classify_failure, hash_login
+from node.core.scheduling.shards import LiveShard
+from node.core.scheduling.state import SchedulerState
+from node.core.scheduling.task import LiveTask
+from plugins.traits import get_traits, is_download
+from state.commands import Requeue
+from state.entries import SubmissionFacts
+
+CHECK_TIMEOUT = 60.0
+"""Seconds after which the request of a check counts as failed. This includes the wait for its rate limit."""
+FAILURES_PER_CHECK = 10
+"""Failures in a row after which a server that was up is checked again."""
+MAX_POSTPONED_SECONDS = 3.0
+"""It is also checked when a postponed failure has waited for so long."""
+POSTPONED_RETRY_DELAY = 15.0
+"""Seconds after which a task with a postponed failure is tried again, if no verdict has ended it."""
+PROBES_PER_CHECK = 3
+"""During an outage, the check is repeated after the first probe, and then after every third."""
+MIN_CHECK_INTERVAL = 1.0
+MIN_SEARCH_INTERVAL = 30.0
+"""Seconds between two checks of a workload. The longer time applies if the last one has found no request to repeat."""
+VERDICT_TIMEOUT = 600.0
+"""Seconds without a check after which its verdict is forgotten. This outlasts the longest default retry delay."""
+
+_URL_PATH = re.compile(r"(?:[\w+]+://[^/?#]*)?([^?#]*)")
+_API_PREFIX = re.compile(r"api|rest|v\d[\w.]*", re.IGNORECASE)
+
+
+class CheckVerdict(enum.StrEnum):
+    """The result of a health check."""
+
+    UP = enum.auto()
+    """The repeated request has worked."""
+    DOWN = enum.auto()
+    """It has failed too."""
+    UNKNOWN = enum.auto()
+    """There is no request that has worked and may be repeated."""
+
+
+class Workload(NamedTuple):
+    """The tasks of one server that probably fail and recover together.
+
+    Attributes:
+        login: A digest of the names of their credentials, or 0 if they have none.
+        batch: The name of their batch, or "".
+        endpoint: For tasks that were submitted singly and without a batch, the start of their path, such as "reviews".
+        is_retry: Whether `collect task retry` has restarted them.
+
+    """
+
+    login: int
+    batch: str
+    endpoint: str
+    is_retry: bool = False
+
+
+def identify_workload(submission: SubmissionFacts, spec: TaskSpec) -> Workload:
+    """Return the workload of a task with this spec, as long as it has not been restarted."""
+    is_single = not submission.batch and submission.count == 1
+    endpoint = _name_endpoint(spec.source) if is_single else ""
+    return Workload(hash_login(submission.tenant, spec, "source"), submission.batch, endpoint)
+
+
+def identify_item_workload(scheduler: SchedulerState, item: BacklogItem) -> Workload:
+    """Return the workload of a live task with an open run, or of the tasks of a bulk group."""
+    if isinstance(item, BulkGroup):
+        submission = scheduler.replicator.ensure_ledger(item.slot).submissions[item.submission]
+        index = item.pending[0] if item.pending else next(iter(item.leased), 0)
+        return identify_workload(submission, item.spec)._replace(is_retry=_is_requeued(submission, index))
+
+    assert isinstance(item, LiveTask)
+    assert item.run is not None
+    is_retry = item.run.request.kind == "retry" or _is_requeued(item.submission, item.id.task_index)
+    return identify_workload(item.submission, item.run.effective.spec)._replace(is_retry=is_retry)
+
+
+def _is_requeued(submission: SubmissionFacts, index: int) -> bool:
+    """Check for a task that has failed without a run. Its retry gives it its first run back."""
+    return any(command.fact.kind == Requeue.kind and index in command.bits for command in submission.bulk_commands)
+
+
+def _name_endpoint(source: Mapping[str, Any]) -> str:
+    """Return the first part of the path that names a resource: "reviews" for `/api/v2/reviews/17`."""
+    url = source.get("url") or source.get("path")
+    path = _URL_PATH.match(url) if isinstance(url, str) else None
+    if path is None:
+        return ""
+    for segment in path[1].split("/"):
+        is_id = any(map(str.isdigit, segment))
+        if segment and not (is_id or _API_PREFIX.fullmatch(segment)):
+            return segment
+    return ""
+
+
+def sends_requests(source: Mapping[str, Any]) -> bool:
+    """Check whether a source reads from an HTTP server with requests that the node builds itself."""
+    traits = get_traits(source)
+    return traits.is_api or traits.reads_web or is_download(source)
+
+
+def can_repeat_request(spec: TaskSpec) -> bool:
+    """Check whether a health check may send the first request of this task again."""
+    source = spec.source
+    # With one attempt, the user has asked that the request is never repeated.
+    if spec.retry.attempts == 1 or not sends_requests(source):
+        return False
+    # A crawl signs in by sending a form, and the scripts of a rendered page may send anything.
+    if source.get("login") or source.get("render"):
+        return False
+
+    endpoint: Any = source
+    while isinstance(endpoint, Mapping):
+        if endpoint.get("method", "GET") != "GET":
+            return False
+        endpoint = endpoint.get("parent")
+    return True
+
+
+def judge_failed_check(report: FailedReport) -> CheckVerdict:
+    """Return what the failure of a health check means.
+
+    A final error such as a 404 concerns only the repeated request, whose record may have been deleted since.
+    """
+    return CheckVerdict.DOWN if report.retryable or classify_failure(report) else CheckVerdict.UNKNOWN
+
+
+class PostponedFailure(NamedTuple):
+    """A failure that ends its shard if the server turns out to be up. `attempt`: that of the shard while it waits."""
+
+    task: LiveTask
+    shard: LiveShard
+    attempt: int
+    report: FailedReport
+    at: float
+
+
+@dataclass(eq=False, kw_only=True)
+class HealthCheck:
+    """The health check of one key for one workload. Times are in seconds, on the clock of the scheduler.
+
+    Attributes:
+        spec: That of the task that has failed last. `report` is its failure.
+        verdict: The last result, or None before the first.
+        started_at: When the last check was started.
+        failures: How many tasks have failed since then, or since a later success.
+        postponed: The failures that wait for a verdict, oldest first.
+
+    """
+
+    key: ServerKey
+    workload: Workload
+    tenant: str
+    spec: TaskSpec
+    report: FailedReport
+    verdict: CheckVerdict | None = None
+    started_at: float = -math.inf
+    is_running: bool = False
+    failures: int = 0
+    postponed: list[PostponedFailure] = field(default_factory=list)
+
+    @property
+    def blames_tasks(self) -> bool:
+        """Whether the tasks of the workload use their own attempts, instead of waiting for the server.
+
+        Restarted tasks do so even without a check. They have failed before, so they are probably bad.
+        """
+        return self.verdict is CheckVerdict.UP or (self.verdict is CheckVerdict.UNKNOWN and self.workload.is_retry)
+
+    def is_repeat_due(self, now: float) -> bool:
+        """Check whether a verdict that blames the tasks must be renewed now."""
+        interval = MIN_CHECK_INTERVAL if self.verdict is CheckVerdict.UP else MIN_SEARCH_INTERVAL
+        if not self.blames_tasks or self.is_running or now < self.started_at + interval:
+            return False
+        has_waited = bool(self.postponed) and now >= self.postponed[0].at + MAX_POSTPONED_SECONDS
+        return has_waited or self.failures >= FAILURES_PER_CHECK
+
+
+class HealthChecks:
+    """The health checks of one steward.
+
+    Attributes:
+        send: Starts a check, whose result must be passed to `Outages.record_verdict`. While it is None, nothing is
+            checked.
+        confirmed: The postponed failures that have turned out to be the fault of their tasks. The steward empties it.
+
+    """
+
+    def __init__(self, scheduler: SchedulerState) -> None:
+        self.send: Callable[[HealthCheck], None] | None = None
+        self.confirmed: list[PostponedFailure] = []
+        self._scheduler = scheduler
+        self._checks: dict[tuple[ServerKey, Workload], HealthCheck] = {}
+
+    def __bool__(self) -> bool:
+        return bool(self._checks)
+
+    def find_blaming_check(self, key: ServerKey, workload: Workload) -> HealthCheck | None:
+        """Return the check of the workload, if it says that the tasks use their own attempts."""
+        check = self._checks.get((key, workload))
+        return check if check is not None and check.blames_tasks else None
+
+    def get_start_time(self, key: ServerKey, workload: Workload) -> float:
+        """Return when the workload was last checked, or minus infinity."""
+        check = self._checks.get((key, workload))
+        return -math.inf if check is None else check.started_at
+
+    def is_running(self, key: ServerKey) -> bool:
+        """Check whether any workload of the key waits for a verdict."""
+        return any(check.is_running and check.key == key for check in self._checks.values())
+
+    def start_check(self, new: HealthCheck) -> None:
+        """Start the check of a workload. An earlier check of that workload keeps its postponed failures."""
+        check = self._checks.setdefault((new.key, new.workload), new)
+        if self.send is not None:
+            check.is_running = True
+            check.started_at = self._scheduler.now
+            check.failures = 0
+            self.send(check)
+
+    def record_success(self, key: ServerKey, workload: Workload, leased_at: float) -> None:
+        """Record the success of a task, which proves as much as a check that was started with its lease."""
+        if check := self.find_blaming_check(key, workload):
+            check.failures = 0
+            self._confirm_failures(check, before=leased_at)
+
+    def record_verdict(self, check: HealthCheck, verdict: CheckVerdict) -> None:
+        """Record the result of a check, and settle the failures that have waited for it."""
+        check.is_running = False
+        check.verdict = verdict
+        if verdict is CheckVerdict.UP:
+            self._confirm_failures(check, before=check.started_at)
+        else:  # these tasks get another attempt
+            check.postponed = []
+
+    def _confirm_failures(self, check: HealthCheck, *, before: float) -> None:
+        self.confirmed += [failure for failure in check.postponed if failure.at <= before]
+        check.postponed = [failure for failure in check.postponed if failure.at > before]
+
+    def tick(self) -> None:
+        """Repeat the checks that are due, and forget old ones."""
+        now = self._scheduler.now
+        for name, check in list(self._checks.items()):
+            if check.is_repeat_due(now):
+                self.start_check(check)
+            elif not (check.is_running or check.postponed) and now >= check.started_at + VERDICT_TIMEOUT:
+                del self._checks[name]
