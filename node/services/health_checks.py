@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from node.calls import Call, FindReferenceTasks, ReferenceTask, handles
+from node.clock import read_wall_ms
 from node.core.protocol.jobs import HEALTH_CHECK
 from node.core.scheduling.health_checks import (
     CHECK_TIMEOUT,
@@ -88,6 +89,11 @@ class HealthCheckService(Service):
         call = FindReferenceTasks(check.tenant, check.key.server, workload.login, workload.batch, workload.endpoint)
         async with self._search_lock:
             references = await self.host.rpc.call_local(call)
+
+        # The nodes that have seen these successes may be dead. An older one may precede an outage that was given up.
+        for task in references:
+            if read_wall_ms() - task.created_ms < 1000 * self._outages.max_wait:
+                self._outages.history.learn_success(check.key, task.created_ms)
 
         # The default policy of the mesh can forbid a second request just as the task can.
         may_repeat_by_default = self.host.core.scheduler.default_retry.attempts != 1

@@ -15,6 +15,8 @@ PAGE_SIZE = 5
 SUFFIX = ".endpoint"
 OUTAGE_MARK = "down"
 """While a file of this name exists, the endpoints in its folder answer with 503."""
+BAD_ID = "bad-id"
+"""The endpoints whose name begins so answer with 500."""
 _TOKEN_PREFIX = "cGFnZQ-"
 
 
@@ -50,6 +52,9 @@ class _Handler(BaseHTTPRequestHandler):
         path, query = self._parse_url()
         if (Path(path).parent / OUTAGE_MARK).exists():
             self.send_error(503)
+            return None
+        if Path(path).name.startswith(BAD_ID):
+            self.send_error(500)
             return None
         try:
             rows = json.loads(Path(path + SUFFIX).read_text())

@@ -69,6 +69,7 @@ class Backlog:
             self._follow_batch()
             if TRANSFORMS[self._case.transform].hides:  # not in all cases, because it takes seconds
                 self._wait_out_outage()
+                self._pass_bad_ids()
             self._sink.check_definition()
 
     def _fill_table(self) -> None:
@@ -131,6 +132,18 @@ class Backlog:
         assert poll(lambda: bool(self._client.get_batch(batch).outages)), self._client.get_batch(batch)
         mark.unlink()
         self._check_batch(batch, succeeded=PAGES)
+
+    def _pass_bad_ids(self) -> None:
+        """A batch ends with a run of bad ids. Its health checks read a page again, which must not be stored twice."""
+        rows = self._change_rows(range(7 * PAGES, 8 * PAGES))
+        self._model.run()
+        batch = self._submit_pages("ids", rows)
+        self._check_batch(batch, succeeded=PAGES)
+
+        retry = {"retry": {"attempts": 2, "delay": 0.1}}
+        bad = [self._build_task(f"{api.BAD_ID}-{number}") | retry for number in range(PAGES)]
+        assert not self._client.submit_bulk(Encoder().encode_lines(bad), batch=batch).rejected
+        self._check_batch(batch, succeeded=PAGES, failed=PAGES)
 
     def _change_rows(self, keys: Iterable[int]) -> list[Record]:
         """Insert the rows into the model's source, or replace them. A filter leaves out every seventh."""

@@ -54,6 +54,7 @@ REQUIRED_PATHS = (
     "succeeded in a bundle on another node", "success of a bundle repeated",
     *(f"member of a bundle: {why}" for why in ("slow", "failed", "stopped", "worker died", "node died")),
     *(f"key of a {kind} {event}" for kind in ("source", "login", "sink") for event in ("closed", "reopened")),
+    "health check found a server up", "health check found a server down",
 )  # fmt: skip
 """None of these is at zero over many seeds."""
 MIN_SEEDS_FOR_COVERAGE = 100

@@ -15,6 +15,7 @@ from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.handover import Handovers
+from node.core.scheduling.health_checks import HealthChecks
 from node.core.scheduling.outages import Outages
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.reclaiming import LeaseReclaimer
@@ -418,6 +419,18 @@ def failed_probes_are_not_repeated() -> list[Patch]:
         return start_probe
 
     return [wrap_attribute(Outages, "_start_probe", wrap)]
+
+
+@planted
+def bad_ids_are_an_outage() -> list[Patch]:
+    """A health check that has worked does not let the tasks use their own attempts."""
+    return [wrap_attribute(HealthChecks, "find_blaming_check", lambda _real: lambda *_: None)]
+
+
+@planted
+def last_failure_is_not_postponed() -> list[Patch]:
+    """A task fails for good on the word of a health check that is older than its failure."""
+    return [wrap_attribute(Outages, "postpone_failure", lambda _real: lambda *_: False)]
 
 
 # ---- secrets

@@ -116,6 +116,10 @@ class FailureStreaks:
         at_ms = self.worked.get(key, _Success(0)).at_ms
         return at_ms if self._scheduler.wall_ms - at_ms < WORKED_EXPIRY_MS else 0
 
+    def has_worked_since(self, key: ServerKey, since: float) -> bool:
+        """Check whether a job has succeeded at the key that was leased after this time of the scheduler's clock."""
+        return self.worked.get(key, _Success(0)).leased_at > since
+
     def is_busy(self, key: ServerKey, leased_at: float) -> bool:
         """Check whether a job has just succeeded at the key, other than the one that was leased at this time."""
         last = self.worked.get(key, _Success(0))

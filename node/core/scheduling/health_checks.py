@@ -8,10 +8,11 @@ server is up, and the failing tasks use their own attempts.
 A verdict holds for one `Workload`. Otherwise a healthy endpoint would vouch for a broken one of the same API.
 
 The backlog is not held back while the verdict is `UP`, because a long run of bad ids would then be slow. The check is
-repeated in the background instead, and a failure that would end a task is postponed until the next verdict.
+repeated in the background instead, and a failure that would end a task is postponed until the next verdict. That also
+saves the tasks of a batch whose outage has no streak, because they are few, or because a late success has ended it.
 
-Invariant: while the verdict is `UP`, a task ends with such an error only if a request that began afterwards has worked.
-So an outage that follows a run of bad ids fails no good task.
+Invariant: if a check is possible, a task of a batch ends with such an error only if a request has worked that began
+after the task had failed. So an outage fails no good task, even if it follows a run of bad ids.
 
 This module decides when a check is due, and `outages` acts on its verdict. `node.services.health_checks` finds the
 request and has it sent. Lists have checks of their own; see `node.targets.one_result.queues`.
@@ -46,8 +47,9 @@ POSTPONED_RETRY_DELAY = 15.0
 PROBES_PER_CHECK = 3
 """During an outage, the check is repeated after the first probe, and then after every third."""
 MIN_CHECK_INTERVAL = 1.0
+"""Seconds between two checks of a workload."""
 MIN_SEARCH_INTERVAL = 30.0
-"""Seconds between two checks of a workload. The longer time applies if the last one has found no request to repeat."""
+"""Seconds for which a workload is not checked for its failures, after a check has found no request to repeat."""
 VERDICT_TIMEOUT = 600.0
 """Seconds without a check after which its verdict is forgotten. This outlasts the longest default retry delay."""
 
@@ -83,10 +85,14 @@ class Workload(NamedTuple):
     is_retry: bool = False
 
 
+def is_single_submit(submission: SubmissionFacts) -> bool:
+    """Check for a task that was submitted by itself, and belongs to no batch."""
+    return not submission.batch and submission.count == 1
+
+
 def identify_workload(submission: SubmissionFacts, spec: TaskSpec) -> Workload:
     """Return the workload of a task with this spec, as long as it has not been restarted."""
-    is_single = not submission.batch and submission.count == 1
-    endpoint = _name_endpoint(spec.source) if is_single else ""
+    endpoint = _name_endpoint(spec.source) if is_single_submit(submission) else ""
     return Workload(hash_login(submission.tenant, spec, "source"), submission.batch, endpoint)
 
 
@@ -168,7 +174,8 @@ class HealthCheck:
     """The health check of one key for one workload. Times are in seconds, on the clock of the scheduler.
 
     Attributes:
-        spec: That of the task that has failed last. `report` is its failure.
+        spec: That of a task of the workload.
+        report: The last failure of such a task.
         verdict: The last result, or None before the first.
         started_at: When the last check was started.
         failures: How many tasks have failed since then, or since a later success.
@@ -195,13 +202,18 @@ class HealthCheck:
         """
         return self.verdict is CheckVerdict.UP or (self.verdict is CheckVerdict.UNKNOWN and self.workload.is_retry)
 
-    def is_repeat_due(self, now: float) -> bool:
-        """Check whether a verdict that blames the tasks must be renewed now."""
-        interval = MIN_CHECK_INTERVAL if self.verdict is CheckVerdict.UP else MIN_SEARCH_INTERVAL
-        if not self.blames_tasks or self.is_running or now < self.started_at + interval:
+    def is_due(self, now: float) -> bool:
+        """Check whether a postponed failure or a run of failures needs a new verdict now."""
+        if self.is_running or now < self.started_at + MIN_CHECK_INTERVAL:
             return False
+        if self.postponed and self.verdict is not CheckVerdict.UP:
+            return True
         has_waited = bool(self.postponed) and now >= self.postponed[0].at + MAX_POSTPONED_SECONDS
-        return has_waited or self.failures >= FAILURES_PER_CHECK
+        return has_waited or (self.failures >= FAILURES_PER_CHECK and not self.has_just_found_nothing(now))
+
+    def has_just_found_nothing(self, now: float) -> bool:
+        """Check whether the last search for a request to repeat has failed, and it is too early for another."""
+        return self.verdict is CheckVerdict.UNKNOWN and now < self.started_at + MIN_SEARCH_INTERVAL
 
 
 class HealthChecks:
@@ -223,6 +235,9 @@ class HealthChecks:
     def __bool__(self) -> bool:
         return bool(self._checks)
 
+    def find_check(self, key: ServerKey, workload: Workload) -> HealthCheck | None:
+        return self._checks.get((key, workload))
+
     def find_blaming_check(self, key: ServerKey, workload: Workload) -> HealthCheck | None:
         """Return the check of the workload, if it says that the tasks use their own attempts."""
         check = self._checks.get((key, workload))
@@ -237,9 +252,19 @@ class HealthChecks:
         """Check whether any workload of the key waits for a verdict."""
         return any(check.is_running and check.key == key for check in self._checks.values())
 
-    def start_check(self, new: HealthCheck) -> None:
-        """Start the check of a workload. An earlier check of that workload keeps its postponed failures."""
-        check = self._checks.setdefault((new.key, new.workload), new)
+    def ensure_check(
+        self, key: ServerKey, workload: Workload, *, tenant: str, spec: TaskSpec, report: FailedReport
+    ) -> HealthCheck:
+        """Return the check of a workload in which a task with this spec has just failed. Create it if there is none."""
+        if (key, workload) not in self._checks:
+            self._checks[key, workload] = HealthCheck(
+                key=key, workload=workload, tenant=tenant, spec=spec, report=report
+            )
+        check = self._checks[key, workload]
+        check.report = report
+        return check
+
+    def start_check(self, check: HealthCheck) -> None:
         if self.send is not None:
             check.is_running = True
             check.started_at = self._scheduler.now
@@ -248,28 +273,33 @@ class HealthChecks:
 
     def record_success(self, key: ServerKey, workload: Workload, leased_at: float) -> None:
         """Record the success of a task, which proves as much as a check that was started with its lease."""
-        if check := self.find_blaming_check(key, workload):
+        if check := self.find_check(key, workload):
             check.failures = 0
             self._confirm_failures(check, before=leased_at)
 
     def record_verdict(self, check: HealthCheck, verdict: CheckVerdict) -> None:
         """Record the result of a check, and settle the failures that have waited for it."""
+        # The earlier verdict has kept the key open. Without a new one, these tasks must get the chance to close it.
+        has_lost_reference = check.verdict is CheckVerdict.UP and verdict is CheckVerdict.UNKNOWN
         check.is_running = False
         check.verdict = verdict
-        if verdict is CheckVerdict.UP:
+
+        if verdict is CheckVerdict.DOWN or has_lost_reference:
+            check.postponed = []  # they get another attempt
+        elif verdict is CheckVerdict.UP:
             self._confirm_failures(check, before=check.started_at)
-        else:  # these tasks get another attempt
-            check.postponed = []
+        else:
+            self._confirm_failures(check, before=math.inf)
 
     def _confirm_failures(self, check: HealthCheck, *, before: float) -> None:
         self.confirmed += [failure for failure in check.postponed if failure.at <= before]
         check.postponed = [failure for failure in check.postponed if failure.at > before]
 
     def tick(self) -> None:
-        """Repeat the checks that are due, and forget old ones."""
+        """Start the checks that are due, and forget old ones."""
         now = self._scheduler.now
         for name, check in list(self._checks.items()):
-            if check.is_repeat_due(now):
+            if check.is_due(now):
                 self.start_check(check)
             elif not (check.is_running or check.postponed) and now >= check.started_at + VERDICT_TIMEOUT:
                 del self._checks[name]

@@ -42,6 +42,7 @@ from node.core.scheduling.health_checks import (
     Workload,
     can_repeat_request,
     identify_item_workload,
+    is_single_submit,
 )
 from node.core.scheduling.queue import BacklogItem, BulkGroup
 from node.core.scheduling.rate_queues import RateQueue
@@ -276,21 +277,36 @@ class Outages:
         return attempts == 1 and not key.login
 
     def postpone_failure(self, task: LiveTask, shard: LiveShard, report: FailedReport) -> bool:
-        """Postpone a failure that would end the shard, if it relies on a health check that began before it.
+        """Postpone a failure that would end the shard, if a health check may yet show that its source is down.
 
         Returns:
             Whether the caller must schedule another attempt. The failure is then among `checks.confirmed` if the server
             turns out to be up before that attempt.
 
         """
-        key = find_failed_key(self._list_task_keys(task), report) if self.checks else None
-        if key is None or report.give_up_after is not None or self._is_sent_once(key, task):
+        assert task.run is not None
+        key = find_failed_key(self._list_task_keys(task), report)
+        if key is None or key.side != "source" or self.checks.send is None:
             return False
-        check = self.checks.find_blaming_check(key, identify_item_workload(self._scheduler, task))
-        if check is None or check.verdict is not CheckVerdict.UP:
+        if report.give_up_after is not None or self._is_sent_once(key, task):
             return False
+        workload = identify_item_workload(self._scheduler, task)
+        is_lone_task = is_single_submit(task.submission) and self.checks.find_check(key, workload) is None
+        if is_lone_task or not self._needs_new_verdict(key, workload, failing_since=shard.stuck_since):
+            return False
+
+        check = self.checks.ensure_check(key, workload, tenant=task.tenant, spec=task.run.effective.spec, report=report)
         check.postponed.append(PostponedFailure(task, shard, shard.attempt + 1, report, self._scheduler.now))
         return True
+
+    def _needs_new_verdict(self, key: ServerKey, workload: Workload, *, failing_since: float) -> bool:
+        """Check whether a task may end only after a health check. `failing_since`: the time of its first failure."""
+        check = self.checks.find_check(key, workload)
+        if check is not None and check.has_just_found_nothing(self._scheduler.now):
+            return False
+        if check is not None and check.verdict is CheckVerdict.UP:  # no streak would notice an outage
+            return True
+        return not self.history.has_worked_since(key, failing_since)
 
     def _has_backlog(self, key: ServerKey, task: LiveTask, leased_at: float) -> bool:
         """Check whether other tasks probably use the same login."""
@@ -344,16 +360,16 @@ class Outages:
             return
         outage.is_check_due = False
         workload = min(outage.workloads, key=lambda workload: self.checks.get_start_time(key, workload))
-        check = HealthCheck(key=key, workload=workload, tenant=outage.tenant, spec=outage.spec, report=outage.report)
+        check = self.checks.ensure_check(key, workload, tenant=outage.tenant, spec=outage.spec, report=outage.report)
         self.checks.start_check(check)
 
     def record_verdict(self, check: HealthCheck, verdict: CheckVerdict) -> None:
         """Act on the result of a check that `checks.send` has started."""
-        had_blamed_tasks = check.blames_tasks
+        was_failing_tasks = check.blames_tasks or bool(check.postponed)
         self.checks.record_verdict(check, verdict)
         if verdict is CheckVerdict.UP:
             self.history.learn_success(check.key, self._scheduler.wall_ms)
-        if verdict is CheckVerdict.DOWN and had_blamed_tasks:  # an outage has followed the bad ids
+        if verdict is CheckVerdict.DOWN and was_failing_tasks:  # an outage that no streak has found
             self._close_key(check.key, check.tenant, check.spec, check.report).workloads[check.workload] = None
 
         outage = self.closed.get(check.key)

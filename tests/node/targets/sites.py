@@ -4,7 +4,7 @@ import contextlib
 import json
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -22,13 +22,17 @@ def build_image(name: str) -> bytes:
 
 
 class Sites:
-    """`urls`: the address of each. Names in `broken` get a 500, and those in `held` wait until they are removed."""
+    """`urls`: the address of each. Names in `broken` get a 500, and those in `held` wait until they are removed.
+
+    `find_status`: returns an error status for the next request, or None. It gets the last part of the path.
+    """
 
     def __init__(self) -> None:
         self.urls: list[str] = []
         self.requests: list[str] = []
         self.broken: set[str] = set()
         self.held: set[str] = set()
+        self.find_status: Callable[[str], int | None] = lambda _: None
 
     def count_requests(self) -> Counter[str]:
         """Return the requests since the last call by the last part of their path, without those for robots.txt."""
@@ -45,6 +49,8 @@ class Sites:
             return 200, {"Content-Type": "text/plain"}, b"User-agent: *\nDisallow: /private/\n"
         if name in self.broken:
             return 500, {}, b""
+        if status := self.find_status(name):
+            return status, {}, b""
         match kind:
             case "api":
                 return 200, {"Content-Type": "application/json"}, json.dumps(build_product(name)).encode()

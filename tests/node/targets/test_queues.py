@@ -3,34 +3,77 @@
 import math
 from collections import Counter
 from collections.abc import Callable
+from typing import NamedTuple
 
+import pytest
 from pyroaring import BitMap
 
+from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import Retry
-from node.execution.jobs.job import JobFailure
-from node.targets.one_result.queues import MAX_OUTAGE, TargetQueues
+from node.core.protocol.jobs import FailedReport, JobKey
+from node.core.scheduling.health_checks import CheckVerdict
+from node.targets.one_result.queues import Attempt, HostCheck, TargetQueues
+from node.targets.one_result.waiting import MAX_OUTAGE, WaitPolicy
 
-REFUSED = JobFailure("connection", "the connection was refused", True, None, None)
-BROKEN = JobFailure("http-500", "it answers 500", True, None, None)
-MISSING = JobFailure("http-404", "it answers 404", False, None, None)
-
-
-def create_queues(*sizes: int, attempts: int = 3, per_host: int = 2) -> TargetQueues:
-    """The targets of the nth host have the indexes from 1000 * n."""
-    hosts = [BitMap(range(1000 * number, 1000 * number + size)) for number, size in enumerate(sizes)]
-    return TargetQueues(hosts, Retry(attempts=attempts), per_host=per_host)
+Answer = Callable[[int, float], FailedReport | None]
+"""Gets the index of a target and the time. Returns None for a success."""
 
 
-def read_all(queues: TargetQueues, answer: Callable[[int, float], JobFailure | None]) -> tuple[Counter[int], set[int]]:
-    """Read one target at a time, in 10 ms each. Returns the requests by target, and the targets that have failed."""
+def fail_with(code: str, *, retryable: bool = True, after: float | None = None) -> FailedReport:
+    return FailedReport(
+        key=JobKey("task", "run", "shard"),
+        token=(0, "", 0),
+        code=code,
+        error=code,
+        fault=Fault(code=code, may_be_local=code == "connection"),
+        retryable=retryable,
+        after=after,
+        give_up_after=None if after is None else 600.0,
+    )
+
+
+REFUSED = fail_with("connection")
+BROKEN = fail_with("http-500")
+UNAVAILABLE = fail_with("http-503")
+BAD_LOGIN = fail_with("http-401", retryable=False)
+MISSING = fail_with("http-404", retryable=False)
+
+
+def create_queues(*sizes: int, attempts: int | None = 3, hosts: int = 0, is_retry: bool = False) -> TargetQueues:
+    """The targets of the nth host have the indexes from 1000 * n. `hosts`: of the whole list, if it has more."""
+    indexes = [BitMap(range(1000 * number, 1000 * number + size)) for number, size in enumerate(sizes)]
+    waits = WaitPolicy(Retry(attempts=attempts), hosts or len(sizes))
+    return TargetQueues(indexes, waits, per_host=2, is_retry=is_retry)
+
+
+class Reading(NamedTuple):
+    """The `requests` by target, the targets that have `failed`, the simulated `seconds`, and the health checks."""
+
+    requests: Counter[int]
+    failed: set[int]
+    seconds: float
+    checks: int
+
+
+def read_all(queues: TargetQueues, answer: Answer, *, may_repeat: bool = True) -> Reading:
+    """Read one target at a time, in 10 ms each. `may_repeat`: the targets send GETs."""
     now = 0.0
     requests = Counter[int]()
     failed = set()
+    checks = 0
     while queues.open_targets:
         attempt = queues.take_attempt(now)
         if attempt is None:
             now = queues.next_time
             assert now < math.inf, "targets are open, but nothing will start them"
+            continue
+        if isinstance(attempt, HostCheck):
+            verdict = CheckVerdict.UNKNOWN
+            if may_repeat and attempt.reference is not None:
+                checks += 1
+                verdict = CheckVerdict.DOWN if answer(attempt.reference, now) else CheckVerdict.UP
+            now += 0.01
+            queues.record_verdict(attempt, verdict, now)
             continue
 
         requests[attempt.index] += attempt.refusal is None
@@ -40,37 +83,93 @@ def read_all(queues: TargetQueues, answer: Callable[[int, float], JobFailure | N
             queues.record_success(attempt)
         elif queues.record_failure(attempt, failure, now):
             failed.add(attempt.index)
-    return requests, failed
+    return Reading(requests, failed, now, checks)
 
 
 def test_every_host_gets_a_request_before_any_gets_a_second() -> None:
     queues = create_queues(50, 50, 50)
-    started = [attempt.index for attempt in iter(lambda: queues.take_attempt(0), None)]
+    started = [attempt.index for attempt in iter(lambda: queues.take_attempt(0), None) if isinstance(attempt, Attempt)]
     assert (sorted(started[:3]), sorted(started[3:])) == ([0, 1000, 2000], [1, 1001, 2001])
 
 
-def test_bad_targets_spend_only_their_own_attempts() -> None:
-    errors = dict.fromkeys(range(30), BROKEN) | {40: MISSING}
-    requests, failed = read_all(create_queues(100), lambda index, _: errors.get(index))
-    assert failed == errors.keys()
-    assert requests == {index: 3 if index < 30 else 1 for index in range(100)}
+@pytest.mark.parametrize(("hosts", "first_bad"), [(1, 10), (100, 10), (100, 0)])
+def test_bad_targets_spend_only_their_own_attempts(hosts: int, first_bad: int) -> None:
+    errors = dict.fromkeys(range(first_bad, 30), BROKEN) | {40: MISSING}
+    reading = read_all(create_queues(100, hosts=hosts), lambda index, _: errors.get(index))
+    assert reading.failed == errors.keys()
+    assert reading.requests == {index: 3 if errors.get(index) is BROKEN else 1 for index in range(100)}
+
+
+@pytest.mark.parametrize("error", [BROKEN, UNAVAILABLE, BAD_LOGIN], ids=lambda error: error.code)
+@pytest.mark.parametrize("bad", [range(300), range(200, 500), range(300, 600), range(599, 600)], ids=str)
+def test_a_run_of_bad_ids_makes_no_list_wait(error: FailedReport, bad: range) -> None:
+    reading = read_all(create_queues(600, attempts=None), lambda index, _: error if index in bad else None)
+    assert reading.failed == set(bad)
+    assert reading.seconds < 0.01 * reading.requests.total() + 6
+    assert reading.checks <= len(bad) / 9 + 2
+
+
+@pytest.mark.parametrize("error", [BROKEN, UNAVAILABLE, REFUSED], ids=lambda error: error.code)
+@pytest.mark.parametrize("may_repeat", [True, False], ids=["GET", "POST"])
+@pytest.mark.parametrize(("size", "begins"), [(1, 0), (8, 0), (600, 0), (600, 1.5)])
+def test_a_list_waits_as_long_as_a_lone_task(
+    error: FailedReport, size: int, begins: float, *, may_repeat: bool
+) -> None:
+    queues = create_queues(size, attempts=None)
+    reading = read_all(queues, lambda _, now: error if begins <= now < 170 else None, may_repeat=may_repeat)
+    assert reading.failed == set()
+    assert reading.requests.total() < size + 30
+
+
+@pytest.mark.parametrize("error", [BROKEN, BAD_LOGIN], ids=lambda error: error.code)
+@pytest.mark.parametrize("begins", [0.995, 1.5, 1.57, 2.985])
+def test_an_outage_after_bad_ids_costs_no_good_target(error: FailedReport, begins: float) -> None:
+    bad = range(50, 140)
+    reading = read_all(create_queues(290), lambda index, now: error if index in bad or begins < now < 400 else None)
+    assert reading.failed == set(bad)
+
+
+def test_without_a_check_good_targets_behind_bad_ones_are_still_read() -> None:
+    good = {*range(10), 400}
+    reading = read_all(create_queues(600), lambda index, _: None if index in good else BROKEN, may_repeat=False)
+    assert reading.failed == set(range(600)) - good
+
+
+@pytest.mark.parametrize("is_retry", [False, True])
+def test_without_a_check_a_few_bad_targets_or_retried_ones_do_not_wait(*, is_retry: bool) -> None:
+    bad = range(100) if is_retry else range(97, 100)
+    queues = create_queues(100, attempts=None, is_retry=is_retry)
+    reading = read_all(queues, lambda index, _: BROKEN if index in bad else None, may_repeat=False)
+    assert (reading.failed, reading.seconds < 10) == (set(bad), True)
+
+
+def test_a_wrong_password_ends_a_list_after_few_requests() -> None:
+    reading = read_all(create_queues(500, attempts=None), lambda *_: BAD_LOGIN)
+    assert (len(reading.failed), reading.requests.total() < 10, reading.seconds < 10) == (500, True, True)
 
 
 def test_a_dead_host_gets_few_requests_and_costs_no_other() -> None:
-    requests, failed = read_all(create_queues(500, 20), lambda index, _: REFUSED if index < 1000 else None)
-    assert failed == set(range(500))
-    assert requests.total() < 50
+    reading = read_all(create_queues(500, 20), lambda index, _: REFUSED if index < 1000 else None)
+    assert reading.failed == set(range(500))
+    assert reading.requests.total() < 50
+
+
+@pytest.mark.parametrize("error", [BROKEN, UNAVAILABLE, REFUSED], ids=lambda error: error.code)
+@pytest.mark.parametrize("size", [1, 4, 40])
+def test_a_dead_host_among_many_is_not_waited_for(error: FailedReport, size: int) -> None:
+    """It is alone in its shard, as the site of a crawl may be."""
+    reading = read_all(create_queues(size, attempts=None, hosts=20), lambda *_: error)
+    assert (len(reading.failed), reading.seconds < 5) == (size, True)
 
 
 def test_a_short_outage_costs_no_target() -> None:
-    def answer(index: int, now: float) -> JobFailure | None:
+    def answer(index: int, now: float) -> FailedReport | None:
         return REFUSED if index < 1000 and 1 < now < MAX_OUTAGE / 2 else None
 
-    _, failed = read_all(create_queues(500, 20), answer)
-    assert failed == set()
+    assert read_all(create_queues(500, 20, hosts=20), answer).failed == set()
 
 
 def test_a_request_to_wait_pauses_the_host_and_spends_no_attempt() -> None:
-    throttled = JobFailure("http-429", "it answers 429", True, 10.0, 600.0)
-    requests, failed = read_all(create_queues(20, attempts=1), lambda _, now: throttled if now < 45 else None)
-    assert (failed, requests.total()) == (set(), 25)
+    throttled = fail_with("http-429", after=10.0)
+    reading = read_all(create_queues(20, attempts=1), lambda _, now: throttled if now < 45 else None)
+    assert (reading.failed, reading.requests.total()) == (set(), 25)
