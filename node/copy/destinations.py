@@ -31,6 +31,7 @@ from node.spec.write_modes import (
     describe_question,
     find_stated_mode,
     hash_filter,
+    is_other_list,
 )
 from node.terminal.failures import UsageError
 from plugins.registry import Registry
@@ -76,6 +77,10 @@ def _classify_content(job: CopyJob, sink: InspectedSink) -> Content:
     # A sample must not replace a whole copy without a question. An earlier sample may have had any filter.
     if job.task.spec.limit and not is_sample:
         return Content.COMPLETE_COPY
+    # Another list is harmless if the run only adds rows, as when the failed targets are appended.
+    removes_rows = sink.mode == "replace" or deletes_rows(sink.table)
+    if removes_rows and is_other_list(identity.target_list, job.task.spec) and not is_sample:
+        return Content.OTHER_LIST
     if sink.has_other_filter and not is_sample:
         return Content.OTHER_FILTER
     if identity.keeps_rows:  # it may have rows that the source no longer has
@@ -101,8 +106,12 @@ def _find_unbuilt_file(job: CopyJob, sink: InspectedSink) -> Path | None:
 def _classify_file(job: CopyJob, destination: Path) -> Content:
     is_sample = job.task.spec.limit is not None
     if not files.is_foreign_file(destination, job.qualify_origin(job.origin)):
-        is_same = is_sample or not files.has_other_filter(destination, hash_filter(job.task.spec))
-        return Content.OWN_COPY if is_same else Content.OTHER_FILTER
+        if is_sample:  # an earlier sample may have had any list or filter
+            return Content.OWN_COPY
+        if is_other_list(files.read_target_list(destination), job.task.spec):
+            return Content.OTHER_LIST
+        has_other_filter = files.has_other_filter(destination, hash_filter(job.task.spec))
+        return Content.OTHER_FILTER if has_other_filter else Content.OWN_COPY
     if files.is_foreign_file(destination, job.qualify_origin(job.other_origin)):
         return Content.FOREIGN
     return Content.COMPLETE_COPY if is_sample else Content.OWN_COPY
@@ -155,7 +164,9 @@ class Destinations:
 
         # A stream with a bookmark (`saved`) has been copied under the present name, and continues under it.
         for sink, write in self._list_writes([stream for stream in streams if stream.saved is None]):
-            if sink.identity and sink.upserts and write.content.is_of_other_job:
+            # The new name would be the same for all lists of targets, so the user is asked about those instead.
+            is_separable = write.content.is_of_other_job and write.content is not Content.OTHER_LIST
+            if sink.identity and sink.upserts and is_separable:
                 # An upsert deletes the rows that no longer pass its filter, and with `on_delete` those that the source
                 # lacks. `keeps_rows` is also false for a job that replaces the table.
                 has_deleted = sink.identity.provenance and sink.identity.provenance.has_deleted
@@ -253,6 +264,8 @@ class Destinations:
         `continues`: the run continues there from its cursor.
         """
         content = _classify_content(self.job, sink)
+        if content is Content.OTHER_LIST:  # all lists share one state folder, so a run also continues with another one
+            return content
         # When a job continues, the rows of others matter only if it would not keep them, as in a table that it
         # replaces.
         if continues and (sink.keeps_rows or not (content.is_of_other_job or sink.is_edited)):

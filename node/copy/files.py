@@ -23,7 +23,9 @@ import msgspec
 from collect_node.platform.files import lock_file, replace_path, sync_file, sync_folder
 from collect_node.platform.paths import require_valid_name, to_native_path, to_portable_path, to_sqlite_uri
 from collect_node.plugin.tree import is_pattern
+from collect_node.schema.spec import TaskSpec
 from node.spec import addresses
+from node.spec.write_modes import hash_filter, hash_target_list
 from node.terminal.failures import CommandError, UsageError
 from plugins.files.outputs import WORK_SUFFIX, remove_work_folders
 from plugins.files.stores.compression import detect_codec_by_suffix
@@ -36,6 +38,7 @@ HOST_ROOT = "host"
 _DELIVERED = "delivered"
 _ROWS_MARK = ":rows="
 _FILTER_MARK = " filter="
+_LIST_MARK = "list="
 _NO_ROWS = "no rows"
 _MAGIC_BYTES = {b"PAR1": "parquet", b"Obj\x01": "avro", b"<?xml": "xml"}
 
@@ -167,6 +170,12 @@ def has_other_filter(destination: Path, row_filter: str) -> bool:
     return _locate_receipt(destination).read_text().split(_FILTER_MARK)[1:] not in ([], [row_filter])
 
 
+def read_target_list(destination: Path) -> str:
+    """Return `hash_target_list` from the receipt of a file that is not foreign. That of version 3.4.0 has none."""
+    entries = _locate_receipt(destination).read_text().split()
+    return next((entry.removeprefix(_LIST_MARK) for entry in entries if entry.startswith(_LIST_MARK)), "")
+
+
 def is_built_from(destination: Path, work: Path) -> bool:
     """Check whether the file is as its work folder has delivered it. That needs no state folder."""
     receipt = work.with_name(_DELIVERED)
@@ -190,8 +199,8 @@ def count_delivered_rows(destination: Path) -> float:
     return math.inf
 
 
-def move_work_file(work: Path, destination: Path, origin: str, row_filter: str, *, is_empty: bool, rows: int) -> None:
-    """Put the finished file in its place, in one step. `rows`: of the last run.
+def move_work_file(work: Path, destination: Path, origin: str, spec: TaskSpec, *, is_empty: bool, rows: int) -> None:
+    """Put the finished file in its place, in one step. `spec`: the task that has built it. `rows`: of the last run.
 
     Raises OSError, and then leaves the destination as it was.
     """
@@ -210,7 +219,8 @@ def move_work_file(work: Path, destination: Path, origin: str, row_filter: str, 
     if is_empty:
         versions.append(hash_value([_NO_ROWS, _read_version(work)]))
     versions.append(f"{hash_value(_read_version(work))}{_ROWS_MARK}{rows}")
-    replace_file(_locate_receipt(destination), f"{' '.join(versions)}{_FILTER_MARK}{row_filter}".encode())
+    receipt = f"{' '.join(versions)} {_LIST_MARK}{hash_target_list(spec)}{_FILTER_MARK}{hash_filter(spec)}"
+    replace_file(_locate_receipt(destination), receipt.encode())
     replace_file(
         work.with_name(_DELIVERED), " ".join(hash_value(_read_version(path)) for path in (destination, work)).encode()
     )

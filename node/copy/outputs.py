@@ -18,7 +18,6 @@ from node.execution.jobs.inspection import InspectedSink
 from node.execution.jobs.sink_changes import DiscardJob
 from node.files import CannotStart
 from node.problems import Refused
-from node.spec.write_modes import hash_filter
 from plugins.traits import get_traits
 
 UNPRINTED_WARNING = (
@@ -69,8 +68,9 @@ class CopyOutputs:
                 place = files.to_node_path(destination)
                 if work.exists():
                     origin = self._call.job.qualify_origin(self._call.job.origin)
-                    row_filter = hash_filter(self._call.job.task.spec)
-                    files.move_work_file(work, destination, origin, row_filter, is_empty=is_empty, rows=rows)
+                    files.move_work_file(
+                        work, destination, origin, self._call.job.task.spec, is_empty=is_empty, rows=rows
+                    )
         except BrokenPipeError:
             raise
         except OSError as error:

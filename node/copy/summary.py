@@ -18,6 +18,7 @@ from node.copy.rejections import describe_earlier_rejections
 from node.copy.report import add_run
 from node.core.stream_view import describe_with_streams
 from node.execution.jobs.omissions import OmissionsJob
+from node.spec.effective import deletes_rows
 from node.spec.streams import REPEATED_ROWS
 from node.spec.targets import is_failed_entry
 from node.systems import find_table_option
@@ -109,6 +110,8 @@ class CopySummary:
         if job.task.spec.has_one_result and not (job.adds_records or job.spool):
             # A single file that was replaced cannot grow afterwards.
             option += " and another file as the sink" if job.list_single_files() else " --write-mode append"
+        elif job.task.spec.has_one_result and any(map(deletes_rows, job.task.spec.sink)):
+            option += " --set sink.on_delete=keep"  # the rows of the other targets would count as deleted
         result.notes.append(f"To read only the failed targets again, repeat the command with {option}")
 
     def save_dead_letters(self) -> None:

@@ -7,6 +7,7 @@ Invariant: a confirmation is no input. It lets a job go on in the mode of its op
 
 import enum
 import hashlib
+import re
 from dataclasses import dataclass
 
 import msgspec
@@ -18,6 +19,8 @@ FORMER_WRITER_NOTICE = "former-writer"
 """The kind of the warning that starting over has deleted no rows, because a deleted task has written there too."""
 WINDOW_EFFECT = "read all rows again, and delete those that are now too old for its filter"
 """What a reload does to an incremental upsert whose filter uses now()."""
+_LIST_OPTIONS = ("database", "schema", "table", "collection", "sheet", "function")
+"""The options that tell two lists of targets at the same address apart."""
 
 
 class Content(enum.StrEnum):
@@ -28,13 +31,14 @@ class Content(enum.StrEnum):
     HISTORY = "rows that earlier runs have kept, and that the source may no longer have"
     EDITED = "rows that somebody else has added or changed since the last copy"
     OTHER_FILTER = "a copy of this source with another filter"
+    OTHER_LIST = "the result of another list of targets"
     COMPLETE_COPY = "a complete copy of this source"
     """Only a sample sees this."""
     FOREIGN = "data that is not known to be a copy of this source"
 
     @property
     def is_of_other_job(self) -> bool:
-        return self in (Content.OTHER_FILTER, Content.COMPLETE_COPY, Content.FOREIGN)
+        return self in (Content.OTHER_FILTER, Content.OTHER_LIST, Content.COMPLETE_COPY, Content.FOREIGN)
 
 
 class Decision(enum.Enum):
@@ -116,3 +120,33 @@ def hash_filter(spec: TaskSpec) -> str:
     conditions = [spec.source.get("filter"), *(table.get("where") for table in spec.transform)]
     encoded = msgspec.json.encode(list(filter(None, conditions)), order="deterministic")
     return hashlib.blake2b(encoded, digest_size=8).hexdigest() if any(conditions) else ""
+
+
+def hash_target_list(spec: TaskSpec) -> str:
+    """Return a digest of the place from which a task with one result reads its targets; "" for any other task.
+
+    The entries of a list are expected to change between runs, so they are no part of the digest. Neither is a query
+    that selects them. All lists that are written into the task itself have the same digest.
+    """
+    if spec.targets is None or not spec.has_one_result:
+        return ""
+
+    source = spec.targets.source or {}
+    address = str(source.get("url") or source.get("path") or "")
+    if "://" in address:  # the login and the parameters, such as a signature, may differ in each call
+        address = re.sub(r"(?<=://)[^/]*@|\?.*", "", address)
+    encoded = msgspec.json.encode([address, *(source.get(option) or None for option in _LIST_OPTIONS)])
+    return hashlib.blake2b(encoded, digest_size=8).hexdigest()
+
+
+def is_other_list(earlier_digest: str, spec: TaskSpec) -> bool:
+    """Check whether a result was made from another list of targets than the one that this task reads.
+
+    Args:
+        earlier_digest: What `hash_target_list` returned for the result. If it is "", the list is unknown, and counts
+            as the same.
+        spec: The task that is about to write there.
+
+    """
+    digest = hash_target_list(spec)
+    return bool(earlier_digest and digest) and earlier_digest != digest

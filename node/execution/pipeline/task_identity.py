@@ -19,7 +19,7 @@ from node.execution.pipeline.mask_keys import (
     has_mask_keys,
     list_bindings,
 )
-from node.spec.write_modes import hash_filter
+from node.spec.write_modes import hash_filter, hash_target_list
 from plugins.capabilities import TracksNewestRows
 from state.facts import Millis
 
@@ -46,6 +46,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
     `keeps_marks`, `reread`: see `TableReview` and `Reread`. Version 3.1.0 stores neither.
     `time_zones`: see `node.execution.host.time_zones`. Version 3.2.0 does not store it.
+    `target_list`: see `hash_target_list`. Version 3.4.0 does not store it.
     """
 
     created_ms: Millis
@@ -73,6 +74,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     keeps_marks: bool = False
     reread: Reread | None = None
     time_zones: ZoneRecord = NO_RECORD
+    target_list: str = ""
 
     @property
     def is_legacy(self) -> bool:
@@ -137,6 +139,7 @@ def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdent
         target_log=job.arguments if job.target and facts.follows_log else None,
         is_command=job.is_command,
         time_zones=plugins.get_time_zones(index).record,
+        target_list=hash_target_list(facts.spec),
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 

@@ -5,6 +5,7 @@ import copy
 import csv
 import json
 import random
+import re
 import shlex
 import sqlite3
 import subprocess
@@ -20,6 +21,7 @@ import pytest
 
 from collect_node.schema.copy import CopyResult
 from node.copy.arguments import DraftTask, add_download_login
+from node.copy.files import locate_state_folder
 from plugins.registry import Registry
 from tests.node.copy.conftest import COMMAND, read_error, read_result, read_tree, run_copy
 from tests.node.targets.sites import Sites, build_image, build_product, sites
@@ -174,6 +176,77 @@ def test_the_printed_retry_reads_only_the_failed_lines(sites: Sites, sink: str) 
         assert select_rows("name", "lake/t/*.parquet") == [(name,) for name in names]
     else:
         assert query_sqlite(Path(sink), "SELECT name FROM t ORDER BY 1") == [(name,) for name in names]
+
+
+def read_names(sink: str) -> list[str]:
+    if sink == "out.db":
+        return [name for (name,) in query_sqlite(Path(sink), "SELECT name FROM t ORDER BY 1")]
+    return [name for (name,) in select_rows("name", "lake/t/*.parquet" if sink == "lake/" else sink)]
+
+
+@pytest.mark.core("out.parquet", "out.db")
+@pytest.mark.parametrize("sink", ["out.parquet", "out.db", "lake/"])
+def test_another_list_does_not_replace_a_result_unasked(sites: Sites, sink: str) -> None:
+    table = () if sink == "out.parquet" else ("--sink-table", "t")
+    arguments = (f"{sites.urls[0]}/api/{{target.id}}", sink, *table, "--set", "targets.one_result=true")
+    write_list("ax")
+    read_result(*arguments, *LIST)
+    write_list("abc")  # the same file with new content is the same job
+    sites.broken = {"c"}
+    failed = ("--targets", str(read_result(*arguments, *LIST, code=3).failed_targets_file))
+
+    sites.broken = set()
+    refused = run_copy(*arguments, *failed)
+    assert (refused.returncode, read_names(sink)) == (2, ["a", "b"])
+    assert "another list" in refused.stderr
+    assert "--write-mode replace" in refused.stderr
+
+    read_result(*arguments, *failed, "--write-mode", "replace")
+    assert read_names(sink) == ["c"]
+
+
+@pytest.mark.parametrize("on_delete", ["delete", "soft_delete"])
+def test_an_upsert_of_the_failed_lines_deletes_no_others(sites: Sites, on_delete: str) -> None:
+    arguments = [f"{sites.urls[0]}/api/{{target.id}}", "out.db", "--sink-table", "t", "--key", "name"]
+    arguments += ["--set", "targets.one_result=true", "--set", f"sink.on_delete={on_delete}"]
+    write_list("abc")
+    sites.broken = {"c"}
+    retry = find_retry_options(read_result(*arguments, *LIST, code=3))
+
+    sites.broken = set()
+    refused = run_copy(*arguments, *retry[:2])
+    assert (refused.returncode, "another list" in refused.stderr) == (2, True), refused.stderr
+    read_result(*arguments, *retry)
+    assert read_names("out.db") == ["a", "b", "c"]
+
+
+def test_a_query_remains_the_same_list(sites: Sites) -> None:
+    with contextlib.closing(sqlite3.connect("ids.db")) as db:
+        db.executescript("CREATE TABLE ids (id text); INSERT INTO ids VALUES ('a'), ('b')")
+    for name in "ab":
+        query = f"targets.source.query=SELECT id FROM ids WHERE id = '{name}'"
+        read_result(f"{sites.urls[0]}/api/{{target.id}}", "out.csv", "--targets", "ids.db", "--set", query)
+        assert read_names("out.csv") == [name]
+
+
+@pytest.mark.parametrize("sink", ["out.parquet", "out.db"])
+def test_a_result_that_does_not_know_its_list_is_replaced(sites: Sites, sink: str) -> None:
+    table = ("--sink-table", "t") if sink == "out.db" else ()
+    arguments = (f"{sites.urls[0]}/api/{{target.id}}", sink, *table, "--set", "targets.one_result=true")
+    write_list("a")
+    read_result(*arguments, *LIST)
+
+    # Remove what version 3.4.0 did not store.
+    if sink == "out.db":
+        with contextlib.closing(sqlite3.connect(sink)) as db, db:
+            db.execute("UPDATE _collect_identities SET identity = json_remove(identity, '$.target_list')")
+    else:
+        (receipt,) = (locate_state_folder() / "files").iterdir()
+        receipt.write_text(re.sub(r" list=\w+", "", receipt.read_text()))
+
+    write_list("b", "other.txt")
+    read_result(*arguments, "--targets", "other.txt")
+    assert read_names(sink) == ["b"]
 
 
 @pytest.mark.parametrize("sink", ["out.parquet", "out.db"])

@@ -55,7 +55,16 @@ from node.spec.masks import hides_values
 from node.spec.own_tables import fills_from_other_source
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.stream_sources import build_stream_source, has_endpoints, omits_endpoint
-from node.spec.write_modes import WINDOW_EFFECT, Content, PlannedWrite, describe_question, find_stated_mode, hash_filter
+from node.spec.write_modes import (
+    WINDOW_EFFECT,
+    Content,
+    PlannedWrite,
+    describe_question,
+    find_stated_mode,
+    hash_filter,
+    hash_target_list,
+    is_other_list,
+)
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import Registry
 from plugins.shared.tables.names import list_matching_patterns
@@ -417,7 +426,8 @@ class TaskLosses:
         takes_over = any(isinstance(run, StartRun) and (run.accept_sink or run.streams) for run in commands)
         rereads = any(isinstance(edit, ReplaceSpec) and edit.cursor is None for edit in commands)
         reloads = rereads or any(map(_reloads_scopes, commands))
-        affects_copies = patterns or takes_over or reloads or after.source != self._spec.source
+        reads_elsewhere = after.source != self._spec.source or is_other_list(hash_target_list(self._spec), after)
+        affects_copies = patterns or takes_over or reloads or reads_elsewhere
         if not (self._list_replaceable_sinks(self._spec) and affects_copies):
             return []
 
@@ -530,6 +540,8 @@ class TaskLosses:
         if has_other_options and fills_from_other_source(before, after, stream.name, self._registry):
             return Content.FOREIGN
         is_in_place = list(map(_name_endpoint, before.sink)) == list(map(_name_endpoint, after.sink))
+        if is_in_place and is_other_list(hash_target_list(before), after):
+            return Content.OTHER_LIST
         is_filtered = is_in_place and hash_filter(after) not in ("", hash_filter(before))
         return Content.OTHER_FILTER if is_filtered and not is_reload else Content.OWN_COPY
 
@@ -539,6 +551,8 @@ class TaskLosses:
         if write.content is Content.FOREIGN:
             effect = f"read another source than {_name_endpoint(self._spec.source)}, and {effect}"
             alternative = "to keep the two apart, also choose another table or folder"
+        elif write.content is Content.OTHER_LIST:
+            alternative = "to keep these rows, also choose another table or folder"
         owners = ", for all listed targets," if after.has_target_scopes else ""
         return Loss(
             effect=f"{self._name} would{owners} {effect}",

@@ -13,7 +13,7 @@ import pytest
 
 from collect_node import Client
 from node.cli.app import run_command
-from node.terminal.failures import FAILED, OK, PARTLY
+from node.terminal.failures import FAILED, OK, PARTLY, USAGE
 from tests.node.running import RunningNode
 from tests.node.targets.sites import Sites, sites
 from tests.plugins.databases import query_sqlite
@@ -133,3 +133,16 @@ def test_a_failed_target_shows_no_value_that_the_task_hides(task: ListTask, site
     sites.broken = set()
     task.collect("task retry NAME --dead-letters --wait")
     assert task.read_names() == NAMES
+
+
+def test_an_edit_asks_before_another_list_replaces_the_result(task: ListTask) -> None:
+    task.submit(TO_TABLE)
+    task.collect("run NAME --wait")
+    (task.folder / "failed.csv").write_text("sku,customer\np07,c\n")
+    Path("task.toml").write_text(Path("task.toml").read_text().replace("list.csv", "failed.csv"))
+
+    assert "another list" in task.collect("task apply task.toml", USAGE)
+    assert task.read_names() == NAMES
+    task.collect("task apply task.toml --yes")
+    task.collect("run NAME --wait")
+    assert task.read_names() == ["p07"]
