@@ -32,6 +32,7 @@ from node.services.tasks.control.edits import (
     require_comparable_rules,
 )
 from node.services.tasks.control.letters import (
+    build_replay_commands,
     check_replay,
     choose_discarded_letters,
     choose_letters,
@@ -52,7 +53,7 @@ from node.services.tasks.control.targets import check_target_action
 from node.services.tasks.create.losses import ReplacedCopies, TaskLosses
 from node.services.tasks.hosts.local_paths import HomeChange, PathLocator
 from node.services.tasks.storage.companions import update_companions
-from node.services.tasks.storage.store import TaskStore, describe_changed_task, explain_acceptance, name_run
+from node.services.tasks.storage.store import TaskStore, describe_changed_task, explain_acceptance
 from node.sites.protocol.service_calls import ListSites
 from node.spec import credentials
 from node.spec.companions import is_companion
@@ -289,7 +290,7 @@ class TaskChanger:
             case "retry" if options.letters or options.codes or options.ids or options.dead_letters:
                 letters = choose_letters(reader, options)
                 require_finished_run(reader, letters, self._registry)
-                return [ReplayLetters(name_run("letters", reader, run_key), letters)]
+                return build_replay_commands(reader, letters, run_key)
             case "retry":
                 return retry_run(reader, options, run_key)
             case "restart":  # only for the tasks of a site

@@ -18,12 +18,15 @@ from node.problems import build_refusal
 from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.control.runs import captures_changes, is_unpublished
 from node.services.tasks.queries.read import format_task_ref
+from node.services.tasks.storage.store import name_run
 from node.spec.tenant_grants import UPSTREAM
 from plugins.registry import Registry
 from state import merge
+from state.commands import Command, ReplayLetters
+from state.envelope import chunk_by_size
 
 MAX_REPLAY_BYTES = 512 << 10
-"""Maximum bytes of records in one replay. They travel as one fact, and a fact may not exceed 1 MiB."""
+"""Maximum bytes of records in one run of a replay. They travel as one fact, and a fact may not exceed 1 MiB."""
 
 
 def check_replay(reader: TaskReader, registry: Registry) -> None:
@@ -84,14 +87,39 @@ def choose_letters(reader: TaskReader, options: ControlOptions) -> list[dict[str
 
     if not letters:
         raise build_refusal(409, "no-letters", "no dead letter of this task matches; `errors` lists them")
-    if (size := len(msgspec.json.encode(letters))) > MAX_REPLAY_BYTES:
-        limit = f"at most {MAX_REPLAY_BYTES >> 10} KiB of rows can be replayed at once, these are {size >> 10}"
-        raise build_refusal(
-            413,
-            "too-many-letters",
-            f"{limit}; write them to a file with `collect task errors`, and replay it with `collect task retry --file`",
-        )
     return letters
+
+
+def build_replay_commands(reader: TaskReader, letters: list[dict[str, Any]], run_key: str) -> list[Command]:
+    """Build the commands that replay these dead letters, in as many consecutive runs as their size requires.
+
+    The last run has the key of the request, so a client that waits for it waits for all. It also answers for the
+    others, because a replay is partial while any dead letter of the task is left.
+
+    Raises:
+        Refused: If a corrected record is too large for a run of its own.
+
+    """
+    *earlier, last = chunk_by_size(letters, _measure_letter, MAX_REPLAY_BYTES)
+    if not earlier:
+        return [ReplayLetters(name_run("letters", reader, run_key), last)]
+
+    commands: list[Command] = []
+    for number, part in enumerate([*earlier, last], 1):
+        key = run_key if part is last else f"{run_key}|{number}"
+        # These runs have the same revision, so the number in their ids decides their order.
+        commands.append(ReplayLetters(name_run(f"letters{number:05}", reader, key), part))
+    return commands
+
+
+def _measure_letter(letter: dict[str, Any]) -> int:
+    """Return the bytes of a dead letter in a replay. Raises Refused if no replay can hold it."""
+    size = len(msgspec.json.encode(letter))
+    if size > MAX_REPLAY_BYTES:
+        problem = f"the corrected row of {letter['id']} has {size >> 10} KiB"
+        remedy = f"shorten it to less than {MAX_REPLAY_BYTES >> 10} KiB"
+        raise build_refusal(413, "too-many-letters", f"{problem}; {remedy}")
+    return size
 
 
 def _index_corrections(items: list[dict[str, Any]]) -> dict[str, dict[str, Any]]:

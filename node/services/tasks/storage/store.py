@@ -2,6 +2,7 @@
 
 import asyncio
 import uuid
+from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
@@ -109,19 +110,17 @@ class TaskStore:
         """
         ledger = self.core.replicator.ensure_ledger(task.slot)
         writer = self.core.writer
-        facts = [
-            user_facts.build_command_fact(
-                ledger,
-                task.submission,
-                [task.task_index],
-                command,
-                writer=writer,
-                key=key,
-                now_ms=read_wall_ms(),
-                after=after,
-            )
-            for command in commands
-        ]
+        facts = []
+        kinds = Counter[str]()
+        for command in commands:
+            # A fact is named after its kind and its key, so further commands of one kind need keys of their own.
+            own_key = f"{key} {kinds[command.kind]}" if command.kind in kinds else key
+            kinds[command.kind] += 1
+            fact = user_facts.build_command_fact(
+                ledger, task.submission, [task.task_index], command, writer=writer, key=own_key,
+                now_ms=read_wall_ms(), after=after,
+            )  # fmt: skip
+            facts.append(fact)
 
         if restored:
             summary = replace(restored, number=1, writer=writer)
