@@ -1,11 +1,14 @@
 """Reads the list of a task's targets, and renders the task of one target with the credentials of this node."""
 
 import asyncio
+import contextlib
+from collections.abc import Sequence
 
 import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import CollectContext, Permanent
+from collect_node.plugin.notices import OVERLAPPING_PAGES, Notice
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKey
@@ -13,7 +16,10 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.problems import suggest_closest_word
+from node.spec.stream_sources import build_stream_source, has_endpoints, list_endpoint_names
+from node.spec.target_templates import SourceRenderer, TemplateError
 from node.spec.targets import ListBuilder, Target, build_list_spec, build_targets, list_login_secrets, render_task
+from plugins.http.page_tasks import PageTaskDetector, detects_next_page
 from plugins.shared.records.json_batches import to_json_batch
 
 
@@ -52,6 +58,26 @@ async def read_run_targets(plugins: JobPlugins, previous: list[Target]) -> list[
     if plugins.facts.captures_changes or can_use_previous_list(plugins, previous):
         require_targets(targets)
     return targets
+
+
+async def warn_of_overlapping_pages(plugins: JobPlugins, targets: Sequence[Target]) -> None:
+    """Warn if the targets are page numbers or offsets of an API, so that each would also read the pages after it."""
+    spec = plugins.facts.task_spec
+    sources = [spec.source]
+    if has_endpoints(spec):
+        sources = [build_stream_source(spec, name) for name in list_endpoint_names(spec)]
+
+    for source in filter(detects_next_page, sources):
+        detector = PageTaskDetector("target")
+        for target in targets:
+            if target.error:
+                continue
+            with contextlib.suppress(TemplateError):  # it is reported when the target is read
+                detector.add_source(SourceRenderer(target.fields).render_source(source))
+            if detector.warning:
+                plugins.notices.warn(Notice(OVERLAPPING_PAGES).attach(detector.warning))
+                return
+            await asyncio.sleep(0)  # a list may have a million targets
 
 
 def can_use_previous_list(plugins: JobPlugins, previous: list[Target]) -> bool:

@@ -1,4 +1,4 @@
-"""Recognizes tasks that differ only in their page or offset. Pure.
+"""Recognizes the tasks of a batch, or the targets of a list, that differ only in their page or offset. Pure.
 
 Their author expects each to read one page. But the source follows the API's links to the last page, so they overlap.
 """
@@ -11,6 +11,7 @@ from urllib.parse import unquote
 
 import msgspec
 
+from collect_node.plugin.remedies import SetOption
 from plugins.http.conventions import is_page_or_offset
 from plugins.http.template import PAGING_PLACEHOLDERS, find_placeholders
 
@@ -27,17 +28,24 @@ _encode = msgspec.json.Encoder(order="sorted").encode
 
 
 class PageTaskDetector:
-    """Compares the sources of one submit. `warning`: None until two of them differ only in their page or offset."""
+    """Compares the sources of one submit or one list.
 
-    def __init__(self) -> None:
+    Args:
+        noun: What the warning calls the owner of a source: "task" or "target".
+
+    Attributes:
+        warning: None until two sources differ only in their page or offset.
+
+    """
+
+    def __init__(self, noun: str = "task") -> None:
+        self._noun = noun
         self.warning: str | None = None
         self._first_numbers: dict[int, list[tuple[str, int]]] = {}
         """The hash of a request without its page and offset -> their names and values in the first such request."""
 
     def add_source(self, source: Mapping[str, Any]) -> None:
-        if self.warning or source.get("plugin") != "http":
-            return
-        if source.get("next") is not None or source.get("has_more"):
+        if self.warning or not detects_next_page(source):
             return
 
         request = [source.get(option) for option in _REQUEST_OPTIONS]
@@ -48,10 +56,15 @@ class PageTaskDetector:
         differing = [name for name, number in numbers if (name, number) not in first]
         if differing and find_placeholders(request).keys().isdisjoint(PAGING_PLACEHOLDERS):
             self.warning = (
-                f"several tasks send the same request except for {differing[0]!r}. Each also reads all later pages "
-                "that the API links to, so rows may be stored many times; to read one page in each task, set "
-                'next = "" in its source'
+                f"several {self._noun}s send the same request except for {differing[0]!r}. Each also reads all later "
+                "pages that the API links to, so rows may be stored many times; to read one page in each "
+                f"{self._noun}, {SetOption('source.next', '')}"
             )
+
+
+def detects_next_page(source: Mapping[str, Any]) -> bool:
+    """Check whether a source looks for a next page by itself, because its options do not say how the API pages."""
+    return source.get("plugin") == "http" and source.get("next") is None and not source.get("has_more")
 
 
 def _split_page_numbers(request: str) -> tuple[str, list[tuple[str, int]]]:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Literal
 from collect_node import AsyncClient, WaitTimeout
 from collect_node.client.runs import STATES_BY_SEVERITY, has_run_ended, poll_mesh, summarize_runs
 from collect_node.plugin.faults import name_host
+from collect_node.plugin.notices import OVERLAPPING_PAGES
 from collect_node.plurals import format_count
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import TERMINAL, Task
@@ -142,7 +143,7 @@ def follow_runs(endpoint: Endpoint, tasks: Sequence[Task], output: OutputFormat,
     elif len({stream.name for stream in result.streams}) > 1:
         print(format_table([_build_stream_row(stream, with_task=len(tasks) > 1) for stream in result.streams]))
     _print_held_names(result.tasks)
-    _print_kept_rows(result.tasks)
+    _print_surplus_row_warnings(result.tasks)
 
     if timed_out:
         raise CommandError(sanitize_text(timed_out))
@@ -162,14 +163,17 @@ def _print_held_names(tasks: Sequence[Task]) -> None:
             )
 
 
-def _print_kept_rows(tasks: Sequence[Task]) -> None:
-    """Print the warnings which say that a run has not replaced the rows, as its confirmation had announced."""
+def _print_surplus_row_warnings(tasks: Sequence[Task]) -> None:
+    """Print the warnings which say that the sink may have more rows than the user expects.
+
+    Either the run has not replaced the earlier rows as its confirmation had announced, or it has read pages twice.
+    """
     for task in tasks:
         if task.run is None:
             continue
         for text in task.run.warnings:
             notice = task.run.find_notice(text)
-            if notice and notice.kind == FORMER_WRITER_NOTICE:
+            if notice and notice.kind in (FORMER_WRITER_NOTICE, OVERLAPPING_PAGES):
                 print_warning(f"{get_task_label(task)}: {text}")
 
 

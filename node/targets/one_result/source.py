@@ -39,7 +39,7 @@ from node.execution.host.plugin_calls import TenantCache
 from node.execution.host.plugins import JobPlugins
 from node.spec.targets import Target, build_failed_entry, is_failed_entry, parse_failed_entry
 from node.spec.units import format_duration
-from node.targets.lists import read_targets
+from node.targets.lists import read_targets, warn_of_overlapping_pages
 from node.targets.one_result.lists import (
     HostGroups,
     count_list_hosts,
@@ -109,6 +109,7 @@ class TargetsSource(Source[PluginOptions]):
     async def plan(self, request: CollectRequest) -> Sequence[ShardPlan]:
         targets = await self._read_list()
         await TargetReader(self._task).refuse_own_tables([target for target in targets if not target.error])
+        await warn_of_overlapping_pages(self._task, targets)
 
         groups = group_by_host(self._spec.source, targets)
         if not groups:

@@ -220,6 +220,25 @@ def test_an_upsert_of_the_failed_lines_deletes_no_others(sites: Sites, on_delete
     assert read_names("out.db") == ["a", "b", "c"]
 
 
+@pytest.mark.parametrize("sink", [pytest.param("out.parquet", marks=pytest.mark.core), "out.db"], ids=["one", "scopes"])
+def test_a_list_of_page_numbers_gets_a_warning_whose_remedy_works(sites: Sites, sink: str) -> None:
+    table = ("--sink-table", "t") if sink == "out.db" else ()
+    arguments = (f"{sites.urls[0]}/paged/p?page={{target.id}}", sink, *table, *LIST)
+    write_list("123")
+    (warning,) = read_result(*arguments).warnings
+    assert "same request except for 'page'" in warning
+
+    remedy = shlex.split(warning[warning.index("--set") :])
+    assert read_result(*arguments, *remedy, "--write-mode", "replace").warnings == []
+    assert read_names(sink) == ["p1", "p2", "p3"]
+
+
+def test_a_list_of_endpoints_with_several_pages_gets_no_warning(sites: Sites) -> None:
+    write_list("12")
+    assert read_result(f"{sites.urls[0]}/paged/{{target.id}}?page=2", "out.parquet", *LIST).warnings == []
+    assert read_names("out.parquet") == ["12", "13", "22", "23"]
+
+
 def test_a_query_remains_the_same_list(sites: Sites) -> None:
     with contextlib.closing(sqlite3.connect("ids.db")) as db:
         db.executescript("CREATE TABLE ids (id text); INSERT INTO ids VALUES ('a'), ('b')")

@@ -54,6 +54,11 @@ class Sites:
         match kind:
             case "api":
                 return 200, {"Content-Type": "application/json"}, json.dumps(build_product(name)).encode()
+            case "paged":  # three pages of one row, each with a link to the next
+                page = int(path.rpartition("page=")[2])
+                link = f"{self.urls[0]}/paged/{name}?page={page + 1}" if page < 3 else None
+                body = {"next": link, "results": [build_product(f"{name}{page}")]}
+                return 200, {"Content-Type": "application/json"}, json.dumps(body).encode()
             case "page":
                 return 200, {"Content-Type": "text/html"}, f"<!doctype html><h1>{name}</h1><a href=more>a</a>".encode()
             case "image":

@@ -32,6 +32,7 @@ class ListTask:
     def __init__(self, root: Path, capsys: pytest.CaptureFixture[str]) -> None:
         self.name = f"list-{uuid.uuid4().hex[:8]}"
         self._capsys = capsys
+        self.warnings = ""
         self.folder = root / self.name
         self.folder.mkdir()
 
@@ -39,20 +40,22 @@ class ListTask:
         result = run_command(shlex.split(line.replace("NAME", self.name)))
         output = self._capsys.readouterr()
         assert result == code, output
+        self.warnings = output.err
         return output.out if code == OK else output.out + output.err
 
     def write_list(self, names: Iterable[str]) -> None:
         (self.folder / "list.csv").write_text("sku,customer\n" + "".join(f"{name},c-{name}\n" for name in names))
 
-    def submit(self, text: str) -> None:
+    def submit(self, text: str, url: str = "/api/{target.sku}", one_result: str = "true") -> None:
         head = """name = "NAME"
             schedule = "every 365d"
             retry.attempts = 1
-            targets = {source = {plugin = "csv", path = "NAME/list.csv"}, one_result = true}
+            targets = {source = {plugin = "csv", path = "NAME/list.csv"}, one_result = LAYOUT}
             source.connection = "NAME"
-            source.url = "/api/{target.sku}"
+            source.url = "URL"
             source.add_fields.customer = "{target.customer}"
         """
+        head = head.replace("URL", url).replace("LAYOUT", one_result)
         Path("task.toml").write_text((head + text).replace("NAME", self.name))
         self.collect("submit task.toml")
 
@@ -146,3 +149,28 @@ def test_an_edit_asks_before_another_list_replaces_the_result(task: ListTask) ->
     task.collect("task apply task.toml --yes")
     task.collect("run NAME --wait")
     assert task.read_names() == ["p07"]
+
+
+@pytest.mark.parametrize("one_result", ["true", "false"])
+def test_a_list_of_page_numbers_gets_a_warning(task: ListTask, one_result: str) -> None:
+    task.write_list("123")
+    task.submit(TO_TABLE, url="/paged/p?page={target.sku}", one_result=one_result)
+    for command in ("run NAME --wait", "show NAME"):
+        task.collect(command)
+        assert 'set next = "" in the source' in " ".join(task.warnings.split())
+
+
+@pytest.mark.core
+def test_failed_targets_are_retried_however_large_they_are_together(task: ListTask, sites: Sites) -> None:
+    names = [f"p{number:03}" for number in range(300)]
+    (task.folder / "list.csv").write_text("sku,customer\n" + "".join(f"{name},{'c' * 4000}\n" for name in names))
+    sites.broken = set(names[1:])
+    task.submit(TO_TABLE)
+    task.collect("run NAME --wait", PARTLY)
+
+    sites.broken = {"p001"}
+    sites.count_requests()
+    task.collect("task retry NAME --dead-letters --wait", PARTLY)
+    assert sites.count_requests() == dict.fromkeys(names[1:], 1)
+    assert task.read_names() == [name for name in names if name != "p001"]
+    assert [entry["sku"] for entry in task.list_failed()] == ["p001"]
