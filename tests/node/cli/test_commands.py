@@ -307,6 +307,26 @@ def test_bulk_is_repeated_with_its_key(mesh: RunningNode, capsys: Capture, monke
 
 
 @pytest.mark.costly
+def test_the_key_of_deleted_tasks_is_refused(mesh: RunningNode, capsys: Capture) -> None:
+    task = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
+    submit = ("submit", "--bulk", write_file("gone.ndjson", "\n".join([json.dumps(task)] * 3)), "--batch", "gone")
+    first_key = ("--idempotency-key", "gone-1")
+    ids = json.loads(run_cli(capsys, *submit, *first_key, "-o", "json")[0])["ids"]
+
+    run_cli(capsys, "task", "delete", ids[1], "--yes")
+    answer = json.loads(run_cli(capsys, *submit, *first_key, "-o", "json", code=3)[0])
+    assert (answer["ids"], [line["line"] for line in answer["rejected"]]) == ([ids[0], None, ids[2]], [2])
+
+    run_cli(capsys, "task", "delete", "--batch", "gone", "--yes")
+    out, err = run_cli(capsys, *submit, *first_key, "--wait", code=1)
+    assert "0 accepted, 3 refused" in out
+    assert "use another key" in err
+
+    run_cli(capsys, *submit, "--idempotency-key", "gone-2", "--wait")
+    assert "3: 3 succeeded" in run_cli(capsys, "task", "batch", "gone")[0]
+
+
+@pytest.mark.costly
 def test_a_wrong_batch_name_is_an_error(mesh: RunningNode, capsys: Capture) -> None:
     bulk = write_file("one.ndjson", json.dumps(make_spec("never-stored")))
     assert "lower-case letters" in run_cli(capsys, "submit", "--bulk", bulk, "--batch", "My_Batch", code=2)[1]

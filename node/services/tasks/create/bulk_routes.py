@@ -32,7 +32,7 @@ from node.api.signature import Param
 from node.problems import Refused, build_refusal, build_validation_error
 from node.runtime.health import SubmitThrottle
 from node.services.tasks.create.bulk_sinks import UnsharedCommits
-from node.services.tasks.create.submit import Durability, Force, TaskSubmits
+from node.services.tasks.create.submit import Durability, Force, TaskSubmits, build_deleted_task_error
 from node.services.tasks.hosts.addresses import Destination
 from node.services.tasks.hosts.roots import may_have_paths
 from node.spec.check import CheckedSpec
@@ -231,13 +231,17 @@ class BulkSubmit:
         self._warnings.update(submitted.warnings)
         self._destinations |= self._tasks.addresses.pick_bulk_destinations(checked)
         self._achieved.append(submitted.durability)
+        deleted = set(submitted.deleted)
         for (index, _), task in zip(specs, submitted.ids, strict=True):
-            self._ids[index] = task
+            if task in deleted:
+                self._reject_line(index, build_deleted_task_error().problem)
+            else:
+                self._ids[index] = task
 
         if batch and submitted.batch == batch:
             self._batches[specs[0][1].tenant].add(batch)
         else:
-            self._unbatched |= dict.fromkeys(submitted.ids)
+            self._unbatched |= dict.fromkeys(task for task in submitted.ids if task not in deleted)
             self._unbatched |= {task.id: task.started_run for task in submitted.tasks}
 
     def _warn_of_unshared_rate(self, checked: CheckedSpec) -> None:

@@ -44,12 +44,14 @@ class StoredTasks(msgspec.Struct):
 
     `created`: False if the tasks existed already. `level`: the number of disks that have them.
     `batch`: the batch that they have. That of an existing task may differ from a generated one in the request.
+    `deleted`: the ids of the tasks that an earlier request with the same key has created, and that were deleted since.
     """
 
     created: bool
     level: int
     tasks: list[Task]
     batch: str = ""
+    deleted: list[str] = []
 
 
 class _Group(NamedTuple):

@@ -119,7 +119,7 @@ class Submitted(msgspec.Struct, kw_only=True):
 
     `ids`: in the order of the specs. `created`: False if the tasks existed already. `tasks`: those of a single spec,
     or of `sinks`. `key`: the key for resending the request. `warnings`: about local paths and a paused batch.
-    `batch`: as in `StoredTasks`.
+    `batch`, `deleted`: as in `StoredTasks`. If all tasks were deleted, the submit is refused instead.
     """
 
     key: str
@@ -129,6 +129,7 @@ class Submitted(msgspec.Struct, kw_only=True):
     tasks: list[Task] = []
     warnings: list[str] = []
     batch: str = ""
+    deleted: list[str] = []
 
 
 @contextlib.contextmanager
@@ -439,6 +440,9 @@ class TaskSubmits:
         specs: Sequence[CheckedSpec],
         ids: list[str] | None = None,
     ) -> Submitted:
+        if len(answer.deleted) == len(specs):  # nothing would run, so "accepted" would be untrue
+            raise build_deleted_task_error()
+
         tasks = answer.tasks
         if answer.level == 1 and answer.created and terms.durability is None and tasks:
             self._warn_of_single_disk(tasks[0])
@@ -446,7 +450,7 @@ class TaskSubmits:
             task.warnings += [*self.roots.list_warnings(checked.spec), *checked.hints]
         return Submitted(
             key=key, ids=ids or [tasks[0].id], created=answer.created, durability=answer.level, tasks=tasks,
-            batch=answer.batch,
+            batch=answer.batch, deleted=answer.deleted,
         )  # fmt: skip
 
     def _warn_of_single_disk(self, task: Task) -> None:
@@ -524,7 +528,16 @@ class TaskCreator:
         for submission in call.submissions:
             if submission.name and b'"diff":' in submission.specs[0]:  # a scheduled comparison is a companion task
                 await update_companions(self._store, submission.ids[0], call.key)
-        return StoredTasks(revived or bool(new), level, self._describe_created_tasks(call), batch)
+        # A named task that was deleted has been restored or refused above.
+        resent = [group for group in call.submissions if group.name is None and group not in new]
+        deleted = [task for group in resent for task in group.ids if self._is_task_deleted(task)]
+        return StoredTasks(revived or bool(new), level, self._describe_created_tasks(call), batch, deleted)
+
+    def _is_task_deleted(self, task: str) -> bool:
+        try:
+            return self._store.open_possibly_deleted_task(task).desired.deleted
+        except Refused:  # the part of a large submission that has this task has not reached this replica yet
+            return False
 
     def _build_creation_facts(self, submission: Submission, call: CreateTasks) -> Sequence[FactWrite]:
         needs_key = submission.name or may_hide_values(b"".join(submission.specs))
@@ -557,7 +570,8 @@ class TaskCreator:
             raise _build_key_reused_error()
         task = reader.describe_task()
         level = await self._count_disks(reader.id.slot, [call.id], call.durability)
-        return StoredTasks(created=False, level=level, tasks=[task], batch=reader.submission.batch)
+        deleted = [call.id] if reader.desired.deleted else []
+        return StoredTasks(created=False, level=level, tasks=[task], batch=reader.submission.batch, deleted=deleted)
 
     @handles
     async def _list_undelete_losses(self, call: ListUndeleteLosses) -> list[Loss]:
@@ -618,8 +632,7 @@ class TaskCreator:
             raise _build_other_spec_error(submission, spec, submitted)
         if repeated and deleted:
             # The request was delayed: a node that was frozen still answers what it had received.
-            detail = f"task {submission.name}, created by this request (Idempotency-Key), has since been deleted"
-            raise build_refusal(409, "deleted", f"{detail}; to create it again, use another key")
+            raise build_deleted_task_error(submission.name)
         if repeated or (not deleted and needs_no_run(spec, reader.get_state()[0], force=call.force)):
             return []
         return self._list_rerun_commands(reader, submission, submitted, call)
@@ -727,6 +740,16 @@ def _build_predecessor_error(submission: Submission) -> Refused:
         f"a deleted tenant of the same name had a task {submission.name}, which the mesh has not forgotten yet; "
         "give the task or the tenant another name",
     )
+
+
+def build_deleted_task_error(name: str = "") -> Refused:
+    """Refuse a repeated submit whose task was deleted in the meantime. `name`: that of the task, if it has one.
+
+    The task is not created again, because the request may be a delayed copy of the first one.
+    """
+    task = f"task {name}" if name else "the task"
+    detail = f"{task}, created by this request (Idempotency-Key), has since been deleted"
+    return build_refusal(409, "deleted", f"{detail}; to create it again, use another key")
 
 
 def _build_key_reused_error() -> Refused:

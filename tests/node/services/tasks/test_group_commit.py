@@ -9,6 +9,8 @@ import pytest
 
 from collect_node.schema.access import TenantPolicy
 from node.problems import Refused
+from node.services.tasks.control.changer import ControlTask
+from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.create.group_commit import MAX_GROUP_SIZE
 from node.services.tasks.create.submit import Submitted
 from node.services.tasks.service import TaskService
@@ -65,6 +67,14 @@ async def test_a_submit_with_other_properties_is_not_grouped(service: TaskServic
         submit_task(service, 1), submit_task(service, 2, **other), submit_task(service, 3)
     )
     assert (count_submissions([first, third]), count_submissions([first, second])) == (1, 2)
+
+
+@pytest.mark.parametrize("key", [None, "mine"], ids=["member", "alone"])
+async def test_the_key_of_a_deleted_task_is_refused(service: TaskService, key: str | None) -> None:
+    _, original = await asyncio.gather(submit_task(service, 1), submit_task(service, 2, key))
+    await service.host.rpc.call_local(ControlTask(original.ids[0], "delete", ControlOptions(), "k"))
+    with pytest.raises(Refused, match="since been deleted"):
+        await submit_task(service, 2, original.key)
 
 
 @pytest.mark.parametrize("archived", [False, True])
