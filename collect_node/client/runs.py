@@ -21,6 +21,7 @@ from collect_node.plugin.faults import split_remedy
 from collect_node.schema.results import RunResult, StreamResult
 from collect_node.schema.tasks import (
     QUARANTINED,
+    REPLAY_RUN_KIND,
     TERMINAL,
     Run,
     Task,
@@ -302,6 +303,8 @@ def _find_remedy(task: Task, error: str) -> str | None:
 
 def _explain_dead_letters(task: Task, ref: str) -> tuple[str, str, str]:
     count = (task.run and task.run.records.dead) or task.dead_letters
+    if task.run and f"-{REPLAY_RUN_KIND}" in task.run.id:  # a large replay has several runs, and this is only the last
+        count = max(count, task.dead_letters)
     if task.changes or task.targets:
         remedy = f"`collect task errors {ref}` lists them; {explain_reload(ref, has_targets=bool(task.targets))}"
     else:

@@ -13,6 +13,8 @@ from collect_node.schema.spec import is_instant
 
 TASK_STATES = ("pending", "scheduled", "running", "paused", "succeeded", "partial", "failed", "cancelled")
 TERMINAL = frozenset({"succeeded", "partial", "failed", "cancelled"})
+REPLAY_RUN_KIND = "letters"
+"""The word in the id of a run that replays dead letters."""
 UNFINISHED_RUN = "unfinished-run"
 """The code with which a replay is refused, because the run that rejected its rows must be retried first."""
 ONLY_REJECTED_ROWS = "only-rejected-rows"

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import Source
-from collect_node.schema.tasks import UNFINISHED_RUN, explain_reload
+from collect_node.schema.tasks import REPLAY_RUN_KIND, UNFINISHED_RUN, explain_reload
 from node.core.letter_causes import explain_letters
 from node.core.scheduling.dead_letters import hide_record, restore_hidden_values
 from node.core.scheduling.past import is_starting_over
@@ -102,13 +102,13 @@ def build_replay_commands(reader: TaskReader, letters: list[dict[str, Any]], run
     """
     *earlier, last = chunk_by_size(letters, _measure_letter, MAX_REPLAY_BYTES)
     if not earlier:
-        return [ReplayLetters(name_run("letters", reader, run_key), last)]
+        return [ReplayLetters(name_run(REPLAY_RUN_KIND, reader, run_key), last)]
 
     commands: list[Command] = []
     for number, part in enumerate([*earlier, last], 1):
         key = run_key if part is last else f"{run_key}|{number}"
         # These runs have the same revision, so the number in their ids decides their order.
-        commands.append(ReplayLetters(name_run(f"letters{number:05}", reader, key), part))
+        commands.append(ReplayLetters(name_run(f"{REPLAY_RUN_KIND}{number:05}", reader, key), part))
     return commands
 
 

@@ -8,7 +8,7 @@ import msgspec
 from collect_node.plugin import Source
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import TaskSpec
-from collect_node.schema.tasks import ONLY_REJECTED_ROWS, TERMINAL, Run
+from collect_node.schema.tasks import ONLY_REJECTED_ROWS, REPLAY_RUN_KIND, TERMINAL, Run
 from node.core.change_view import find_change_position
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.stream_state import collect_stream_states, has_separate_streams
@@ -165,7 +165,7 @@ def retry_run(reader: TaskReader, options: ControlOptions, run_key: str) -> list
         is_replay = request.kind == "letters" and request.run == origin
         # A replay of dead letters is repeated with the same records, instead of reading the source.
         if is_replay and not _has_loaded(reader, origin):
-            return [*commands, ReplayLetters(name_run("letters", reader, run_key), request.letters)]
+            return [*commands, ReplayLetters(name_run(REPLAY_RUN_KIND, reader, run_key), request.letters)]
     targets = next((request.targets for request in reader.desired.requests if request.run == origin), ())
     return [*commands, RetryRun(name_run("retry", reader, run_key), origin, targets)]
 

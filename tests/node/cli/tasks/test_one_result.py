@@ -168,9 +168,9 @@ def test_failed_targets_are_retried_however_large_they_are_together(task: ListTa
     task.submit(TO_TABLE)
     task.collect("run NAME --wait", PARTLY)
 
-    sites.broken = {"p001"}
+    sites.broken = {"p001", "p150", "p299"}
     sites.count_requests()
-    task.collect("task retry NAME --dead-letters --wait", PARTLY)
+    assert "3 dead letters; " in task.collect("task retry NAME --dead-letters --wait", PARTLY)
     assert sites.count_requests() == dict.fromkeys(names[1:], 1)
-    assert task.read_names() == [name for name in names if name != "p001"]
-    assert [entry["sku"] for entry in task.list_failed()] == ["p001"]
+    assert task.read_names() == [name for name in names if name not in sites.broken]
+    assert {entry["sku"] for entry in task.list_failed()} == sites.broken
