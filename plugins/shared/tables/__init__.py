@@ -6,6 +6,7 @@
     receipts     remembers which small tasks have stored their rows
     row_marks    remembers the newest rows of a table, to notice that it was restored
     scopes       the columns and rules of a table that many scopes share
+    spelling     spells the values of a column that was widened to text
 
 The rules for runs, positions, deletes and columns are in `collect_node.plugin.runs` and `collect_node.plugin.tables`,
 because sinks in other packages need them too.
