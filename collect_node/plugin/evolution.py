@@ -270,6 +270,8 @@ class SchemaEvolution:
         zones: Those in which times gain or lose their zone. None: the sink leaves that to UTC, without a word.
         is_guessed: Tells by its name whether a column may become text for the sake of a value, because it has its
             type only from the first few records of a batch of tasks.
+        needs_text: Gets a column, the field that the batch declares for it, and its values. Returns whether the column
+            must become text even if these values fit. It is only asked if the column is guessed.
 
     """
 
@@ -288,6 +290,7 @@ class SchemaEvolution:
         replaced: Sequence[Field] = (),
         zones: TableZones | None = None,
         is_guessed: Callable[[str], bool] = lambda _: False,
+        needs_text: Callable[[Field, Field | None, list[Any]], bool] = lambda *_: False,
     ) -> None:
         self._context = context
         self._choose_field = choose_field
@@ -302,6 +305,7 @@ class SchemaEvolution:
         self._replaced = replaced
         self._zones = zones
         self._is_guessed = is_guessed
+        self._needs_text = needs_text
         self._source_names: set[str] = set()
         self._declared = Schema()
         self._changed_values: dict[tuple[str, str], int] = {}
@@ -729,6 +733,10 @@ class SchemaEvolution:
 
         # With a `scope`, other writers, such as other sites, have rows in this destination too.
         """
+        may_become_text = not is_pinned and own is None and self._may_become_text(column)
+        if may_become_text and self._needs_text(column, field, values):
+            column = self._widen_column(column, column, types.TEXT)
+
         converted, misfits = self._convert_values(column, own, values)
         if not misfits or is_pinned:
             return column, converted, misfits
@@ -744,13 +752,16 @@ class SchemaEvolution:
             if is_shared and types.widen_type(wider, column.type) != wider:  # as from int64 to float64
                 wider = self._choose_lossless_type(column, wider)
             widened = self._widen_column(column, column, wider)
-            if widened == column and column.type.kind in SPELLED_KINDS and self._is_guessed(column.name):
+            if widened == column and self._may_become_text(column):
                 widened = self._widen_column(column, column, types.TEXT)
             if widened == column:  # no type holds the remaining misfits
                 break
             column = widened
             converted, misfits = self._convert_values(column, own, values)
         return column, converted, misfits
+
+    def _may_become_text(self, column: Field) -> bool:
+        return column.type.kind in SPELLED_KINDS and self._is_guessed(column.name)
 
     def _describe_misfit(self, name: str, column: Field, value: Any, reason: str) -> str:
         remedy = "change the column" if column.name in self._fixed else "name another type in the sink's `types`"

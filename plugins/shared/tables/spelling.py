@@ -10,20 +10,32 @@ later values through `spell_value`:
     a time without a zone   2024-01-01T23:30:00
     a list or an object     compact JSON
     any other text          unchanged, such as 007 or 1.10
+
+That only works if the guessed type has kept what the rule needs. A column of numbers cannot tell the text "1.10" from
+1.1, or true from 1. So such a value makes the column text at once; see `would_lose_spelling`.
 """
 
 import contextlib
 import datetime as dt
+from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
 from collect_node.plugin import types
 from collect_node.plugin.text_times import has_zone
-from collect_node.plugin.types import Type
-from collect_node.plugin.values import EXACT_CONTEXT, convert_value
+from collect_node.plugin.types import Field, Type
+from collect_node.plugin.values import EXACT_CONTEXT, ZERO_DATE, convert_value
 
 PARSED_KINDS = frozenset({"date", "uuid", *types.TIMED_KINDS})
 """The kinds that sources write as text, and that have several spellings for one value."""
+_NUMBER_KINDS = frozenset({"decimal", *types.FLOAT_KINDS, *types.INTEGER_RANGES})
+_EXAMPLES = {
+    "boolean": "booleans are now spelled true and false",
+    **dict.fromkeys(("decimal", *types.FLOAT_KINDS), "numbers now have no trailing zeros, as in 2 and 1.5"),
+    "date": "dates are now spelled as in 2024-01-31",
+    "datetime": "times are now spelled as in 2024-01-31T23:30:00",
+    "timestamp": "times are now in UTC, as in 2024-01-31T23:30:00Z",
+}
 
 
 def spell_value(value: Any, earlier: Type) -> str | None:
@@ -55,7 +67,46 @@ def spell_value(value: Any, earlier: Type) -> str | None:
     return str(convert_value(value, types.TEXT))
 
 
-def _spell_number(value: int | float | Decimal) -> str:
+def would_lose_spelling(values: Sequence[Any], field: Field | None, guessed: Type) -> bool:
+    """Check whether a guessed column must become text, because it would store a value as one that is spelled otherwise.
+
+    Args:
+        values: The new values for the column.
+        field: What the source says of them, if anything.
+        guessed: The type of the values that the column holds.
+
+    """
+    # A CSV file has nothing but texts, SQLite has numbers for its booleans, and a decimal may travel as a text.
+    if field is not None and (field.null_texts or field.native or field.type.kind == "decimal"):
+        return False
+    if guessed.kind in ("datetime", "timestamp"):
+        times = (value for value in values if isinstance(value, str | dt.date))
+        return any(not _matches_zone(value, guessed) and not ZERO_DATE.fullmatch(str(value)) for value in times)
+
+    if guessed.kind == "boolean":
+        others = (value for value in values if value is not None and type(value) is not bool)
+        return any(str(value).lower() not in ("true", "false") for value in others)
+    if guessed.kind in _NUMBER_KINDS:
+        return any(_is_respelled_as_number(value) for value in values if isinstance(value, str | bool))
+    return False
+
+
+def _is_respelled_as_number(value: str | bool) -> bool:  # noqa: FBT001 -- it is a value, not a flag
+    try:
+        return _spell_number(convert_value(value, types.DECIMAL)) != value
+    except ValueError:
+        return True
+
+
+def describe_spelling(earlier: Type) -> str:
+    """Return the part of a warning that says how the values of this type are spelled now, or "" if as they were."""
+    if earlier.kind in types.INTEGER_RANGES:
+        return ""
+    example = _EXAMPLES.get(earlier.kind, "all values now have the standard spelling")
+    return f"the original spelling of the earlier values cannot be restored, so {example}"
+
+
+def _spell_number(value: float | Decimal) -> str:
     """Spell equal numbers alike, because a column of floats cannot tell whether it was given 2 or 2.0."""
     number = Decimal(repr(float(value))) if isinstance(value, float) else Decimal(value)
     if not number.is_finite():
