@@ -354,6 +354,8 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         report_columns: For a sink that makes a column only with its first value: `(missing, present)` names the fields
             that still lack one, and those that have one. See `SchemaEvolution.report_columns`.
         task_batch: For a sink: the batch of tasks to which this one belongs, or "". It is "" during an upgrade too.
+        joins_targets: For a sink: the rows of many targets form one result. The first rows then say little about the
+            fields and types of the later ones.
         infers_times: For a sink: the source writes times as text, so `SchemaEvolution` gives their new columns a type.
         report_times: Tells the user the names of these columns.
         report_writes: For a sink: takes a `WriteReport` for `collect show`. It replaces the last one for its place.
@@ -415,6 +417,7 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
     report_schema_change: Callable[[str], None] = _ignore_notice
     report_columns: Callable[[Sequence[str], Sequence[str]], None] = _ignore_notice
     task_batch: str = ""
+    joins_targets: bool = False
     infers_times: bool = False
     report_times: Callable[[Sequence[str]], None] = _ignore_notice
     report_writes: Callable[[WriteReport], None] = _ignore_notice

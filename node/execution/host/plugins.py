@@ -658,6 +658,7 @@ class JobPlugins:
             scope=scope,
             site=self.facts.job.site,
             task_batch=job.batch.name if job.batch and job.is_mesh_upgraded else "",
+            joins_targets=self.facts.spec.has_one_result,
             infers_times=TRAITS[self.facts.source].is_api,
             is_run_reading=is_run_reading,
             time_zones=self.get_time_zones(),
