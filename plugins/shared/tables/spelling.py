@@ -103,7 +103,7 @@ def describe_spelling(earlier: Type) -> str:
     if earlier.kind in types.INTEGER_RANGES:
         return ""
     example = _EXAMPLES.get(earlier.kind, "all values now have the standard spelling")
-    return f"the original spelling of the earlier values cannot be restored, so {example}"
+    return f"the original spelling cannot be restored, so {example}"
 
 
 def _spell_number(value: float | Decimal) -> str:

@@ -9,6 +9,7 @@ bookmark and scope.
     fitting         converts the values of a batch, and decides which columns it needs
     schema_manager  describes, creates and changes tables
     ownership       records which tables and columns belong to a task
+    widening        gives each value one spelling in a guessed column that becomes text
     constraints     respects the constraints of the user's tables
     scopes          decides what a scope may write into a table that many scopes share
     scope_list      stores the list of a task's scopes, and erases one

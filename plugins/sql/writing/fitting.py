@@ -8,10 +8,11 @@ if `types` named it. The first value that needs the wider type stops the table, 
 """
 
 import dataclasses
+import functools
 import math
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -23,7 +24,6 @@ from collect_node.plugin import (
     Columns,
     Field,
     Permanent,
-    PluginContext,
     RecordError,
     RecordsRefused,
     Retryable,
@@ -32,18 +32,21 @@ from collect_node.plugin import (
     parse_type,
     types,
 )
-from collect_node.plugin.data import EncodedRows
+from collect_node.plugin.data import EncodedRows, list_batch_fields
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_keys
 from collect_node.plugin.evolution import SchemaEvolution, holds_plain_text, transpose_records
 from collect_node.plugin.notices import WIDENED_COLUMN, Notice, read_schema_change
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node.plugin.text_times import has_zone
 from collect_node.plugin.values import to_json_value
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.shared.tables.scopes import get_scope_type
+from plugins.shared.tables.spelling import spell_value, would_lose_spelling
 from plugins.sql.coercion import ValueCheck
 from plugins.sql.database import TableSchema
 from plugins.sql.writing.ownership import TableOwnership
-from plugins.sql.writing.schema_manager import AlterRounds, ColumnValues, SinkPart, index_columns
+from plugins.sql.writing.schema_manager import AlterRounds, BeforeChange, ColumnValues, SinkPart, index_columns
+from plugins.sql.writing.widening import ColumnClaim, Stage, TableClaims
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -61,12 +64,15 @@ def build_scope_key_error(table: str, key: Sequence[str], noun: str) -> Permanen
     )
 
 
-def warn_of_revised_guess(context: PluginContext, table: str, old: Field) -> None:
-    """Tell the user that a column has become text."""
-    context.warn(
-        f"column {old.name} of table {table} was widened from {old.type} to text, because the tasks of this batch "
-        "have values of different types there; to choose the type of a new column, name it in the sink's `types`"
-    )
+def may_need_spelling(batch: Batch) -> bool:
+    """Check whether a batch has values whose type neither a database nor the user has declared."""
+    fields = batch.schema.fields
+    return not fields or any(field.inferred and not field.native for field in fields) or _has_other_fields(batch)
+
+
+def _has_other_fields(batch: Batch) -> bool:
+    is_from_database = any(field.native for field in batch.schema.fields)
+    return not is_from_database and len(list_batch_fields(batch)) > len(batch.schema.fields)
 
 
 def decode_batch(batch: Batch) -> Batch:
@@ -104,7 +110,7 @@ class TablePlan(msgspec.Struct, frozen=True, kw_only=True):
         standalone: It also gets their NOT NULL, because it will take the place of that table.
         extra: Columns that no record fills.
         spares_views: A column that a view depends on is not widened while the values fit.
-        revises_guesses: The task belongs to a batch; see `TableClaim.GUESSED`.
+        revises_guesses: The task belongs to a batch, or writes a list as one result; see `TableClaim.GUESSED`.
 
     """
 
@@ -156,6 +162,9 @@ class TableFitter(SinkPart):
         """The columns that the current batch does not widen, for the sake of a view."""
         self._compact = False
         """The database has refused a table because its rows were too wide."""
+        self._widened = self.ownership.widened
+        self._known_claims: dict[str, tuple[TableSchema, TableClaims]] = {}
+        """By table: its description, and the claims of `widening` that were read after it."""
 
     async def fit_batch(self, plan: TablePlan, batch: Batch, *, columnar: bool, partial: bool = False) -> FittedBatch:
         """Change the table to hold a batch, and return its converted values.
@@ -188,17 +197,22 @@ class TableFitter(SinkPart):
             if table is None:
                 self.schemas.assume_missing(plan.table)
             stored = await self._list_stored_fields(plan, table)
+            table_claims = await self._read_claims(plan, table, batch)
+            claims = table_claims.get(plan.table, ())
+            if plan.inherits:
+                claims = await self._widened.inherit_claims(table_claims, plan.name, plan.table)
             fields = await self._declare_json_texts(plan, stored, declared, fields)
             if self.schemas.scope:  # the table is shared, such as by the sites of a task
                 fields = await self._restrict_scope_fields(plan, table, fields)
             # An append creates no NOT NULL. It keeps that of a table, as when it replays the dead letters of a replace.
             batch = replace(batch, schema=_build_schema(fields, keeps_not_null=plan.constrained or bool(stored)))
 
+            await self._check_unread_guesses(plan, batch, stored, claims)
             notices = list[str]()
             fitted = FittedBatch()
-            evolution = await self._create_evolution(plan, batch, stored, fitted, notices, partial=partial)
+            evolution = await self._create_evolution(plan, batch, stored, claims, fitted, notices, partial=partial)
             checks = self._build_value_checks(stored, batch.schema)
-            may_stay_columnar = columnar and not checks
+            may_stay_columnar = columnar and not (checks or claims)
             fitted.passes_through = may_stay_columnar and self._can_pass_through(evolution, batch, declared)
             if not fitted.passes_through:
                 self._convert_values(evolution, decode_batch(batch), fitted, columnar=may_stay_columnar)
@@ -206,6 +220,7 @@ class TableFitter(SinkPart):
             columns = await self._list_changes(plan, table, evolution.schema.fields, batch.schema, partial=partial)
             columns = [await self._avoid_rounding(plan, column, notices) for column in columns]
             if not (columns or self._lacks_unique_index(plan, table)):
+                self._spell_widened_values(batch, stored, claims, fitted)
                 self._refuse_coerced_values(batch, fitted.values, checks)
                 self._count_dropped_members(stored, declared, fitted)
                 if batch.records:
@@ -215,11 +230,16 @@ class TableFitter(SinkPart):
             guessed = [column for column in columns if self._is_guessed(plan, stored, batch.schema, column.name)]
             if kept := await self._find_viewed_types(plan, stored, columns, declared):
                 self._kept_types |= kept
-            elif await self._try_change(plan, table, columns, guessed, may_fail=rounds.has_more):
+                continue
+
+            new_claims = self._plan_claims(plan, table, stored, claims, guessed, batch)
+            stale = self._find_stale_claims(plan, table, columns, table_claims)
+            store_claims = functools.partial(self._widened.prepare_change, plan.table, table, stale, new_claims)
+            if await self._try_change(plan, table, columns, guessed, store_claims, may_fail=rounds.has_more):
                 if self.schemas.scope and table is None:
                     await self.schemas.index_scopes(plan.table)
                 self._report_changes(plan.name, notices)
-                self._report_revised_guesses(plan.name, stored, guessed)
+                self._report_revised_guesses(plan.name, stored, claims, guessed)
 
         if self.schemas.scope:
             raise Retryable(
@@ -228,7 +248,7 @@ class TableFitter(SinkPart):
         raise Permanent(f"table {plan.name}: cannot be made to hold the rows", code="column")
 
     def _is_guessed(self, plan: TablePlan, stored: Sequence[Field], declared: Schema, name: str) -> bool:
-        """Check whether the task's batch has chosen the type of a column by its values, or is about to."""
+        """Check whether the task's batch or list has chosen the type of a column by its values, or is about to."""
         fold = self.db.fold_case
         if not plan.revises_guesses or fold(name) in map(fold, (*plan.key, *self._overrides)):
             return False
@@ -236,6 +256,117 @@ class TableFitter(SinkPart):
             return False
         old = next((column for column in stored if column.name == name), None)
         return old is None or self.ownership.is_guessed(plan.name, old)
+
+    async def _read_claims(self, plan: TablePlan, table: TableSchema | None, batch: Batch) -> TableClaims:
+        """Return the claims of `widening` for the tables of a plan, after completing any widening that is under way."""
+        if self.schemas.scope or not (plan.revises_guesses or may_need_spelling(batch)):
+            return {}
+        described, claims = self._known_claims.get(plan.table, (None, {}))
+        if table is not None and table is described:
+            return claims
+
+        names = {plan.name, plan.table}
+        claims = await self.ownership.read_widening_claims(names)
+        if await self._widened.finish_widenings(plan.table, claims.get(plan.table, ())):
+            claims = await self.ownership.read_widening_claims(names)
+        if table is not None:
+            self._known_claims[plan.table] = table, claims
+        return claims
+
+    async def _check_unread_guesses(
+        self, plan: TablePlan, batch: Batch, stored: Sequence[Field], claims: Collection[ColumnClaim]
+    ) -> None:
+        """Keep a group from storing a value that fits its column, but that would have made a guessed column text.
+
+        A group saves a statement by taking the columns of other tasks for the user's, which convert such a value.
+        """
+        if self.ownership.reads_other_claims or not (plan.revises_guesses and may_need_spelling(batch)):
+            return
+
+        fields = batch.schema.index_fields()
+        given = self._index_values(batch)
+        endangered = []
+        for column in stored:
+            field = fields.get(column.name)
+            held = self._widened.find_held_type(claims, column)
+            if held is None or (field and not field.inferred) or column.name in (*plan.key, *self._overrides):
+                continue
+            values = [value for value in given.get(self.db.fold_case(column.name), ()) if value != ""]
+            if would_lose_spelling(values, field, held):
+                endangered.append(column)
+
+        if endangered:
+            await self.ownership.check_unread_guesses(plan.name, endangered)
+
+    def _plan_claims(
+        self,
+        plan: TablePlan,
+        table: TableSchema | None,
+        stored: Sequence[Field],
+        claims: Collection[ColumnClaim],
+        guessed: Sequence[Field],
+        batch: Batch,
+    ) -> list[ColumnClaim]:
+        """Return the claims of `widening` for the `guessed` columns that are about to be created or changed."""
+        widened = self._widened
+        earlier = {column.name: column for column in stored if column.type != types.NULL}
+        values = self._index_values(batch) if guessed else {}
+        planned = []
+        for column in guessed:
+            old = earlier.get(column.name)
+            given = [value for value in values.get(self.db.fold_case(column.name), ()) if value not in (None, "")]
+            if old is not None and old.type.kind == column.type.kind:
+                continue
+
+            if widened.hides_zone(column):
+                kind = "timestamp" if all(map(has_zone, given)) else "datetime"
+                planned.append(widened.build_claim(Stage.HOLDS, column.name, kind))
+            elif column.type.kind == "text" and old is not None:
+                claim = widened.plan_widening(claims, old)
+                if table is None:  # a new staging table has no values to rewrite
+                    claim = widened.build_claim(Stage.WIDENED, column.name, claim.kind)
+                planned.append(claim)
+            elif column.type.kind == "text" and plan.table != plan.name and float in map(type, given):
+                # Another task may guess a number meanwhile. By the publish, it is too late to tell 2.0 from "2.0".
+                planned.append(widened.build_claim(Stage.WIDENED, column.name, "float64"))
+        return planned
+
+    def _find_stale_claims(
+        self, plan: TablePlan, table: TableSchema | None, columns: Sequence[Field], claims: TableClaims
+    ) -> set[ColumnClaim]:
+        """Find the claims that dropped columns have left for those that the user's table is about to get."""
+        if plan.table != plan.name:
+            return set()
+        existing = index_columns(self.db, table)
+        added = [column.name for column in columns if self.db.fold_case(column.name) not in existing]
+        return self._widened.select_claims(claims.get(plan.name, ()), added)
+
+    def _index_values(self, batch: Batch) -> dict[str, list[Any]]:
+        """Return the values of each field as the source has given them, by its folded name."""
+        columns = transpose_records(decode_batch(batch).records)
+        return {self.db.fold_case(name): values for name, values in columns.items()}
+
+    def _spell_widened_values(
+        self, batch: Batch, stored: Sequence[Field], claims: Collection[ColumnClaim], fitted: FittedBatch
+    ) -> None:
+        """Spell the values for widened columns as their earlier values are spelled. A declared text stays as it is."""
+        fold = self.db.fold_case
+        declared = {fold(field.name) for field in batch.schema.fields if field.native or not field.inferred}
+        earlier_types = {
+            fold(column.name): earlier
+            for column in stored
+            if fold(column.name) not in declared and (earlier := self._widened.find_earlier_type(claims, column))
+        }
+        if not earlier_types:
+            return
+
+        given = self._index_values(batch)
+        spelled = {
+            name: [spell_value(value, earlier_types[fold(name)]) for value in given[fold(name)]]
+            for name in fitted.values
+            if fold(name) in earlier_types and fold(name) in given
+        }
+        fitted.values = {**fitted.values, **spelled}
 
     async def _find_viewed_types(
         self, plan: TablePlan, stored: Sequence[Field], changes: Sequence[Field], declared: Schema
@@ -273,11 +404,13 @@ class TableFitter(SinkPart):
             else:
                 self._context.report_schema_change(text)
 
-    def _report_revised_guesses(self, table: str, stored: Sequence[Field], guessed: Sequence[Field]) -> None:
+    def _report_revised_guesses(
+        self, table: str, stored: Sequence[Field], claims: Collection[ColumnClaim], guessed: Sequence[Field]
+    ) -> None:
         texts = {column.name for column in guessed if column.type.kind == "text"}
         for old in stored:
             if old.name in texts and old.type.kind != "text":
-                warn_of_revised_guess(self._context, table, old)
+                self._widened.warn_of_widening(table, claims, old)
 
     async def _declare_json_texts(
         self, plan: TablePlan, stored: Sequence[Field], declared: Schema, fields: Sequence[Field]
@@ -414,6 +547,7 @@ class TableFitter(SinkPart):
         plan: TablePlan,
         batch: Batch,
         stored: Sequence[Field],
+        claims: Collection[ColumnClaim],
         fitted: FittedBatch,
         notices: list[str],
         *,
@@ -424,11 +558,21 @@ class TableFitter(SinkPart):
         folded = await self.ownership.find_fixed_columns(plan.name)
         fixed = {field.name for field in stored if db.fold_case(field.name) in folded or field.type == types.NULL}
         key = [declared.get(name, Field(name, types.TEXT)) for name in plan.key]
+        typed = {field.name: field.type for field in stored}
         is_remade = plan.table != plan.name and not plan.inherits
         replaced = await self.schemas.describe_columns(plan.name) if is_remade and self._context.infers_times else {}
 
         def count_changed_values(field: str, reason: str, count: int) -> None:
             fitted.changed[field, reason] += count
+
+        def needs_text(column: Field, field: Field | None, values: list[Any]) -> bool:
+            if typed.get(column.name) == column.type:
+                held = self._widened.find_held_type(claims, column)
+            elif self._widened.hides_zone(column):  # it is new, so its first time decides
+                held = Type("timestamp" if has_zone(next(filter(None, values), "")) else "datetime")
+            else:
+                held = column.type
+            return held is not None and would_lose_spelling(values, field, held)
 
         return SchemaEvolution(
             replace(self._context, count_changed_values=count_changed_values, report_schema_change=notices.append),
@@ -445,6 +589,7 @@ class TableFitter(SinkPart):
             replaced=[column.field for column in replaced.values()],
             zones=self.schemas.zones,
             is_guessed=lambda name: self._is_guessed(plan, stored, batch.schema, name),
+            needs_text=needs_text,
         )
 
     def _choose_column(self, field: Field, key: Sequence[Field]) -> Field:
@@ -558,6 +703,7 @@ class TableFitter(SinkPart):
         table: TableSchema | None,
         columns: Sequence[Field],
         guessed: Sequence[Field],
+        before_change: BeforeChange,
         *,
         may_fail: bool,
     ) -> bool:
@@ -567,7 +713,7 @@ class TableFitter(SinkPart):
             await self.ownership.claim_types(plan.name, columns, guessed)
 
         try:
-            return await self.schemas.change_table(plan.table, table, columns, key)
+            return await self.schemas.change_table(plan.table, table, columns, key, before_change=before_change)
         except CollectError as error:
             if isinstance(error, Retryable):
                 is_final = error.code != "conflict"

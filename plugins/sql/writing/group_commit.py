@@ -26,6 +26,7 @@ import enum
 import functools
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Mapping, Sequence
+from types import MappingProxyType
 
 from msgspec.structs import replace
 
@@ -58,7 +59,7 @@ from plugins.sql.connection import name_target
 from plugins.sql.database import Database, Row, SqlCondition, TableSchema, WriteRules
 from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
-from plugins.sql.writing.fitting import TableFitter
+from plugins.sql.writing.fitting import TableFitter, may_need_spelling
 from plugins.sql.writing.members import (
     TableMember,
     describe_member,
@@ -74,7 +75,7 @@ from plugins.sql.writing.newest_rows import (
     look_up_marks,
 )
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
-from plugins.sql.writing.schema_manager import SchemaManager, index_columns
+from plugins.sql.writing.schema_manager import BeforeChange, SchemaManager, index_columns
 from plugins.sql.writing.scopes import admit_scope, check_scope_batch, check_scope_key, count_scopes
 from plugins.sql.writing.sequences import advance_sequences
 from plugins.sql.writing.state import (
@@ -88,6 +89,7 @@ from plugins.sql.writing.state import (
 from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StateKey, StoredState, StoredStates
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import count_rows
+from plugins.sql.writing.widening import TableClaims
 from plugins.sql.writing.writer import (
     Destination,
     PendingRecords,
@@ -197,6 +199,12 @@ def _get_part(commit: RunCommit) -> _Part:
 class _KnownClaims(TableOwnership):
     """The claims that the group has read, and those that it will store."""
 
+    reads_other_claims = False
+    widening_claims: TableClaims = MappingProxyType({})
+
+    async def read_widening_claims(self, tables: Collection[str]) -> TableClaims:  # noqa: ARG002 -- it has read them
+        return self.widening_claims
+
     async def refresh_claims(self, only: str = "") -> None:
         """The transaction has read them."""
 
@@ -205,6 +213,12 @@ class _KnownClaims(TableOwnership):
 
     async def _refresh_other_claims(self, name: str) -> None:
         """The transaction widens no column."""
+
+    async def check_unread_guesses(self, name: str, columns: Sequence[Field]) -> None:
+        """Raise Permanent if the batch has guessed one of the columns, so that `change_columns` widens it."""
+        guesses = {field for (field,) in await self._select_other_claims(name, "field", TableClaim.GUESSED)}
+        if not guesses.isdisjoint(map(self._describe_guess, columns)):
+            raise Permanent(f"table {name}: would have to be changed", code="column")
 
     async def _refuse_case_twin(self, name: str) -> None:
         """`_create_tables` compares the names of all tables at once."""
@@ -233,6 +247,7 @@ class _KnownTable(SchemaManager):
     is_plain = True
     columns: Sequence[Field] = ()
     key: Sequence[str] = ()
+    before_change: BeforeChange | None = None
 
     async def describe_table(self, name: str) -> TableSchema | None:
         return self.table if name in (self.context.options.table, self.staging) else self.key_table
@@ -250,16 +265,26 @@ class _KnownTable(SchemaManager):
         if not stored.pop(extra, None) or not all(map(fits, wanted)):
             raise Permanent(f"table {name}: would have to be changed", code="column")
 
+    async def create_work_table(self, name: str, definition: str) -> None:  # noqa: ARG002 -- it creates none
+        raise Permanent(f"table {name}: would have to be created", code="column")
+
     async def read_write_rules(self, name: str) -> WriteRules:
         return WriteRules() if self.is_plain else await super().read_write_rules(name)
 
     async def change_table(
-        self, name: str, table: TableSchema | None, columns: Sequence[Field], key: Sequence[str] = ()
+        self,
+        name: str,
+        table: TableSchema | None,
+        columns: Sequence[Field],
+        key: Sequence[str] = (),
+        *,
+        before_change: BeforeChange | None = None,
     ) -> bool:
         if table is not None:
             raise Permanent(f"table {name}: would have to be changed", code="column")
         self.columns = columns
         self.key = key
+        self.before_change = before_change
         raise _TableMissing
 
 
@@ -316,9 +341,10 @@ class _Load:
 
         self.schemas = _KnownTable(group.db, commit.plugin, declarations=group.declarations)
         parts = (group.db, StateTables(group.db, group.place, task, self.name, scope=commit.plugin.scope), self.schemas)
+        self.ownership = _KnownClaims(*parts, task, self.claims)
         self.writer = _GroupWriter(
             *parts,
-            _KnownClaims(*parts, task, self.claims),
+            self.ownership,
             commit.shard,
             staged=False,
             replaces=commit.shard.replaces or kind is WriteKind.REPLACE,
@@ -332,11 +358,21 @@ class _Load:
         return bool(self.writes) or self.sweeps or self.kind is WriteKind.REPLACE
 
     @property
+    def has_stale_claims(self) -> bool:
+        """Whether its table is new, and a dropped table of that name has left claims of `widening`."""
+        return bool(self.schemas.columns and self.ownership.widening_claims.get(self.name))
+
+    @property
     def can_update_in_place(self) -> bool:
         """Whether it can have a staging table within the transaction. DuckDB cannot update a referenced row."""
         db = self.writer.db
         is_whole_table = not (self.commits[0].run.key or self.schemas.scope)
         return is_whole_table and db.transactional_ddl and not db.is_columnar
+
+    async def prepare_creation(self) -> None:
+        """Do what its writer would do just before it creates the missing table."""
+        if self.schemas.before_change:
+            await self.schemas.before_change()
 
     async def create_staging_table(self) -> None:
         """Direct the prepared writes to an empty table with the same columns."""
@@ -609,7 +645,21 @@ class GroupCommit:
         for load in loads:
             load.schemas.table = tables.get(load.name)
         await self._describe_rules([load for load in loads if load.schemas.table])
+        await self._read_widening_claims(loads)
         return loads, later
+
+    async def _read_widening_claims(self, loads: Sequence[_Load]) -> None:
+        """Read them with one statement. The tables are described and locked by now, so the claims stay true."""
+        concerned = [
+            load
+            for load in loads
+            if not load.schemas.scope
+            and any(may_need_spelling(batch) for commit in load.commits for batch in commit.batches)
+        ]
+        if concerned:
+            claims = await concerned[0].ownership.widened.read_claims({load.name for load in concerned})
+            for load in concerned:
+                load.ownership.widening_claims = claims
 
     async def _drop_restored(self, loads: Sequence[_Load]) -> list[_Load]:
         """Decline the runs that add to a table whose newest row is gone or has changed."""
@@ -743,6 +793,8 @@ class GroupCommit:
         if any(spellings[name.casefold()] > 1 for name in missing):
             raise Permanent("the names of two tables differ only in case", code="options")
 
+        for load in missing.values():
+            await load.prepare_creation()
         # Where CREATE TABLE commits, the claims must be stored before it.
         if not db.transactional_ddl:
             stored = StoredStates(db, self.place)
@@ -761,6 +813,7 @@ class GroupCommit:
 
         if db.transactional_ddl:
             tables = await db.catalog.describe_tables(self.schema, list(missing))
+            await self._read_widening_claims([load for load in missing.values() if load.has_stale_claims])
             for name, load in missing.items():
                 load.schemas.table = tables[name]
                 await load.prepare_writes()

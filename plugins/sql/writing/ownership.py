@@ -9,6 +9,7 @@ import dataclasses
 import enum
 import hashlib
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import ClassVar
 
 from collect_node.plugin import Field, Permanent, SinkHistory
 from collect_node.plugin.evolution import build_twin_error
@@ -19,6 +20,7 @@ from plugins.shared.tables.scopes import name_shared_owner
 from plugins.sql.database import PLACEHOLDER, Column, Row, SqlCondition, StableStatement, TableSchema
 from plugins.sql.writing.schema_manager import SinkPart, index_columns
 from plugins.sql.writing.state import CLAIMS_TABLE, PRIMARY_KEYS, TABLES
+from plugins.sql.writing.widening import ALL_WRITERS, TableClaims, WidenedColumns
 
 _FIELDS = PRIMARY_KEYS[CLAIMS_TABLE]
 
@@ -68,6 +70,9 @@ class TableClaim(enum.StrEnum):
 class TableOwnership(SinkPart):
     """The claims of one task. Call `load_state` or `refresh_claims` first."""
 
+    reads_other_claims: ClassVar[bool] = True
+    """Whether `is_guessed` also knows the guesses of the other tasks."""
+
     task: str
     _claims: Claims = dataclasses.field(default_factory=dict)
     _seen: dict[str, TableSchema | None] = dataclasses.field(default_factory=dict)
@@ -79,6 +84,19 @@ class TableOwnership(SinkPart):
     def owner(self) -> str:
         """The task that owns the columns. All scopes of a task own them together."""
         return name_shared_owner(self.task) if self.schemas.scope else self.task
+
+    @property
+    def widened(self) -> WidenedColumns:
+        return WidenedColumns(self.db, self.state, self.schemas)
+
+    @property
+    def may_guess_types(self) -> bool:
+        """Whether the task belongs to a batch, or writes a list of targets as one result."""
+        return bool(self.schemas.context.task_batch) or self.schemas.context.joins_targets
+
+    async def read_widening_claims(self, tables: Collection[str]) -> TableClaims:
+        """See `WidenedColumns.read_claims`."""
+        return await self.widened.read_claims(tables)
 
     async def ensure_claims_table(self) -> None:
         """Create the table of claims if it is missing. Call it outside of transactions."""
@@ -201,6 +219,8 @@ class TableOwnership(SinkPart):
     async def forget_staging_table(self, name: str, staging: str) -> None:
         if any(claim.startswith(staging) for claim in self.get_claimed_columns(name, TableClaim.STANDALONE)):
             await self.remove_claims(name, TableClaim.STANDALONE, f"{staging} %")
+        if self.may_guess_types:
+            await self.widened.forget_table(staging)
 
     async def remove_claims(self, name: str, claim: TableClaim, pattern: str) -> None:
         """Delete the claims of one kind whose field matches a LIKE pattern."""
@@ -264,9 +284,9 @@ class TableOwnership(SinkPart):
 
     async def take_over_table(self, name: str) -> None:
         """Claim the rows of a table, and the columns that other tasks have created. Needs a transaction."""
-        where = f"FROM {self.state.quoted_claims} WHERE name = {PLACEHOLDER}"
-        claims = await self.db.fetch_rows(f"SELECT claim, field {where}", name)
-        await self.db.execute(f"DELETE {where}", name)
+        where = f"FROM {self.state.quoted_claims} WHERE name = {PLACEHOLDER} AND task <> {PLACEHOLDER}"
+        claims = await self.db.fetch_rows(f"SELECT claim, field {where}", name, ALL_WRITERS)
+        await self.db.execute(f"DELETE {where}", name, ALL_WRITERS)
         self._claims.clear()
         for kind in (TableClaim.CREATED, TableClaim.DECLARED, TableClaim.WROTE):
             await self.add_claim(name, kind, [field for claim, field in claims if claim == kind])
@@ -375,12 +395,19 @@ class TableOwnership(SinkPart):
         existing = await self.schemas.describe_columns(name)
         changed = [existing[field].field for column in columns if (field := self.db.fold_case(column.name)) in existing]
         own = [column for column in (*columns, *changed) if self.db.fold_case(column.name) in created]
-        guesses = map(self._describe_guess, guessed)
+        guesses = list(map(self._describe_guess, guessed))
+        if self.schemas.context.joins_targets:  # `is_guessed` needs no claim for a list
+            guesses = []
         await self.store_claims(name, {TableClaim.DECLARED: map(self._describe_type, own), TableClaim.GUESSED: guesses})
 
     def is_guessed(self, name: str, column: Field) -> bool:
-        """Tell whether the task's batch has guessed the present type of a column. Call `find_fixed_columns` first."""
+        """Tell whether the task's batch or list has guessed the type of a column. Call `find_fixed_columns` first."""
+        if self.schemas.context.joins_targets:  # a list is a single task, so it has created all columns that it guessed
+            return self.db.fold_case(column.name) in self.get_claimed_columns(name, TableClaim.CREATED)
         return self._describe_guess(column) in self._merge_claims(name, TableClaim.GUESSED)
+
+    async def check_unread_guesses(self, name: str, columns: Sequence[Field]) -> None:
+        """Do nothing. Without `reads_other_claims`, check that the batch has guessed none of these columns."""
 
     def _describe_guess(self, column: Field) -> str:
         batch = hashlib.blake2b(self.schemas.context.task_batch.encode(), digest_size=6).hexdigest()

@@ -9,7 +9,7 @@ was described. Otherwise a shard could narrow a column that another one has just
 import contextlib
 import dataclasses
 import hashlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -35,6 +35,8 @@ from plugins.sql.writing.state import SHARD_COLUMN, StateTables
 
 ColumnValues = Mapping[str, Sequence[Any]]
 """Field -> its values, one per record."""
+BeforeChange = Callable[[], Awaitable[None]]
+"""Stores the claims that must precede a change of a table."""
 
 BATCH_COLUMN = "_collect_batch"
 """The column of a staging table that has the same random number in all rows of one INSERT."""
@@ -246,11 +248,18 @@ class SchemaManager:
         return list(dict.fromkeys(keys))
 
     async def change_table(
-        self, name: str, table: TableSchema | None, columns: Sequence[Field], key: Sequence[str] = ()
+        self,
+        name: str,
+        table: TableSchema | None,
+        columns: Sequence[Field],
+        key: Sequence[str] = (),
+        *,
+        before_change: BeforeChange | None = None,
     ) -> bool:
         """Create a table with these columns, or add and change them. Returns False if another shard was faster.
 
         `table`: from `track_table`. `key`: the primary key of a new table; an existing one gets a unique index.
+        `before_change` is called just before the change. An existing table is then locked, and still as described.
         """
         if not self.may_alter:
             raise Permanent(f"table {name}: would have to be changed", code="column")
@@ -262,12 +271,16 @@ class SchemaManager:
         try:
             if table is None:
                 await self.ensure_schema(name)
+                if before_change:
+                    await before_change()
                 await db.execute(self.build_create_table(name, columns, key))
                 return True
 
             async with db.editor.lock_definition(quoted_name):
                 if not await self.is_table_current(name):
                     return False
+                if before_change:
+                    await before_change()
                 if changed := [column for column in columns if db.fold_case(column.name) in known]:
                     await self._alter_columns(name, table, changed)
                 for column in columns:
@@ -371,6 +384,10 @@ class SchemaManager:
             return [] if any(known.columns == (BATCH_COLUMN,) for known in table.indexes) else [f"CREATE INDEX {index}"]
 
         await self._apply_ddl(staging, plan_ddl)
+
+    async def create_work_table(self, name: str, definition: str) -> None:
+        """Create a table that only this writer uses. `definition`: its columns in SQL."""
+        await self._db.execute(f"CREATE TABLE {self.quote_table(name)} ({definition}){self._db.table_options}")
 
     async def ensure_key_table(self, name: str, keyed_table: str, key: Sequence[str], extra: str) -> None:
         """Create a table with the key columns of `keyed_table` and one more text column, or make it follow them."""

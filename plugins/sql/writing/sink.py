@@ -125,7 +125,7 @@ from plugins.sql.writing.state import (
     build_identity_row,
 )
 from plugins.sql.writing.table_states import COMPACT_TASKS, StoredStates, insert_first_identity, load_expanded_state
-from plugins.sql.writing.transfer import RowTransfer, erase_rows
+from plugins.sql.writing.transfer import ColumnWidened, RowTransfer, erase_rows
 from plugins.sql.writing.verify import SqlVerifier
 from plugins.sql.writing.writer import PendingRecords, RefusedWrite, ShardWriter, TableWrite, list_other_key_tables
 
@@ -462,8 +462,12 @@ class SqlSink(
         return list(map(inspected.get, sinks))
 
     async def publish(self, run: RunSummary) -> None:
-        publisher = await self._create_publisher(run)
-        await publish_runs([publisher], RowMover(publisher.db, self._schemas).move_rows)
+        while True:
+            publisher = await self._create_publisher(run)
+            # A column becomes text only once, so this loop ends.
+            with contextlib.suppress(ColumnWidened):
+                await publish_runs([publisher], RowMover(publisher.db, self._schemas).move_rows)
+                return
 
     async def publish_together(self, runs: Mapping[str, RunSummary]) -> None:
         db = await self._ensure_connected(next(iter(runs.values())).task)

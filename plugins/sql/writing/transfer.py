@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from collect_node.plugin import Erasure, Field, Permanent, RunSummary, types
+from collect_node.plugin import Erasure, Field, Permanent, Retryable, RunSummary, types
 from collect_node.plugin.errors import DestinationNames
 from collect_node.plugin.evolution import SPELLED_KINDS
 from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
@@ -32,15 +32,19 @@ from plugins.sql.database import (
 )
 from plugins.sql.writing import swap
 from plugins.sql.writing.constraints import delete_rows, find_incoming_foreign_keys
-from plugins.sql.writing.fitting import warn_of_revised_guess
 from plugins.sql.writing.moves import TableMove
 from plugins.sql.writing.newest_rows import (
     track_marked_rows,
 )
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
-from plugins.sql.writing.schema_manager import AlterRounds, SchemaManager
+from plugins.sql.writing.schema_manager import AlterRounds, SchemaManager, index_columns
 from plugins.sql.writing.state import POSITIONS, SHARD_COLUMN, STAGED, TABLES, StateTables
+from plugins.sql.writing.widening import TableClaims
 from plugins.sql.writing.writer import OVERWRITTEN, RUN_COLUMN, build_soft_delete, name_key_table
+
+
+class ColumnWidened(Retryable):
+    """Another task has made a column text after a publish was prepared. It succeeds if it is prepared again."""
 
 
 class RowTransfer:
@@ -53,6 +57,7 @@ class RowTransfer:
         self._db = db
         self._schemas = schemas
         self._ownership = ownership
+        self._widened = ownership.widened
         self._staged: dict[str, tuple[str, list[Column]]] = {}
         """A table of the user -> its staging table, and the columns that the task has written there."""
         self.starts_over = False
@@ -106,7 +111,7 @@ class RowTransfer:
                 self._schemas.forget_table(name)
                 may_swap = False
 
-            if may_swap and await swap.try_swap(self._ownership, name, self._staged[name][0], key):
+            if may_swap and await self._try_swap(name, key):
                 swapped.add(name)
                 del self._staged[name]
             else:
@@ -114,25 +119,145 @@ class RowTransfer:
                     await self._fit_table(name)
         return swapped
 
+    async def _try_swap(self, name: str, key: Sequence[str]) -> bool:
+        """Call `swap.try_swap`, and let the claims of `widening` follow the staging table."""
+        staging = self._staged[name][0]
+        claims = await self._read_claims(name)
+        kept = claims[staging] if self.starts_over else await self._widened.inherit_claims(claims, name, staging)
+        if not await swap.try_swap(self._ownership, name, staging, key):
+            return False
+        await self._widened.replace_claims(name, claims[name], kept)
+        return True
+
+    def _replaces_types(self, name: str) -> bool:
+        """Check whether a table will get the types of its staging table, because the task starts over."""
+        is_standalone = name in self._keys
+        return self.starts_over and is_standalone and self._ownership.has_claim(name, TableClaim.PUBLISHED)
+
     async def _fit_table(self, name: str) -> None:
         """Create or change a table of the user to hold its staged rows."""
+        staging = self._staged[name][0]
         rounds = AlterRounds()
         while rounds.begin_round(table := await self._schemas.track_table(name)):
-            staged = [column.field for column in self._staged[name][1]]
-            may_redefine = table and self.starts_over and name in self._keys  # `_keys`: its staging is standalone
-            if may_redefine and self._ownership.has_claim(name, TableClaim.PUBLISHED):
-                await self._plan_redefinition(name, staged)
+            claims = await self._read_claims(name)
+            replaces_types = table is not None and self._replaces_types(name)
+            if not replaces_types and await self._unite_spellings(name, claims):
+                continue
 
-            columns = staged if table is None else await self._list_changes(name, staged)
+            staged = [column.field for column in self._staged[name][1]]
+            if replaces_types:
+                await self._plan_redefinition(name, staged)
+                await self._widened.replace_claims(name, claims[name], claims[staging])
+
+            columns = staged if table is None else await self._list_changes(name, staged, claims)
             if not columns:
                 return
 
             await self._ownership.claim_types(name, columns)
-            staging = await self._schemas.describe_table(self._staged[name][0])
-            await self._schemas.change_table(name, table, columns, staging.primary_key if staging and not table else ())
+            described = await self._schemas.describe_table(staging)
+            key = described.primary_key if described and not table else ()
+            store_claims = functools.partial(self._store_claims, name, table, columns, claims)
+            await self._schemas.change_table(name, table, columns, key, before_change=store_claims)
         raise Permanent(f"table {name}: cannot be made to hold the rows", code="column")
 
-    async def _list_changes(self, name: str, staged: Sequence[Field]) -> list[Field]:
+    async def _read_claims(self, name: str) -> TableClaims:
+        """Return the claims of `widening` for a table and its staging table, whose widenings are then complete."""
+        tables = (name, self._staged[name][0])
+        if self._schemas.scope:  # it never widens a column to text
+            return dict.fromkeys(tables, ())
+
+        claims = await self._widened.read_claims(tables)
+        finished = [await self._widened.finish_widenings(table, claims[table]) for table in tables]
+        return await self._widened.read_claims(tables) if any(finished) else claims
+
+    async def _store_claims(
+        self, name: str, table: TableSchema | None, columns: Sequence[Field], claims: TableClaims
+    ) -> None:
+        """Store the claims of `widening` for the columns of the user's table that are about to be added or changed."""
+        widened = self._widened
+        existing = index_columns(self._db, table)
+        new = set()
+        added = []
+        for column in columns:
+            old = existing.get(self._db.fold_case(column.name))
+            if old is None or (old.value_type.kind == "date" and column.type.kind == "datetime"):
+                added.append(column.name)
+            elif column.type.kind == "text" and old.value_type.kind != "text" and self._is_guessed(name, old.field):
+                new.add(widened.plan_widening(claims[name], old.field))
+                widened.warn_of_widening(name, claims[name], old.field)
+
+        new |= widened.select_claims(claims[self._staged[name][0]], added)
+        await widened.prepare_change(name, table, widened.select_claims(claims[name], added), new)
+
+    def _is_guessed(self, name: str, column: Field) -> bool:
+        """Check whether the task's batch or list has guessed the type of a column."""
+        return self._ownership.may_guess_types and self._ownership.is_guessed(name, column)
+
+    async def _unite_spellings(self, name: str, claims: TableClaims) -> bool:
+        """Give the staged values and the stored ones the same spelling, in the columns that the table has as text.
+
+        Another task of the batch may have guessed or widened such a column since these rows were staged. Returns
+        whether anything has changed.
+        """
+        if not self._ownership.may_guess_types:
+            return False
+        widened = self._widened
+        staging, columns = self._staged[name]
+        existing = await self._schemas.describe_columns(name)
+        fixed = await self._ownership.find_fixed_columns(name)
+
+        has_changed = False
+        for column in columns:
+            folded = self._db.fold_case(column.name)
+            stored = existing.get(folded)
+            if stored is None or stored.value_type.kind != "text" or folded in fixed:
+                continue
+            stored_earlier = widened.find_earlier_type(claims[name], stored.field)
+            if not (stored_earlier or self._is_guessed(name, stored.field)):
+                continue
+
+            staged_earlier = widened.find_earlier_type(claims[staging], column.field)
+            if column.value_type.kind in SPELLED_KINDS and self._is_guessed(name, column.field):
+                await self._widen_staged_column(name, column.field, claims)
+            elif widened.needs_rewrite(stored_earlier, staged_earlier):
+                await widened.adopt_spelling(name, stored.name, staged_earlier)
+            elif column.value_type.kind == "text" and widened.needs_rewrite(staged_earlier, stored_earlier):
+                await widened.adopt_spelling(staging, column.name, stored_earlier)
+            else:
+                continue
+            has_changed = True
+        return has_changed
+
+    async def _widen_staged_column(self, name: str, old: Field, claims: TableClaims) -> None:
+        """Make a column of the staging table text. The next round of `_fit_table` rewrites its values."""
+        staging, columns = self._staged[name]
+        known = await self._widened.inherit_claims(claims, name, staging)
+        text = self._db.editor.choose_column(Field(old.name, types.TEXT, old.nullable))
+        table = await self._schemas.track_table(staging)
+        if table is not None and table.columns[old.name].field == old:  # otherwise a shard has just changed it
+            store_claim = functools.partial(
+                self._widened.store_claims, staging, [self._widened.plan_widening(known, old)]
+            )
+            await self._schemas.change_table(staging, table, [text], before_change=store_claim)
+            self._widened.warn_of_widening(name, known, old)
+
+        changed = await self._schemas.describe_columns(staging)
+        self._staged[name] = (staging, [changed[self._db.fold_case(column.name)] for column in columns])
+
+    async def _require_same_spelling(self, name: str) -> None:
+        """Raise ColumnWidened if a column has become text since `prepare_tables`, and keep it from becoming text now.
+
+        The database would convert the staged values in its own spelling.
+        """
+        before = await self._schemas.describe_columns(name)
+        await self._db.editor.share_definition(self._schemas.quote_table(name))
+        if await self._schemas.is_table_current(name):
+            return
+        for folded, column in (await self._schemas.describe_columns(name)).items():
+            if column.value_type.kind == "text" and folded in before and before[folded].value_type.kind != "text":
+                raise ColumnWidened(f"table {name}: another task has just widened {column.name}", code="conflict")
+
+    async def _list_changes(self, name: str, staged: Sequence[Field], claims: TableClaims) -> list[Field]:
         """Return the staged columns that the table lacks, or has in a narrower form."""
         existing = await self._schemas.describe_columns(name)
         changes = []
@@ -143,10 +268,10 @@ class RowTransfer:
                 changes.append(column)
             elif self._schemas.scope:  # the table was fitted first, so it is at least as wide
                 await self._refuse_rounded_integers(name, old)
-            elif old.field == column or name in self._redefined:
+            elif name in self._redefined or (old.field == column and not self._widened.hides_zone(column)):
                 continue
             elif field not in await self._ownership.find_fixed_columns(name):
-                new = await self._widen_column(name, old, column)
+                new = await self._widen_column(name, old, column, claims)
                 if (new.native, new.nullable) != (old.native, old.nullable):
                     changes.append(new)
         return changes
@@ -157,16 +282,12 @@ class RowTransfer:
             problem = f"another {self._schemas.scope.noun} has made the column {stored.name} of table {name} a float"
             raise Permanent(f"{problem}, which would round integers; make it a decimal", code="schema-changed")
 
-    async def _widen_column(self, name: str, old: Column, staged: Field) -> Field:
+    async def _widen_column(self, name: str, old: Column, staged: Field, claims: TableClaims) -> Field:
         """Return the form that a column needs for its staged values. Raises Permanent if it would change them."""
-        # A column of integers that gets fractions becomes a float, or text if no number can hold both.
-        is_mixed = staged.type in (types.FLOAT64, types.TEXT) and old.value_type.kind in types.INTEGER_RANGES
-        is_wider = is_mixed or types.widen_type(old.value_type, staged.type) == staged.type
-        if not is_wider and await self._needs_text(name, staged, old.field):
-            if old.value_type.kind == "text":
-                return old.field
-            warn_of_revised_guess(self._schemas.context, name, old.field)
+        if await self._needs_text(name, staged, old.field, claims):
             return self._db.editor.choose_column(Field(old.name, types.TEXT))
+
+        is_wider = _is_wider(staged, old.field)
         if not is_wider and await self._would_change_values(name, staged, old.field):
             problem = f"another task has made the column {old.name} of table {name} {old.value_type}"
             raise Permanent(f"{problem}, which cannot hold {staged.type}; run again", code="schema-changed")
@@ -175,13 +296,21 @@ class RowTransfer:
         nullable = old.nullable or (staged.nullable and field not in await self._list_key_fields(name))
         return replace(staged if is_wider else old.field, name=old.name, nullable=nullable)
 
-    async def _needs_text(self, name: str, staged: Field, stored: Field) -> bool:
-        """Check whether two tasks of a batch have guessed types for a column that only text can unite."""
-        kinds = {staged.type.kind, stored.type.kind}
-        are_guessed = self._ownership.is_guessed(name, staged) and self._ownership.is_guessed(name, stored)
-        if not are_guessed or len(kinds) == 1 or not kinds <= {"text", *SPELLED_KINDS}:
+    async def _needs_text(self, name: str, staged: Field, stored: Field, claims: TableClaims) -> bool:
+        """Check whether a stored column must become text, because only that unites the two types that were guessed."""
+        are_guessed = self._is_guessed(name, staged) and self._is_guessed(name, stored)
+        if not are_guessed or stored.type.kind not in SPELLED_KINDS or staged.type.kind not in {"text", *SPELLED_KINDS}:
             return False
-        return "text" in kinds or await self._would_change_values(name, staged, stored)
+
+        # In MySQL, two columns of the same type may hold times with and without a zone.
+        staged_claims = await self._widened.inherit_claims(claims, name, self._staged[name][0])
+        held = (self._widened.find_held_type(staged_claims, staged), self._widened.find_held_type(claims[name], stored))
+        kinds = {each.kind for each in held if each is not None}
+        if len(kinds) <= 1:
+            return "text" in kinds
+        if kinds & {"text", "boolean", "timestamp"}:  # any other common type would change their spelling
+            return True
+        return not _is_wider(staged, stored) and await self._would_change_values(name, staged, stored)
 
     async def _would_change_values(self, name: str, staged: Field, stored: Field) -> bool:
         """Check for a column that another task has created or widened since these rows were staged."""
@@ -360,6 +489,8 @@ class RowTransfer:
     async def _plan_move(self, name: str, shards: SqlCondition, key: Sequence[str]) -> TableMove:
         if name not in self._staged:
             return TableMove(name=name)
+        if self._schemas.context.task_batch:
+            await self._require_same_spelling(name)
         return TableMove(
             name=name,
             staging=self._staged[name][0],
@@ -465,6 +596,13 @@ class RowTransfer:
     def _build_staged_from_clause(self, table: str, shards: SqlCondition) -> str:
         staging = self._schemas.quote_table(self._staged[table][0])
         return f"FROM {staging} AS staged WHERE staged.{self._db.quote_name(SHARD_COLUMN)} IN ({shards.text})"
+
+
+def _is_wider(staged: Field, stored: Field) -> bool:
+    """Check whether a column of the user's table can take the type of its staged column."""
+    # A column of integers that gets fractions becomes a float, or text if no number can hold both.
+    is_mixed = staged.type in (types.FLOAT64, types.TEXT) and stored.type.kind in types.INTEGER_RANGES
+    return is_mixed or types.widen_type(stored.type, staged.type) == staged.type
 
 
 def _can_hold(old: Field, new: Field) -> bool:

@@ -630,7 +630,9 @@ class ShardWriter(SinkPart):
             extra = [*extra, Field(SHARD_COLUMN, TEXT)]
         defers_key = self.staged and not self._key and (self.db.swaps_tables or not destination.standalone)
         gets_new_types = self.starts_over and destination.standalone
-        is_shareable = self.context.mode != "replace" and not (self.context.changes or self.schemas.scope)
+        plugin = self.schemas.context
+        shares_with_batch = bool(plugin.task_batch) and self.context.mode != "replace"
+        has_many_sources = shares_with_batch or plugin.joins_targets
         return TablePlan(
             name=name,
             table=destination.table,
@@ -642,7 +644,7 @@ class ShardWriter(SinkPart):
             inherits=self.staged and not gets_new_types,
             extra=tuple(extra),
             spares_views=not self.context.changes,
-            revises_guesses=is_shareable and bool(self.schemas.context.task_batch),
+            revises_guesses=has_many_sources and not (self.context.changes or self.schemas.scope),
         )
 
     async def _check_triggers(self, name: str, fields: Collection[str]) -> None:

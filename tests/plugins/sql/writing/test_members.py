@@ -257,7 +257,7 @@ async def test_a_column_that_the_batch_has_guessed_becomes_text(
     assert worker.select("SELECT id, size FROM items") == list(enumerate(["40", "41", "XL", "42", "[1]"]))
     [(price, sold), later] = worker.select("SELECT price, sold FROM items WHERE id IN (1, 3)")
     assert (float(price), later) == (0.1 + 0.2, ("ask", "soon"))
-    assert sold == ("1" if worker.session.url.startswith("mysql") else "true")  # its booleans are numbers
+    assert sold == "true"
     assert {text.split()[1] for report in reports for text in report.counts.warnings} == {"size", "price", "sold"}
 
 
