@@ -5,9 +5,10 @@ quote character is cut into shards at line ends, without parsing it.
 
 Sink. UTF-8, LF, a header in each part. The columns come from the option `columns`, else from the task, else from the
 shard's first batch: those of the runs that it adds to, those of its schema, and then the others in order of appearance.
-They are fixed for the whole shard: a missing field is null, and a record with any other field is refused. Publishing
-gives all files of a run the columns of all its shards. Null is written as the text of the option `null`. Booleans,
-lists and objects are written as JSON. A decimal has the scale of its column, and no exponent.
+They are fixed for the whole shard: a missing field is null, and a record with any other field is refused. Only in one
+result of many targets does a later field become a column, which begins a new part. Publishing gives all files of a run
+the columns of all its parts. Null is written as the text of the option `null`. Booleans, lists and objects are written
+as JSON. A decimal has the scale of its column, and no exponent.
 """
 
 import contextlib
@@ -36,6 +37,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
+from collect_node.plugin.evolution import MAX_FIELDS
 from collect_node.plugin.exact_json import FLOAT_DIGITS, to_text
 from collect_node.plugin.options import InvalidOption, about
 from collect_node.plugin.values import convert_value
@@ -48,6 +50,7 @@ from plugins.files.reading.shards import Segment
 from plugins.files.reading.source import FileSource
 from plugins.files.stores.inputs import InputFile
 from plugins.files.stores.store import NewFile
+from plugins.files.writing.commits import hash_columns
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import COPY_BYTES, FileSink, FileSinkOptions
 from plugins.shared.records.formats import STANDARD, compile_layout
@@ -145,7 +148,10 @@ _SCALAR_TYPES = frozenset({str, int, float})
 class CsvSinkOptions(FileSinkOptions, kw_only=True):
     columns: Annotated[
         list[str],
-        about("The columns, in order. By default those of the first batch of a shard.", ["id", "city"]),
+        about(
+            "The columns, in order. By default those of the first batch of a shard, or of all targets.",
+            ["id", "city"],
+        ),
     ] = []
     delimiter: Annotated[str, about("The character between two fields.", ";")] = ","
     null: Annotated[str, about("The text for null and for missing fields.", "NA")] = ""
@@ -187,6 +193,9 @@ class CsvSink(FileSink[CsvSinkOptions]):
         if self._is_provisional or not self.columns:
             self.columns = self._choose_columns(batch)
             self._is_provisional = False
+        elif self.context.joins_targets and not self.options.columns:
+            self._add_late_columns(batch)
+
         declared = (field for field in batch.schema.fields if field.native or not field.inferred)
         self._decimals = [field for field in declared if field.type.kind == "decimal" and field.name in self.columns]
         return super()._encode_batch(batch)
@@ -195,6 +204,13 @@ class CsvSink(FileSink[CsvSinkOptions]):
         earlier = [] if self._context.replaces else self._read_published_columns()
         known = [*earlier, *(field.name for field in batch.schema.fields)]
         return list(dict.fromkeys(itertools.chain(known, *batch.records)))
+
+    def _add_late_columns(self, batch: Batch) -> None:
+        """Give each new field of a batch a column, after the existing ones."""
+        columns = list(dict.fromkeys([*self.columns, *self._choose_columns(batch)]))
+        # Objects whose keys are data would add columns without end, so their records are refused instead.
+        if len(columns) <= MAX_FIELDS:
+            self.columns = columns
 
     def _encode_records(self, records: Sequence[Record]) -> bytes:
         columns = self.columns
@@ -218,6 +234,12 @@ class CsvSink(FileSink[CsvSinkOptions]):
         if not native_types.issuperset(map(type, itertools.chain.from_iterable(rows))):
             rows = [[_format_cell(value, null) for value in row] for row in rows]
         return self._encode_rows(rows)
+
+    def _ensure_part(self, folder: str) -> PartWriter:
+        part = self._parts.get(folder)
+        if part is not None and part.schema_hash != hash_columns(self.columns):  # its header lacks a column
+            self._finish_part(folder)
+        return super()._ensure_part(folder)
 
     def _create_part_writer(self, visible: str) -> PartWriter:
         return PartWriter(self._store, visible, self._encode_rows([self.columns]))
