@@ -4,22 +4,29 @@ Every column is optional, so that a file never contradicts the other files of it
 
 A decimal without a precision, such as PostgreSQL's `numeric`, has no counterpart in Parquet. Its column starts as
 `DEFAULT_DECIMAL` and gains digits when a value needs them.
+
+A guessed column that has become text is listed twice: first with its earlier type, which decides how its values are
+spelled, and then as text. Version 3.4.0 reads only the second entry.
 """
 
 import contextlib
 from collections.abc import Collection, Iterable, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from collect_node.plugin import Field, Permanent, Schema, Type, types
+from collect_node.plugin.evolution import SPELLED_KINDS
 from collect_node.plugin.values import convert_value
+from plugins.shared.tables.spelling import PARSED_KINDS
 
 DEFAULT_DECIMAL = Type("decimal", 27, 9)
 """It can grow to the 20 decimal places of a quotient in PostgreSQL within `types.MAX_COMMON_PRECISION`."""
 MAX_DIGITS = 76
 """The highest precision that Arrow can write."""
 _LARGE = "int64 large"
+_KINDS_WITH_TEXT_FORM = frozenset({"text", "json", *SPELLED_KINDS})
 
 
 class StoredColumns(NamedTuple):
@@ -39,12 +46,48 @@ def parse_columns(columns: Sequence[str]) -> StoredColumns:
     return StoredColumns(Schema(tuple(fields)), frozenset(name for name, word in words.items() if word == _LARGE))
 
 
-def format_columns(fields: Iterable[Field], large: Collection[str]) -> list[str]:
-    """Spell columns for a commit record."""
-    return [
-        f"{_LARGE if field.name in large and field.type == types.INT64 else field.type}\t{field.name}"
-        for field in fields
-    ]
+def format_columns(
+    fields: Iterable[Field], large: Collection[str], versions: Iterable[Sequence[str]] = ()
+) -> list[str]:
+    """Spell columns for a commit record.
+
+    Args:
+        fields: The columns.
+        large: See `StoredColumns`.
+        versions: Earlier results of this function, from which a column that has become text gets its earlier type.
+
+    """
+    earlier = _choose_non_text_types(chain.from_iterable(versions))
+    columns = []
+    for field in fields:
+        if field.type == types.TEXT and field.name in earlier:
+            columns.append(f"{earlier[field.name]}\t{field.name}")
+        is_large = field.name in large and field.type == types.INT64
+        columns.append(f"{_LARGE if is_large else field.type}\t{field.name}")
+    return columns
+
+
+def find_widened_columns(columns: Sequence[str]) -> dict[str, Type]:
+    """Return the earlier type of each column of a commit record that was widened to text."""
+    current = parse_columns(columns).schema.index_fields()
+    return {name: kind for name, kind in _choose_non_text_types(columns).items() if current[name].type == types.TEXT}
+
+
+def has_other_type(columns: Sequence[str], name: str, wanted: Type) -> bool:
+    """Check whether the columns of a commit record store the values of a field in another type than `wanted`."""
+    field = parse_columns(columns).schema.index_fields().get(name)
+    return field is not None and field.type not in (types.NULL, wanted)
+
+
+def _choose_non_text_types(columns: Iterable[str]) -> dict[str, Type]:
+    """Choose a type other than text for each name. A time is preferred, because it has the most spellings."""
+    chosen: dict[str, Type] = {}
+    for column in dict.fromkeys(columns):
+        [field] = parse_columns([column]).schema.fields
+        has_parsed_kind = chosen.get(field.name, types.NULL).kind in PARSED_KINDS
+        if field.type not in (types.NULL, types.TEXT) and not has_parsed_kind:
+            chosen[field.name] = field.type
+    return chosen
 
 
 def choose_field(field: Field, large: Collection[str]) -> Field:
@@ -144,10 +187,21 @@ def _size_decimal(column: Type, values: Sequence[Any]) -> Type:
     return Type("decimal", digits + scale, scale)
 
 
-def unify_columns(versions: Sequence[Sequence[str]]) -> list[str]:
-    """Return the columns that hold the values of all these versions exactly. Raises Permanent if there are none."""
+def unify_columns(versions: Sequence[Sequence[str]], *, are_guessed: bool = False) -> list[str]:
+    """Return the columns that hold the values of all these versions exactly.
+
+    Args:
+        versions: Lists of columns, as `format_columns` spells them.
+        are_guessed: Whether the types were guessed from a few values. A column then becomes text if its versions have
+            no other common type. So does a column that one of the versions has widened already.
+
+    Raises:
+        Permanent: If no type holds all values of a column.
+
+    """
     parsed = [parse_columns(columns) for columns in versions]
     large = frozenset[str]().union(*(version.large for version in parsed))
+    widened = {name for columns in versions for name in find_widened_columns(columns)}
     unified: dict[str, Type] = {}
     for field in (field for version in parsed for field in version.schema.fields):
         earlier = unified.get(field.name, types.NULL)
@@ -155,10 +209,15 @@ def unify_columns(versions: Sequence[Sequence[str]]) -> list[str]:
         # `widen_type` never turns int64 into a float. Here `large` tells whether a float holds all values exactly.
         if {earlier, field.type} == {types.INT64, types.FLOAT64} and field.name not in large:
             wider = types.FLOAT64
+        may_become_text = are_guessed or field.name in widened
+        kinds = {earlier.kind, field.type.kind}
+        makes_boolean_a_number = "boolean" in kinds and wider != types.BOOLEAN
+        if may_become_text and kinds <= _KINDS_WITH_TEXT_FORM and (wider is None or makes_boolean_a_number):
+            wider = types.TEXT
         if wider is None or has_unsized_decimal(wider):
             raise build_conflict_error(field.name, f"it is {earlier} in some rows and {field.type} in others")
         unified[field.name] = wider
-    return format_columns([Field(name, kind) for name, kind in unified.items()], large)
+    return format_columns([Field(name, kind) for name, kind in unified.items()], large, versions)
 
 
 def build_conflict_error(name: str, reason: str) -> Permanent:

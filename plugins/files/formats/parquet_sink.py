@@ -2,6 +2,9 @@
 
 The columns of the published files are the stored schema, and `SchemaEvolution` fits each batch to them. If they change
 during a run, the earlier parts are rewritten before the run is published. `parquet_columns` chooses the types.
+
+A batch of tasks, and one result of many targets, guess each type from the few rows that arrive first. If a later value
+fits no wider type, such a column becomes text.
 """
 
 import contextlib
@@ -20,6 +23,7 @@ from collect_node.plugin import (
     RecordsRefused,
     Schema,
     SinkContext,
+    Type,
     types,
 )
 from collect_node.plugin.copies import CopyContext, RowSelection, StoredCopy
@@ -33,6 +37,7 @@ from plugins.files.stores.store import FileStore, NewFile
 from plugins.files.writing.commits import PartFile
 from plugins.files.writing.parts import PartWriter
 from plugins.files.writing.sink import FileSink, FileSinkOptions
+from plugins.shared.tables.spelling import would_lose_spelling
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -98,6 +103,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
     def __init__(self) -> None:
         super().__init__()
         self._is_guessed: Callable[[str], bool] = lambda _: False
+        self._widened: dict[str, Type] = {}
+        """The earlier types of the columns that have become text."""
         self._folders: dict[str, int] = {}
         """Numbers the partition folders."""
         self._unpartitioned: list[tuple[pa.Table, pa.Array]] = []
@@ -121,6 +128,8 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     async def open(self, context: SinkContext) -> Checkpoint:
         checkpoint = await super().open(context)
+        if self.context.joins_targets:
+            self._is_guessed = self._is_guessed_by_targets
         self._start_schema(replaces=context.replaces)
         return checkpoint
 
@@ -134,6 +143,11 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         ]
 
     # ---- the schema
+
+    def _is_guessed_by_targets(self, name: str) -> bool:
+        """Check whether this task has chosen the type of a column. In another task's folder, the earlier types stay."""
+        is_kept = any(field.name == name and field.type != types.NULL for field in self._kept_fields)
+        return self._guest is None or not is_kept
 
     def _start_schema(self, *, replaces: bool) -> None:
         stored, self._large_integers = parquet_columns.parse_columns(self.columns or self._read_published_columns())
@@ -171,6 +185,7 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             overrides=self._overrides,
             replaced=replaced,
             is_guessed=self._is_guessed,
+            needs_text=lambda column, field, values: would_lose_spelling(values, field, column.type),
         )
 
     def _update_columns(self) -> None:
@@ -183,7 +198,10 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         schema = self._evolution.schema
         if self._described != (schema, self._large_integers):
             self._described = schema, self._large_integers
-            self.columns = parquet_columns.format_columns(schema.fields, self._large_integers)
+            earlier = self.columns or self._read_published_columns()
+            self.columns = parquet_columns.format_columns(schema.fields, self._large_integers, [earlier])
+            self._widened = parquet_columns.find_widened_columns(self.columns)
+            self._report_unified_columns([earlier], self.columns)
             self._schema = arrow.to_arrow_schema(schema)
             self._warn_of_mixed_types(schema)
 
@@ -206,14 +224,24 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
             self._build_table(replace(batch, records=[]))
 
     def _unify_columns(self, columns: Sequence[list[str]]) -> list[str]:
-        return parquet_columns.unify_columns(columns)
+        return parquet_columns.unify_columns(columns, are_guessed=self.context.joins_targets)
+
+    def _report_unified_columns(self, versions: Sequence[list[str]], unified: list[str]) -> None:
+        for name in parquet_columns.find_widened_columns(unified):
+            # A column that was text in all versions has been reported when it changed.
+            if any(parquet_columns.has_other_type(version, name, types.TEXT) for version in versions):
+                self.context.warn(
+                    f"column {name} was widened to text, because its values have different types. Its numbers and "
+                    "times have a standard spelling, which may differ from that of the source; to keep the "
+                    'original, write new files with the type "text" in the sink\'s `types`'
+                )
 
     # ---- records
 
     def _build_table(self, batch: Batch) -> "pa.Table":
         """Return the records of a batch with the columns of the files. Raises RecordsRefused or Permanent."""
         from plugins.files.formats.parquet_tables import convert_to_table, find_large_integers
-        from plugins.files.formats.parquet_texts import drop_unused_nanoseconds
+        from plugins.files.formats.parquet_texts import drop_unused_nanoseconds, spell_numbers
 
         if not self.options.native_types:
             batch = drop_unused_nanoseconds(batch, self._evolution.schema)
@@ -223,7 +251,11 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
         if batch.records and not self.columns:
             reason = "it has no fields, and a Parquet file needs a column"
             raise RecordsRefused([RecordError(record, reason, code="column") for record in batch.records])
-        return table
+        return spell_numbers(table, batch, self._has_standard_spelling)
+
+    def _has_standard_spelling(self, name: str) -> bool:
+        """Check whether a text column is, or may turn out to be, a guessed column that was widened."""
+        return name in self._widened or (name not in self._overrides and self._is_guessed(name))
 
     def _encode_batch(self, batch: Batch) -> dict[str, tuple[Any, int]]:
         table = self._build_table(batch)
@@ -253,9 +285,11 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
 
     def _add_to_parts(self, encoded: Mapping[str, tuple[Any, int]]) -> None:
         from plugins.files.formats.parquet_tables import ROW_GROUP_BYTES
+        from plugins.files.formats.parquet_texts import spell_widened_columns
 
         if self._partitions is None:
-            super()._add_to_parts(encoded)
+            for folder, (table, count) in encoded.items():
+                super()._add_to_parts({folder: (spell_widened_columns(table, self._widened), count)})
             return
         for (table, folders), _ in encoded.values():
             self._unpartitioned.append((table, folders))
@@ -266,8 +300,9 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
     def _drain_buffers(self) -> None:
         """Distribute the rows over their partitions."""
         from plugins.files.formats.parquet_tables import split_rows
+        from plugins.files.formats.parquet_texts import spell_widened_columns
 
-        mixed = self._unpartitioned
+        mixed = [(spell_widened_columns(table, self._widened), numbers) for table, numbers in self._unpartitioned]
         self._unpartitioned = []
         self._unpartitioned_bytes = 0
         if not mixed:
@@ -343,11 +378,12 @@ class ParquetSink(FileSink[ParquetSinkOptions]):
     def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:
         from collect_node.plugin import arrow
         from plugins.files.formats.parquet_tables import open_part, read_groups, write_tables
-        from plugins.files.formats.parquet_texts import restore_rows
+        from plugins.files.formats.parquet_texts import restore_rows, spell_widened_columns
 
         schema = arrow.to_arrow_schema(parquet_columns.parse_columns(columns).schema)
+        widened = parquet_columns.find_widened_columns(columns)
         with write_tables(file.write, schema, is_portable=not self.options.native_types) as writer:
             for name in parts:
                 with self._store.open_file(name) as stream, open_part(stream) as part:
                     for table in read_groups(part):
-                        writer.add(restore_rows(table, name))
+                        writer.add(spell_widened_columns(restore_rows(table, name), widened))

@@ -1,9 +1,12 @@
 """Stores the types that Spark refuses as text, and restores them. It imports pyarrow, so only workers import it.
 
 `parquet_columns.choose_portable_type` names these types. The metadata of such a column has its exact type.
+This module also spells the values of guessed columns that have become text; see `plugins.shared.tables.spelling`.
 """
 
 import contextlib
+from collections.abc import Callable, Mapping
+from decimal import Decimal
 from typing import TypeVar
 
 import pyarrow as pa
@@ -14,6 +17,7 @@ from collect_node.plugin import Batch, Columns, Field, Permanent, Schema, Type, 
 from collect_node.plugin.arrow_values import fits_nanoseconds, has_infinite_times
 from collect_node.plugin.values import build_converter, convert_value
 from plugins.files.formats.parquet_columns import choose_portable_type
+from plugins.shared.tables.spelling import spell_value
 
 EXACT_TYPE = b"collect.type"
 Rows = TypeVar("Rows", pa.Table, pa.RecordBatch)
@@ -43,6 +47,46 @@ def _is_exact_in(batch: Batch, name: str, target: Type) -> bool:
         return True
     column = arrow.cast_column(records.table[name], target)
     return column is not None and all(map(fits_nanoseconds, column.chunks))
+
+
+def spell_numbers(table: pa.Table, batch: Batch, is_guessed: Callable[[str], bool]) -> pa.Table:
+    """Spell the numbers in the guessed text columns of the `table` that was built from a batch.
+
+    This cannot wait until the column turns out to be widened, because the number 2.0 then looks like the text "2.0".
+    """
+    for index, field in enumerate(table.schema):
+        if field.type != pa.string() or not is_guessed(field.name):
+            continue
+        if isinstance(batch.records, Columns):
+            is_present = field.name in batch.records.table.column_names
+            values = batch.records.list_values(field.name) if is_present else []
+        else:
+            values = [record.get(field.name) for record in batch.records]
+
+        if any(isinstance(value, float | Decimal) for value in values):
+            texts = table[index].to_pylist()
+            for row, value in enumerate(values):
+                if isinstance(value, float | Decimal):
+                    texts[row] = spell_value(value, types.TEXT)
+            table = table.set_column(index, field, pa.array(texts, pa.string()))
+    return table
+
+
+def spell_widened_columns(table: pa.Table, widened: Mapping[str, Type]) -> pa.Table:
+    """Give the values of the columns that were widened to text their one spelling.
+
+    Args:
+        table: Rows from before or after the widening.
+        widened: The result of `parquet_columns.find_widened_columns`.
+
+    """
+    for index, name in enumerate(table.column_names):
+        if name in widened:
+            is_json = arrow.from_arrow_type(table[index].type) == types.JSON
+            values = arrow.list_json_values(table[index]) if is_json else arrow.list_python_values(table[index])
+            texts = [spell_value(value, widened[name]) for value in values]
+            table = table.set_column(index, name, pa.array(texts, pa.string()))
+    return table
 
 
 def build_portable_schema(schema: pa.Schema) -> pa.Schema:

@@ -6,7 +6,7 @@ of them. A complete run never changes.
 
 import contextlib
 import json
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -69,6 +69,7 @@ class RunPublisher:
     """Publishes one run. `path`: for errors. `empty_partition`: the folder for a file without records.
 
     `guest_run`: the run whose alias `summary` is. `replace_by`: the name in the folders of the partitions to replace.
+    `report_columns`: gets the columns of each commit of the run, and those with which they are published.
     """
 
     folder: OutputFolder
@@ -77,6 +78,7 @@ class RunPublisher:
     suffix: str
     empty_partition: str
     compact: bool
+    report_columns: Callable[[list[list[str]], list[str]], None]
     guest_run: RunSummary | None = None
     replace_by: str = ""
 
@@ -127,6 +129,7 @@ class RunPublisher:
         `columns`: those of its commits. `before`: the result without the run.
         """
         run.columns = self.folder.unify_columns(columns) or log.get_columns(run.generation)
+        self.report_columns(columns, run.columns)
         if self.replace_by and run.parts:
             self._drop_replaced_parts(log, run)
         self._merge_parts(log, run)

@@ -466,6 +466,9 @@ class FileSink(
         """
         return list(dict.fromkeys(itertools.chain.from_iterable(columns)))
 
+    def _report_unified_columns(self, versions: Sequence[list[str]], unified: list[str]) -> None:
+        """Tell the user how values change when rows with these `versions` of the columns get the `unified` ones."""
+
     def _join_parts(self, parts: Sequence[str], file: NewFile, columns: list[str]) -> None:  # noqa: ARG002 -- a hook
         """Write the records of the parts, in order, into one file with these columns. Called without `open`.
 
@@ -917,6 +920,7 @@ class FileSink(
             suffix=SUFFIXES[self.format][0],
             empty_partition=self._partitions.choose_folder({}) if self._partitions else "",
             compact=self.options.compact,
+            report_columns=self._report_unified_columns,
         )
 
     def _build_folder(self, task: str) -> OutputFolder:

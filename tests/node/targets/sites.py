@@ -33,6 +33,8 @@ class Sites:
         self.broken: set[str] = set()
         self.held: set[str] = set()
         self.find_status: Callable[[str], int | None] = lambda _: None
+        self.documents: dict[str, Any] = {}
+        """What the API answers for these names, in place of a product."""
 
     def count_requests(self) -> Counter[str]:
         """Return the requests since the last call by the last part of their path, without those for robots.txt."""
@@ -53,7 +55,8 @@ class Sites:
             return status, {}, b""
         match kind:
             case "api":
-                return 200, {"Content-Type": "application/json"}, json.dumps(build_product(name)).encode()
+                document = self.documents.get(name) or build_product(name)
+                return 200, {"Content-Type": "application/json"}, json.dumps(document).encode()
             case "paged":  # three pages of one row, each with a link to the next
                 page = int(path.rpartition("page=")[2])
                 link = f"{self.urls[0]}/paged/{name}?page={page + 1}" if page < 3 else None
