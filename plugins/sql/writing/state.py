@@ -293,18 +293,31 @@ class StateTables:
     async def list_other_writers(self, *, includes_own: bool = False) -> dict[str, str]:
         """Return `SinkHistory.others`.
 
+        Tasks that have left rows come first. The others outlast a dropped table, so they say less about its rows.
+
         `includes_own`: also this task, if it fills the table under another sink table.
         """
-        statement = StableStatement(
-            f"SELECT DISTINCT filled.task, known.identity FROM {self.quoted_names[TABLES]} AS filled "
+        writers = (
+            f"filled.task, known.identity FROM {self.quoted_names[TABLES]} AS filled "
             f"LEFT JOIN {self.quoted_names[IDENTITIES]} AS known ON known.task = filled.task "
             f"AND known.target = filled.target WHERE filled.task <> {PLACEHOLDER} AND name = {PLACEHOLDER} "
-            f"AND run <> '' LIMIT {MAX_LISTED_WRITERS}"
+            "AND run <> ''"
         )
+        has_rows = (
+            f"EXISTS (SELECT 1 FROM {self.quoted_names[COUNTS]} AS counted WHERE counted.task = filled.task "
+            "AND counted.target = filled.target AND counted.min_rows > 0)"
+        )
+        # With two limits in place of one ORDER BY, the database need not read all writers of the table.
+        limit = f"LIMIT {MAX_LISTED_WRITERS}"
+        statement = StableStatement(
+            f"SELECT * FROM (SELECT DISTINCT 0 AS place, {writers} AND {has_rows} {limit}) AS with_rows UNION ALL "
+            f"SELECT * FROM (SELECT DISTINCT 1 AS place, {writers} {limit}) AS all_writers ORDER BY place"
+        )
+
         left_out = "" if includes_own else self._scope["task"]
-        return {
-            task: identity or "" for task, identity in await self._db.fetch_rows(statement, left_out, self.sink_table)
-        }
+        rows = await self._db.fetch_rows(statement, left_out, self.sink_table, left_out, self.sink_table)
+        identities = {task: identity or "" for _, task, identity in rows}
+        return dict(list(identities.items())[:MAX_LISTED_WRITERS])
 
     async def find_other_writer(self, name: str) -> str:
         """Return another task that fills the table, or "" if there is none."""
