@@ -10,6 +10,7 @@ import asyncio
 import json
 import os
 import random
+import shutil
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -30,7 +31,7 @@ from tests.combinations.cases import GROUP_SINKS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.plugins.http_server import FakeApi, serve_api
-from tests.plugins.shared.tables.stores import STORES, ServerStore
+from tests.plugins.shared.tables.stores import STORES, MongoStore, ServerStore, SqlStore
 
 pytestmark = pytest.mark.slow
 
@@ -138,7 +139,7 @@ class Destination:
         self._store: TableTarget | None = None
         if sink == "mariadb":
             self._store = ServerStore(servers(sink))
-        elif sink in DATABASES:
+        elif sink in STORES:
             self._store = STORES[sink](lambda name: folder if name == "tmp_path" else servers(name))
 
     def locate_table(self, table: str) -> Spec:
@@ -146,6 +147,15 @@ class Destination:
         if "path" in options:
             options["path"] = f"{self._folder.name}/{options['path']}"
         return {"plugin": "sql" if self._sink in SQL_SINKS else self._sink, **options}
+
+    def drop_table(self, table: str) -> None:
+        if isinstance(self._store, MongoStore):
+            with self._store.open_collection(table) as collection:
+                collection.drop()
+        elif isinstance(self._store, SqlStore):
+            self._store.fetch_rows(f"DROP TABLE {table}")
+        else:
+            shutil.rmtree(self._folder.parent / self.locate_table(table)["path"])
 
     def read_rows(self, table: str) -> list[Record]:
         if self._store is not None:

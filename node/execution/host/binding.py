@@ -302,6 +302,10 @@ class NameBinder:
         if not self.is_bound(stream, name):
             self.found = self.found.add(BoundNames(bound={stream: [name]}))
 
+    def discard_matches(self, stream: str, names: list[str]) -> None:
+        """Undo `record_match` for these names. The matches of earlier jobs stay."""
+        self.found = self.found.subtract(BoundNames(bound={stream: names}))
+
     def has_closed_schema(self, stream: str, use: FieldUse, source: Schema) -> bool:
         """Check whether the schema of the source proves that a field is absent, without a look at the records."""
         steps = self.describe_stream(stream).steps

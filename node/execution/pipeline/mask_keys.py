@@ -10,6 +10,7 @@ A binding has a salted, slow hash of the key of a `hash` mask, and is kept in `B
 
 The identity in a sink gets the bindings before the first row is written. So they outlive a report that a node could not
 send before it died, and they serve a command or a task that does not have the state of the copy.
+A task that is new in a shared table, such as each task of a batch, also compares its keys with those of other writers.
 A site cannot read its sink. Its buffer stores the keys with each commit instead, and they count before any binding.
 
 Invariant: the hashes that a task has made with one secret since a table was last replaced all have the same key.
@@ -132,6 +133,37 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
 def _require_same_key(plugins: JobPlugins, table: str, secret: str, key: str, expected: Sequence[KeyBinding]) -> None:
     if not all(binding.has_key(key) for binding in expected):
         raise _explain_changed_key(plugins, table, secret)
+
+
+def select_used_bindings(stored: Sequence[KeyBinding], generation: int) -> list[KeyBinding]:
+    """Select the bindings with which a task hashes its rows now, from the `stored` ones of its identity."""
+    newest_run = max((binding.run for binding in stored), default="")
+    return list(_iter_stored(stored, generation, newest_run))
+
+
+def find_changed_secret(plugins: JobPlugins, used: Sequence[KeyBinding]) -> str:
+    """Return a secret of the job that other tasks have `used` only with other values, or "" if there is none.
+
+    One task with the same value is enough, because version 3.4.0 may have filled a table with several keys.
+    """
+    for secret in _list_secrets(plugins.facts):
+        key = plugins.credentials.read_first_secret(secret)
+        known = [binding for binding in used if binding.secret == secret]
+        if known and not any(binding.has_key(key) for binding in known):
+            return secret
+    return ""
+
+
+def has_new_secret(facts: JobFacts, used: Sequence[KeyBinding]) -> bool:
+    """Check whether the job hashes with a secret that other tasks have not `used`."""
+    return not set(_list_secrets(facts)) <= {binding.secret for binding in used}
+
+
+def discard_new_bindings(plugins: JobPlugins) -> None:
+    """Forget the keys that this job has bound to its table, so that a retry may use others. It must have no rows."""
+    table = plugins.facts.stream_name
+    names = [name for name in plugins.binder.list_bound_names(table) if name.startswith(_PREFIX)]
+    plugins.binder.discard_matches(table, names)
 
 
 def recover_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory, *, is_own: bool) -> None:
@@ -304,12 +336,18 @@ def _record_binding(plugins: JobPlugins, table: str, binding: KeyBinding) -> Non
     plugins.binder.record_match(table, _PREFIX + msgspec.json.encode(binding).decode())
 
 
+def describe_changed_key(secret: str) -> str:
+    return (
+        f"the mask_key {secret} has changed since the earlier rows were masked, so equal values would get "
+        "different hashes"
+    )
+
+
 def _explain_changed_key(plugins: JobPlugins, table: str, secret: str) -> Permanent:
     rerun = plugins.facts.suggest_rerun(FULL_REFRESH if _keeps_rows(plugins.facts) else "run")
     rerun = rerun.narrow(table if plugins.binder.has_several_streams else "")
     return Permanent(
-        f"the mask_key {secret} has changed since the earlier rows were masked, so equal values would get "
-        "different hashes",
+        describe_changed_key(secret),
         remedy=("restore its earlier value, or ", rerun, " to hash all rows again"),
         code=MASK_KEY_CODE,
     )

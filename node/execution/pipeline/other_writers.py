@@ -4,6 +4,8 @@ A sink lists its other writers only to a job that is new there, so an ordinary r
 whether they were deleted. A task that it does not know may be at work in another mesh, so it counts as alive.
 
 Only a confirmed full refresh takes a table over, because the rows may be a history. They stay until it is published.
+
+A job that shares the table must hash with the same mask keys as the tasks before it; see `mask_keys`.
 """
 
 import dataclasses
@@ -14,9 +16,19 @@ from collect_node.plugin.notices import Notice
 from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
+from node.execution.pipeline.mask_keys import (
+    KeyBinding,
+    describe_changed_key,
+    discard_new_bindings,
+    find_changed_secret,
+    has_mask_keys,
+    has_new_secret,
+    select_used_bindings,
+)
 from node.execution.pipeline.task_identity import decode_identity, is_exclusive
 from node.spec.write_modes import FORMER_WRITER_NOTICE
 from plugins.capabilities import require_capability
+from plugins.changes.stops import MASK_KEY_CODE
 from plugins.shared.tables.scopes import name_main_task
 
 
@@ -212,6 +224,58 @@ async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiabl
         raise Permanent(f"an append cannot start over, because {cause}; {remedy}", code="table-taken")
     notice = Notice(FORMER_WRITER_NOTICE, facts.stream_name)
     plugins.notices.warn(notice.attach(f"starting over deletes no rows, because {cause}; {remedy}"))
+
+
+def accepts_mask_keys(plugins: JobPlugins, index: int, history: SinkHistory) -> bool:
+    """Check whether a small run may join the other writers without `require_same_mask_keys`, and leave only a receipt.
+
+    A sink may not list the tasks that have only a receipt. So the first task that uses a secret leaves its identity,
+    unless the list is already too long to show it.
+    """
+    used = _list_used_bindings(plugins.facts, index, history)
+    if used is None:
+        return True
+
+    must_be_listed = has_new_secret(plugins.facts, used) and len(history.others) < MAX_LISTED_WRITERS
+    return not (must_be_listed or find_changed_secret(plugins, used))
+
+
+async def require_same_mask_keys(
+    plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
+) -> None:
+    """Raise Permanent if a new task would add its hashes to those that other tasks have made with another key."""
+    if not _find_changed_mask_key(plugins, index, history):
+        return
+    # The user may have emptied the table in order to change the key. The first task that writes there then removes the
+    # earlier writers. It may have done so just now, so they are listed again after the look at the rows.
+    if not (await sink.read_content(task)).has_records:
+        return
+    secret = _find_changed_mask_key(plugins, index, await sink.read_history(task))
+    if not secret:
+        return
+
+    discard_new_bindings(plugins)
+    restart = "drop the table and collect all rows again"
+    if plugins.facts.get_sink_traits(index).has(WritesFiles):
+        restart = "collect all rows again under a new path"
+    raise Permanent(
+        describe_changed_key(secret),
+        remedy=f"restore its earlier value and try again, or {restart}",
+        code=MASK_KEY_CODE,
+    )
+
+
+def _find_changed_mask_key(plugins: JobPlugins, index: int, history: SinkHistory) -> str:
+    used = _list_used_bindings(plugins.facts, index, history)
+    return find_changed_secret(plugins, used) if used else ""
+
+
+def _list_used_bindings(facts: JobFacts, index: int, history: SinkHistory) -> list[KeyBinding] | None:
+    """List the mask keys of the other writers. Returns None unless the job adds hashes to their rows."""
+    if not history.others or not has_mask_keys(facts) or is_exclusive(facts, index):
+        return None
+    others = filter(None, map(decode_identity, history.others.values()))
+    return [binding for other in others for binding in select_used_bindings(other.mask_keys, other.generation)]
 
 
 async def _look_up_writer(plugins: JobPlugins, writer: OtherWriter) -> OtherWriter:

@@ -36,10 +36,12 @@ from node.execution.pipeline.mask_keys import (
     warn_of_earlier_keys,
 )
 from node.execution.pipeline.other_writers import (
+    accepts_mask_keys,
     find_obstacle,
     is_restart_in_shared_table,
     list_other_writers,
     may_take_over,
+    require_same_mask_keys,
     settle_former_writers,
 )
 from node.execution.pipeline.provenance import (
@@ -107,6 +109,7 @@ async def verify_sink(
     if await is_restart_in_shared_table(plugins, index, sink, task, state.history):
         await settle_former_writers(plugins, index, sink, task)
     if has_mask_keys(facts):
+        await require_same_mask_keys(plugins, index, sink, task, state.history)
         await _bind_mask_keys(plugins, index, sink, state, past)
     # `on_delete` must know whether the source was restored from a backup, and is now behind the published rows.
     if state.history.run and isinstance(sink, Sink):
@@ -364,6 +367,8 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     # Other tasks write the table, and that may call for a takeover, a refusal or an alert.
     writers = list_other_writers(history.others)
     if writers and (may_take_over(facts) or find_obstacle(facts, 0, writers) or _joins_mirror(history)):
+        return False
+    if not accepts_mask_keys(plugins, 0, history):
         return False
 
     if not plugins.get_time_zones().accepts_history(history):  # the rows were read with other zones than the table has

@@ -143,8 +143,8 @@ class Worker:
         bundles = LateBundles()
         return [bundles.ensure_lease(JobPlugins(job, self._host)) for job in jobs]
 
-    def select(self, columns: str = "id") -> list[tuple[Any, ...]]:
-        return query_sqlite(self._file, f"SELECT {columns} FROM items ORDER BY id")
+    def select(self, columns: str = "id", table: str = "items") -> list[tuple[Any, ...]]:
+        return query_sqlite(self._file, f"SELECT {columns} FROM {table} ORDER BY id")
 
 
 @pytest.fixture
@@ -291,11 +291,13 @@ async def test_leases_with_other_start_times_or_mask_keys_share_no_results(worke
     assert worker.select("value") == [(1,), (2,), (3,)]
 
     masked = [use_fields(compute={"hidden": "'same'"}, mask={"hidden": "hash"}, mask_key={"secret": "MASK"})]
-    for number, key in ((4, "first key"), (5, "first key"), (6, "second key")):
+    for number, key, table in ((4, "first key", "items"), (5, "first key", "items"), (6, "second key", "others")):
         worker.environment["COLLECT_SECRET_MASK"] = key
-        [report] = await worker.run_bundle([worker.build_job(list_rows(number), transform=masked)])
+        sink = [{"plugin": "sql", "url": "sqlite:copy.db", "table": table, "mode": "append"}]
+        [report] = await worker.run_bundle([worker.build_job(list_rows(number), transform=masked, sink=sink)])
         assert "(mask key)" in str(report.counts.names)
-    first, again, second = worker.select("hidden")[3:]
+    first, again = worker.select("hidden")[3:]
+    [second] = worker.select("hidden", "others")
     assert first == again != second
 
 
