@@ -46,18 +46,22 @@ EXPLAINED = (
     r"\n\*\*Connection\*\*:\n.*?(?=\n#|\Z)",
     r"```console\n[a-z -]+(COMMAND )?\[OPTIONS\]( \[ARGS\])?\n```\n",
     r"\n\* `--output, -o CHOICE`[^\n]*",
-    r"\n\* `ID`: (The task: its id|Tasks, each by id)[^\n]*",
+    r"\n\* `ID(, --id)?`: (The task: its id|Tasks, each by id)[^\n]*",
     r"(?<=\n)\*\*Commands\*\*:\n\n(\* [^\n]*\n)+",
     r"\*\*(Arguments|Parameters)\*\*:\n",
     r"\s+For example:(?=\n)",
     r"\* `--yes, -y`: Do not ask for confirmation\.\n",
     r"\* `--tenant STR`: The tenant (of a task that is given by name|that owns the connection)\.\n",
     r"\* `--(data-dir|config) PATH`: The [^\n]* of the node\. Implies --local\.\n",
+    r"\* `--local`: (Use your own file of connections|Work on this host only)[^\n]*\n",
+    r"(?<=## collect sites\n\n).*?(?=### )",  # it is the help of `collect sites list`
     r' \*\[default: ""\]\*',
 )
 """Parts of the help that docs/commands.md says once, such as how to choose a node, or that its layout shows."""
-TASK_FILTER = re.compile(r"^\* `--[^`]+`: Tasks\b.*\n", re.MULTILINE)
+TASK_FILTER = re.compile(r"^\* `--[^`]+`: (?:Tasks\b.*|All tasks\.)\n", re.MULTILINE)
 """The help of an option that selects tasks. docs/commands.md lists those that several commands share once."""
+USAGE = re.compile(r"```console\ncollect(?: [a-z][a-z-]*)+ (?P<arguments>[^\n]*)\n```\n\n")
+"""The usage line of a command."""
 STORE_TABLES = frozenset(STORE_OPTIONS.values())
 """The tables of options that all file plugins share. docs/places.md lists them once."""
 FILE_PLUGINS = {
@@ -355,7 +359,25 @@ def _render_commands() -> str:
     for pattern in EXPLAINED:
         text = re.sub(pattern, "", text, flags=re.DOTALL)
     text = re.sub(r"(?m)^(\* .*\n(?:    .*\n)*)\n+(?=\* )", r"\1", text)  # arguments and options form one list
-    return _link_task_filters(re.sub(r"\n{3,}", "\n\n", text))
+    text = re.sub(r"\n{3,}", "\n\n", text)
+
+    index, *commands = re.split(r"(?m)^(?=##+ collect )", text)
+    links = ", ".join(re.findall(r"(?m)^\* (\[`.*?\))", index))  # each section begins with the same summary
+    sections = "".join(map(_drop_repeated_usage, commands))
+    return _link_task_filters(f"**Commands**: {links}.\n\n{sections}")
+
+
+def _drop_repeated_usage(section: str) -> str:
+    """Remove the usage line from the section of a command, if the list below it has the same arguments in order."""
+    usage = USAGE.search(section)
+    if usage is None or "..." in usage["arguments"]:  # only the usage line shows that an argument can be repeated
+        return section
+
+    required = re.findall(r"(?<![\w\[])[A-Z]+\b", usage["arguments"].rpartition("[OPTIONS]")[2])
+    listed = re.findall(r"(?m)^\* `([A-Z]+)\b", section)
+    if listed[: len(required)] != required:
+        return section
+    return section.replace(usage[0], "")
 
 
 def _link_task_filters(text: str) -> str:
@@ -365,6 +387,8 @@ def _link_task_filters(text: str) -> str:
         raise LookupError("no option of the commands matches TASK_FILTER")
 
     def link_filters(lines: re.Match[str]) -> str:
+        if lines[0] == "".join(filters):
+            return "* All options of [Selecting tasks](#selecting-tasks).\n"
         names = ", ".join(re.findall(r"^\* (`[^`]+`)", lines[0], re.MULTILINE))
         return f"* {names}: See [Selecting tasks](#selecting-tasks).\n"
 
