@@ -70,31 +70,73 @@ FILE_PLUGINS = {
 }
 """The parts "source files" and "sink files" have the options that all of these have."""
 MIN_SHARED_OPTIONS = 4
-"""Fewer options are repeated, because that is easier to read than a link."""
+"""Fewer options are repeated, because that is easier to read than a link. The relatives of a home always link."""
 
 
 class Home(NamedTuple):
-    """A table of options to which other plugins link. `path`: its place in a task file. `link`: relative to docs/."""
+    """A table of options to which other plugins link.
+
+    Attributes:
+        part: The name of the generated part that has the table.
+        path: The place of the table in a task file.
+        title: The text of a link to the table.
+        link: The target of that link, relative to docs/.
+        relatives: The parts about the same or a similar system. They link to the table for any option that they share.
+    """
 
     part: str
     path: str
     title: str
     link: str
+    relatives: tuple[str, ...] = ()
 
 
 HOMES = (
     Home("source files", "source", "all file sources", "plugins/files.md#reading-files"),
     Home("sink files", "sink", "all file sinks", "plugins/files.md#writing-files"),
-    Home("source sql", "source", "the source `sql`", "plugins/sql.md#source"),
-    Home("sink sql", "sink", "the sink `sql`", "plugins/sql.md#sink"),
+    Home("source sql", "source", "the source `sql`", "plugins/sql.md#source", ("source mongodb",)),
+    Home("sink sql", "sink", "the sink `sql`", "plugins/sql.md#sink", ("sink mongodb",)),
     Home("source postgresql-changes", "source", "`postgresql-changes`", "plugins/postgresql-changes.md#options"),
     Home("source http", "source", "the source `http`", "plugins/http.md#source"),
     Home("source http", "source.auth", "`auth`", "plugins/http.md#sourceauth"),
     Home("source http", "source.response_actions", "`response_actions`", "plugins/http.md#sourceresponse_actions"),
-    Home("sink delta", "sink", "the sink `delta`", "plugins/delta.md#sink"),
+    Home("sink delta", "sink", "the sink `delta`", "plugins/delta.md#sink", ("source delta", "source iceberg")),
     Home("source iceberg", "source.catalog", "`catalog`", "plugins/iceberg.md#sourcecatalog"),
-    Home("source kafka", "source", "the source `kafka`", "plugins/kafka.md#options"),
-    Home("source singer", "source", "the source `singer`", "plugins/programs.md#singer-taps"),
+    Home("source kafka", "source", "the source `kafka`", "plugins/kafka.md#options", ("sink kafka",)),
+    Home(
+        "source singer",
+        "source",
+        "the source `singer`",
+        "plugins/programs.md#singer-taps",
+        ("source exec", "sink exec"),
+    ),
+    Home(
+        "source mongodb",
+        "source",
+        "the source `mongodb`",
+        "plugins/mongodb.md#source",
+        ("sink mongodb", "source mongodb-changes"),
+    ),
+    Home(
+        "source redis-stream",
+        "source",
+        "the source `redis-stream`",
+        "plugins/redis.md#streams",
+        ("source redis-list", "source redis", "sink redis"),
+    ),
+    Home("source rabbitmq", "source", "the source `rabbitmq`", "plugins/rabbitmq.md#source", ("sink rabbitmq",)),
+    Home("sink clickhouse", "sink", "the sink `clickhouse`", "plugins/clickhouse.md#sink", ("source clickhouse",)),
+    Home(
+        "source sqlalchemy", "source", "the source `sqlalchemy`", "plugins/sqlalchemy.md#source", ("sink sqlalchemy",)
+    ),
+    Home("source crawl", "source", "the source `crawl`", "plugins/web.md#crawl", ("source crawl",)),
+    Home(
+        "transform python",
+        "transform",
+        "the transform `python`",
+        "plugins/python.md#the-python-transform",
+        ("source python",),
+    ),
 )
 """One of these links only to those before it, so that links never form a cycle."""
 
@@ -106,7 +148,9 @@ def regenerate_page(page: str) -> str:
 def render_part(name: str) -> str:
     match name.split():
         case ["task"]:
-            return _render_option_tables(name, list(describe_tables(build_schema(TaskFile), "")))
+            keys, *sections = describe_tables(build_schema(TaskFile), "")
+            keys = keys._replace(options=[_summarize_section(option) for option in keys.options])
+            return _render_option_tables(name, [keys, *sections])
         case ["commands"]:
             return _render_commands()
         case ["node", "flags"]:
@@ -167,17 +211,45 @@ def _render_option_tables(part: str, tables: Sequence[TableDoc]) -> str:
     return "\n\n".join(blocks)
 
 
+def _summarize_section(option: OptionDoc) -> OptionDoc:
+    """Keep only the first sentence about a section of a task file. The whole text is printed under its heading."""
+    if not option.table or option.table == "steps":  # the heading of `steps` describes a single step
+        return option
+    return option._replace(meaning=re.split(r"(?<=\.)\s", option.meaning)[0])
+
+
 def _render_own_options(part: str, table: TableDoc, types: Mapping[str, str]) -> Iterator[str]:
-    """The options that no home has, and a link for the others."""
-    candidates = [(home, _select_shared(table.options, _describe_home(home))) for home in _list_homes(part, table)]
-    home, shared = max(candidates, key=lambda candidate: len(candidate[1]), default=(None, []))
-    if home is None or len(shared) < MIN_SHARED_OPTIONS:
-        yield _render_options(table.options, types)
-        return
-    if own := [option for option in table.options if option not in shared]:
+    """The options that no home has, and links for the others."""
+    own = list(table.options)
+    links: list[tuple[Home, list[OptionDoc]]] = []
+    while found := _choose_home(part, table, own):
+        links.append(found)
+        own = [option for option in own if option not in found[1]]
+
+    if own or not links:
         yield _render_options(own, types)
+    for home, shared in links:
+        yield _render_shared_options(part, home, shared)
+
+
+def _choose_home(part: str, table: TableDoc, options: Sequence[OptionDoc]) -> tuple[Home, list[OptionDoc]] | None:
+    """The home that has most of `options`, and those options. None if no home has enough of them for a link."""
+    candidates = []
+    for home in _list_homes(part, table):
+        shared = _select_shared(options, _describe_home(home))
+        if len(shared) >= (1 if part in home.relatives else MIN_SHARED_OPTIONS):
+            candidates.append((home, shared))
+    return max(candidates, key=lambda candidate: len(candidate[1]), default=None)
+
+
+def _render_shared_options(part: str, home: Home, shared: Sequence[OptionDoc]) -> str:
+    """A sentence that links to `home`. It lists the shared options, unless they are all that the home has."""
+    link = f"[{home.title}]({_relate_link(home.link, _find_page(part))})"
+    if len(shared) == len(_describe_home(home)):
+        required = [f"`{option.key}` is required." for option in shared if option.default == "required"]
+        return " ".join([f"All options of {link} apply.", *required])
     keys = ", ".join(f"`{option.key}`" + " (required)" * (option.default == "required") for option in shared)
-    yield f"Options shared with [{home.title}]({_relate_link(home.link, _find_page(part))}): {keys}."
+    return f"Options shared with {link}: {keys}."
 
 
 def _find_equal_table(part: str, table: TableDoc) -> str:
@@ -215,9 +287,7 @@ def _relate_link(link: str, page: Path) -> str:
 def _render_store_tables() -> str:
     tables = {table.path.removeprefix("source."): table for table in _describe_plugin_tables("source", "csv")}
     return "\n\n".join(
-        f"### `{key}`\n\n{table.meaning}\n\n{_render_options(table.options, {})}"
-        for key, table in tables.items()
-        if key in STORE_TABLES
+        f"### `{key}`\n\n{_render_options(table.options, {})}" for key, table in tables.items() if key in STORE_TABLES
     )
 
 
