@@ -56,6 +56,9 @@ class HealthCheckService(Service):
         self._search_lock = asyncio.Lock()
         self._outages.checks.send = self._due.put_nowait
 
+    def forget_tenant(self, tenant: str, /) -> None:
+        self._outages.checks.forget_tenant(tenant)
+
     async def run(self) -> None:
         async with asyncio.TaskGroup() as running:
             while True:

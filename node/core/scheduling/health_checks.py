@@ -295,6 +295,10 @@ class HealthChecks:
         self.confirmed += [failure for failure in check.postponed if failure.at <= before]
         check.postponed = [failure for failure in check.postponed if failure.at > before]
 
+    def forget_tenant(self, tenant: str) -> None:
+        """Drop the checks of a deleted tenant, so that a later one of the same name repeats none of its requests."""
+        self._checks = {name: check for name, check in self._checks.items() if check.tenant != tenant}
+
     def tick(self) -> None:
         """Start the checks that are due, and forget old ones."""
         now = self._scheduler.now
