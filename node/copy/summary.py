@@ -20,7 +20,7 @@ from node.core.stream_view import describe_with_streams
 from node.execution.jobs.omissions import OmissionsJob
 from node.spec.effective import deletes_rows
 from node.spec.streams import REPEATED_ROWS
-from node.spec.targets import is_failed_entry
+from node.spec.targets import FAILED_TARGETS_FILE, is_failed_entry
 from node.systems import find_table_option
 from plugins.capabilities import ReadsDefinitions
 from state.storage.durable import replace_file
@@ -99,7 +99,7 @@ class CopySummary:
             return
         job = self._call.job
         result = self._call.result
-        path = job.letters_file.with_name("failed-targets.jsonl")
+        path = job.letters_file.with_name(FAILED_TARGETS_FILE)
         # JSON Lines keeps the types of the fields.
         replace_file(path, msgspec.json.Encoder().encode_lines([target.entry for target in failed]))
         result.failed_targets = {target.id: format_message(target.error or "") for target in failed[:MAX_FAILURES]}

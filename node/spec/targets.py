@@ -36,6 +36,8 @@ MAX_ID_LENGTH = 255
 MAX_VALUE_LENGTH = 4096
 MAX_LIST_LENGTH = 100_000_000
 """Characters in the used fields of all targets. A job holds the list in memory."""
+FAILED_TARGETS_FILE = "failed-targets.jsonl"
+"""The name of the list into which `collect copy` writes the targets that have failed."""
 ROW_LABEL = re.compile(r"\(row [0-9]+\)")
 """Stands for the id of a row that has no valid one. Such a target never has rows."""
 _ID = re.compile(rf"(?!{ROW_LABEL.pattern}\Z)[^\x00-\x1f\x7f-\x9f]{{1,{MAX_ID_LENGTH}}}")

@@ -12,6 +12,10 @@ only counts, so its state does not grow with the list.
     jobs      chooses what carries out a job
     planning  reads the list, and cuts it into shards
     shards    runs the targets of a shard, retries them and reports
+    queues    decides which target is read next, and when one has failed for good, in both layouts
+    waiting   for how long a list waits for a host that is down
+    references  finds a target that has worked, and repeats its request as a health check
+    readers   reads one target without a sink: for one result, or as a health check
     warnings  merges the warnings of a shard's targets
     moves     decides when a shard tries its failed targets on another host
     runs      one attempt at one target

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 from collections.abc import Sequence
 
 import msgspec
@@ -10,17 +11,19 @@ from msgspec.structs import replace
 from collect_node.plugin import CollectContext, Permanent
 from collect_node.plugin.notices import OVERLAPPING_PAGES, Notice
 from collect_node.schema.connections import ConnectionInfo
-from collect_node.schema.spec import TaskSpec
+from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import Job, JobKey
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import check_batch_type
 from node.spec.problems import suggest_closest_word
 from node.spec.stream_sources import build_stream_source, has_endpoints, list_endpoint_names
-from node.spec.target_templates import SourceRenderer, TemplateError
+from node.spec.target_templates import PLACEHOLDER, SourceRenderer, TemplateError
 from node.spec.targets import ListBuilder, Target, build_list_spec, build_targets, list_login_secrets, render_task
 from plugins.http.page_tasks import PageTaskDetector, detects_next_page
 from plugins.shared.records.json_batches import to_json_batch
+
+_HOST = re.compile(r"(?:[\w+.-]+://(?:[^/?#]*@)?(?:www\.)?(\[[^\]]*\]|[^/?#:]*))?")
 
 
 async def read_targets(plugins: JobPlugins) -> list[Target]:
@@ -102,6 +105,14 @@ def _derive_list_plugins(plugins: JobPlugins) -> JobPlugins:
         hints={"shards": 1},
     )
     return JobPlugins(reading, plugins.process_host, plugins.credentials.used)
+
+
+def find_host(source: PluginTable, target: Target) -> str:
+    """Return the host that a target reads, or "" if the source has no URL."""
+    address = str(source.get("url") or source.get("path") or next(iter(source.get("urls", ())), ""))
+    url = PLACEHOLDER.sub(lambda match: str(target.fields.get(match[1], "")), address)
+    match = _HOST.match(url.lower())
+    return (match and match[1]) or ""
 
 
 def find_target(targets: list[Target], wanted: str) -> Target:

@@ -2,19 +2,22 @@
 
 A failure of a target is never one of the shard. Retries queue last, and so do the targets that have failed before. A
 node that takes the shard over skips the targets that the run has published or given up.
+
+If the targets are requests to an HTTP server, `queues` judges the errors that may be an outage of that server, and lets
+the shard wait for it. Other targets, such as databases, fail independently of each other.
 """
 
 import asyncio
-import heapq
+import functools
 import math
 import random
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 
 import msgspec
 from msgspec.structs import replace
 
+from collect_node.grouping import group_by
 from collect_node.plugin import Permanent
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.faults import Fault
@@ -28,16 +31,26 @@ from node.core.protocol.jobs import (
     ReportT,
     StoppedReport,
 )
+from node.core.scheduling.health_checks import sends_requests
+from node.core.scheduling.server_keys import classify_failure
 from node.core.scheduling.timing import compute_retry_delay
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins
 from node.spec.schedule import find_next_instant
+from node.spec.target_templates import has_variable_host
+from node.spec.targets import Target, has_variable_connection
+from node.targets.lists import find_host
 from node.targets.model import ListedTarget, TargetStatus
 from node.targets.moves import DEFAULT_ATTEMPTS, add_local_failure, forget_earlier_run, should_move
 from node.targets.planning import TARGETS_PER_SHARD, hash_list
+from node.targets.queues import Attempt, HostCheck, TargetQueues
+from node.targets.readers import TargetReader
+from node.targets.references import ReferenceTargets
 from node.targets.runs import TargetRun
 from node.targets.store import TargetStore
+from node.targets.waiting import FEW_HOSTS, WaitPolicy, is_retry, report_wait
 from node.targets.warnings import TargetWarnings
+from plugins.shared.concurrency import cancel_and_wait
 from plugins.shared.tables.scopes import hash_scope
 from state.facts import MAX_TARGET_ERRORS, TargetTotals, Totals
 
@@ -48,6 +61,8 @@ HANG_MEMORY = 3600.0
 because it may only be slow."""
 TICK_INTERVAL = 0.25
 """Seconds between two checks of the timeouts, and of whether the shard must stop."""
+MIN_SAMPLE_OF_HOSTS = 10
+"""The fewest targets from which a shard concludes that its list has only a few hosts."""
 MAX_ERROR_LENGTH = 500
 """The characters of an error that a shard reports, because every replica stores it."""
 
@@ -66,13 +81,17 @@ class TargetShard:
         self._listed: dict[str, ListedTarget] = {}
         self._statuses: dict[str, TargetStatus] = {}
         self._unsaved: dict[str, TargetStatus] = {}
-        self._queue = deque[tuple[str, int]]()
-        """The id of each target that waits, and the number of its attempt."""
-        self._retries: list[tuple[float, str, int]] = []
+        self._names: list[str] = []
+        """The ids of the targets to run, by their index in `_queues`."""
+        self._queues: TargetQueues
+        self._references: ReferenceTargets
+        self._attempts: dict[str, Attempt] = {}
+        """The attempt of each target that is running."""
+        self._checks: set[asyncio.Task[None]] = set()
+        self._shares_server = sends_requests(plugins.facts.spec.source)
         self._moving: list[TargetStatus] = []
         """The targets that wait for another host."""
         self._is_first_host = True
-        self._throttled_since: dict[str, float] = {}
         self._running: dict[asyncio.Task[None], TargetRun] = {}
         self._warnings = TargetWarnings()
         self._totals = Totals()
@@ -85,7 +104,7 @@ class TargetShard:
         saving = asyncio.create_task(self._save_statuses())
         reported_at = 0.0
         try:
-            while self._running or ((self._queue or self._retries) and not self._control.stop_reason):
+            while self._running or (self._queues.open_targets and not self._control.stop_reason):
                 self._start_targets()
                 await self._await_targets(self._control.stop_reason)
                 if saving.done() and self._now() - reported_at >= self._plugins.process_host.cadence.report_seconds:
@@ -94,6 +113,8 @@ class TargetShard:
                     reported_at = self._now()
                     self._emit(self._build_report(ProgressReport, None))
         finally:
+            await cancel_and_wait(*self._checks)
+            self._checks.clear()
             while self._running:
                 await self._await_targets(StopReason.STOP)
             await saving
@@ -102,7 +123,7 @@ class TargetShard:
         # The plan passes an error in reading the list of targets as the `snapshot` of its first shard.
         list_error = (self._job.plan and self._job.plan.snapshot) or ""
         targets = count_targets(self._listed, self._statuses, list_error)
-        if self._moving or self._queue or self._retries:
+        if self._moving or self._queues.open_targets:
             return add_local_failure(self._build_report(StoppedReport, targets), self._moving)
         given_up = (status for status in self._statuses.values() if status.has_given_up)
         return add_local_failure(self._build_report(DoneReport, targets), given_up)
@@ -130,13 +151,43 @@ class TargetShard:
             if status.has_given_up or (status.run, status.success_ms) == (job.key.run, job.load_ms):
                 self._count_end(status)
             else:
-                self._queue.append((name, status.moves + 1))
+                self._names.append(name)
         self._is_first_host = not any(status.moves for status in self._statuses.values())
+        self._create_queues()
+
+    def _create_queues(self) -> None:
+        facts = self._plugins.facts
+        indexes = range(len(self._names))
+        hosts: list[Sequence[int]] = [indexes]
+        if self._shares_server:
+            hosts = list(
+                group_by(indexes, lambda index: find_host(facts.spec.source, self._get_target(index))).values()
+            )
+
+        waits = WaitPolicy(facts.spec.retry, self._estimate_hosts(), self._job.run_policy.default_attempts)
+        on_wait = functools.partial(report_wait, self._plugins.notices)
+        self._queues = TargetQueues(
+            hosts, waits, per_host=self._count_places(), is_retry=is_retry(facts), on_wait=on_wait
+        )
+        self._references = ReferenceTargets(self._plugins, TargetReader(self._plugins), waits)
+
+    def _estimate_hosts(self) -> int:
+        """Estimate the number of hosts in the whole list. The targets of a shard are a random sample of it."""
+        source = self._plugins.facts.spec.source
+        if self._shares_server and not (has_variable_host(source) or has_variable_connection(source)):
+            return 1
+        if not self._shares_server or has_variable_connection(source) or len(self._listed) < MIN_SAMPLE_OF_HOSTS:
+            return FEW_HOSTS + 1
+        return len({find_host(source, listed.target) for listed in self._listed.values()})
+
+    def _get_target(self, index: int) -> Target:
+        return self._listed[self._names[index]].target
+
+    def _count_places(self) -> int:
+        places: int = self._job.hints.get(CONCURRENCY_HINT, TARGETS_PER_SHARD)
+        return places
 
     def _start_targets(self) -> None:
-        while self._retries and self._retries[0][0] <= self._now():
-            self._queue.append(heapq.heappop(self._retries)[1:])
-
         quota = self._plugins.facts.byte_quota
         if quota is not None and self._totals.bytes > max(quota, self._plugins.process_host.cadence.commit_bytes):
             self._control.request_stop(StopReason.DRAIN)  # a quota only keeps a shard from starting
@@ -145,16 +196,50 @@ class TargetShard:
         if self._is_first_host and len(self._moving) >= TARGETS_PER_SHARD and not self._ended:
             self._control.request_stop(StopReason.DRAIN)
 
-        places = 0 if self._control.stop_reason else self._job.hints.get(CONCURRENCY_HINT, TARGETS_PER_SHARD)
-        while self._queue and len(self._running) < places:
-            name, attempt = self._queue.popleft()
-            budget = max(0, self._job.dead_budget - self._totals.dead)
-            run = TargetRun(
-                self._plugins, self._listed[name].target, self._statuses[name], attempt=attempt, dead_budget=budget
-            )
-            if self._has_hung_lately(run.status) and not self._job.targets:
-                run.first_row_deadline = run.started_at + max(SLOW_FAILURE, self._measure_time_to_next_run())
-            self._running[asyncio.create_task(run.run())] = run
+        places = 0 if self._control.stop_reason else self._count_places()
+        while len(self._running) < places and (attempt := self._queues.take_attempt(self._now())):
+            if isinstance(attempt, HostCheck):
+                self._checks.add(asyncio.create_task(self._run_check(attempt)))
+            elif attempt.refusal is not None:
+                self._give_up_target(attempt, attempt.refusal)
+            else:
+                self._start_target(attempt)
+
+    def _start_target(self, attempt: Attempt) -> None:
+        target = self._get_target(attempt.index)
+        status = self._statuses[target.id]
+        attempt.number = max(attempt.number, status.moves + 1)  # it has had an attempt on each earlier host
+        self._attempts[target.id] = attempt
+
+        budget = max(0, self._job.dead_budget - self._totals.dead)
+        run = TargetRun(self._plugins, target, status, attempt=attempt.number, dead_budget=budget)
+        if self._has_hung_lately(run.status) and not self._job.targets:
+            run.first_row_deadline = run.started_at + max(SLOW_FAILURE, self._measure_time_to_next_run())
+        self._running[asyncio.create_task(self._run_target(run))] = run
+
+    async def _run_target(self, run: TargetRun) -> None:
+        await run.run()
+        if not run.failures:
+            await self._references.share_target(run.target)
+
+    async def _run_check(self, check: HostCheck) -> None:
+        reference = None if check.reference is None else self._get_target(check.reference)
+        verdict = await self._references.run_check(check, reference, self._get_target(check.failed))
+        self._queues.record_verdict(check, verdict, self._now())
+
+    def _give_up_target(self, attempt: Attempt, failure: FailedReport) -> None:
+        """End a target without another attempt: its last failure has been confirmed, or its host stays down."""
+        self._queues.record_failure(attempt, failure, self._now())
+        name = self._names[attempt.index]
+        status = self._statuses[name]
+        if attempt.failure is None:  # its rows are those of an earlier run
+            status = replace(status, rows=0, run=self._job.key.run, attempt_ms=self._job.load_ms)
+        fault = replace(failure.fault or Fault(code=failure.code), host=self._job.host)
+        status = replace(status, error=failure.error, fault=fault, has_given_up=True)
+
+        self._count_end(status)
+        self._statuses[name] = status
+        self._unsaved[name] = status
 
     def _has_hung_lately(self, status: TargetStatus) -> bool:
         return bool(status.hung_ms) and self._plugins.process_host.clock() - status.hung_ms / 1000 < HANG_MEMORY
@@ -172,20 +257,26 @@ class TargetShard:
 
     async def _await_targets(self, stop_reason: StopReason | None) -> None:
         """Wait until a target ends, or for one tick."""
-        if not self._running:
+        if not (self._running or self._checks):
             await asyncio.sleep(TICK_INTERVAL)
             return
         for run in self._running.values():
             run.on_tick(self._now(), stop_reason)
-        ended, _ = await asyncio.wait(self._running, timeout=TICK_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
+        tasks = [*self._running, *self._checks]
+        ended, _ = await asyncio.wait(tasks, timeout=TICK_INTERVAL, return_when=asyncio.FIRST_COMPLETED)
         for task in ended:
-            run = self._running.pop(task)
-            task.result()
-            self._record_attempt(run)
+            if task in self._checks:
+                self._checks.remove(task)
+                task.result()
+            else:
+                run = self._running.pop(task)
+                task.result()
+                self._record_attempt(run)
 
     def _record_attempt(self, run: TargetRun) -> None:
         """Add an attempt that has ended to the totals and to the status of its target, and retry it if possible."""
         name = run.target.id
+        attempt = self._attempts.pop(name)
         # `_count_end` adds the written rows once for each target, after its last attempt.
         self._totals = self._totals.add(replace(run.totals, written=0, warnings=()))
         for text in run.totals.warnings:
@@ -193,7 +284,7 @@ class TargetShard:
 
         status = replace(run.status, run=self._job.key.run, attempt_ms=self._job.load_ms)
         if any(failure.state == "stopped" for failure in run.failures):
-            self._queue.append((name, run.attempt))
+            self._queues.end_attempt(attempt, retry_at=self._now())
             return
         if run.failures:
             failure = run.failures[0]
@@ -212,7 +303,8 @@ class TargetShard:
         if should_move(self._plugins.facts, status) and not is_superseded:
             status = replace(status, moves=status.moves + 1)
             self._moving.append(status)
-        elif not any(self._schedule_retry(run, failure) for failure in run.failures if failure.state == "failed"):
+            self._queues.end_attempt(attempt, retry_at=None)
+        elif not self._schedule_retry(attempt, run):
             status = replace(status, has_given_up=bool(run.failures))
             self._count_end(status)
 
@@ -220,25 +312,48 @@ class TargetShard:
         if not is_superseded:  # the status of the newer run stays
             self._unsaved[name] = status
 
-    def _schedule_retry(self, run: TargetRun, failure: FailedReport) -> bool:
-        """Queue another attempt if the failure allows it. A source that only asks to wait uses up no attempt."""
+    def _schedule_retry(self, attempt: Attempt, run: TargetRun) -> bool:
+        """End an attempt in the queues. Returns whether its target may get another one."""
+        now = self._now()
+        failures = [failure for failure in run.failures if failure.state == "failed"]
+        if not run.failures:
+            self._queues.record_success(attempt)
+            return False
+        if failures and self._may_be_outage(run, failures):
+            return not self._queues.record_failure(attempt, failures[0], now)
+
+        delays = (self._spend_attempt(attempt, run, failure) for failure in failures)
+        delay = next((delay for delay in delays if delay is not None), None)
+        self._queues.end_attempt(attempt, retry_at=None if delay is None else now + delay)
+        return delay is not None
+
+    def _may_be_outage(self, run: TargetRun, failures: Sequence[FailedReport]) -> bool:
+        """Check whether a target has failed only with errors that may concern all targets of its HTTP server."""
+        is_left_to_next_run = self._choose_attempts(run) == 1
+        # Each connection has a login of its own.
+        if not self._shares_server or is_left_to_next_run or has_variable_connection(self._plugins.facts.spec.source):
+            return False
+        is_source_failure = all(failure.fault and failure.fault.side == "source" for failure in failures)
+        asks_to_wait = any(failure.give_up_after is not None for failure in failures)
+        return is_source_failure and not asks_to_wait and all(map(classify_failure, failures))
+
+    def _spend_attempt(self, attempt: Attempt, run: TargetRun, failure: FailedReport) -> float | None:
+        """Return the seconds until the next attempt, or None if there is none. A request to wait uses up no attempt."""
         retry = self._plugins.facts.spec.retry
-        name = run.target.id
         now = self._now()
         is_throttled = failure.give_up_after is not None
         if is_throttled:
-            since = now if run.totals.written else self._throttled_since.get(name, now)
-            self._throttled_since[name] = since
-            may_retry = now + (failure.after or 0) - since < (failure.give_up_after or 0)
+            attempt.throttled_since = now if run.totals.written else min(attempt.throttled_since, now)
+            may_retry = now + (failure.after or 0) - attempt.throttled_since < (failure.give_up_after or 0)
         else:
             is_temporary = failure.retryable or failure.code == CURSOR_MOVED  # another node may have had this shard
             may_retry = is_temporary and run.attempt < (retry.attempts or self._choose_attempts(run))
+        if not may_retry:
+            return None
 
-        if may_retry:
-            delay = compute_retry_delay(retry, run.attempt, self._random, after=failure.after, exact=is_throttled)
-            attempt = run.attempt if is_throttled else run.attempt + 1
-            heapq.heappush(self._retries, (now + delay, name, attempt))
-        return may_retry
+        if not is_throttled:
+            attempt.number += 1
+        return compute_retry_delay(retry, run.attempt, self._random, after=failure.after, exact=is_throttled)
 
     def _choose_attempts(self, run: TargetRun) -> int:
         """The next run waits for this one. So a hanging target is left to it, if another attempt would delay it."""

@@ -15,7 +15,7 @@ Invariant: if a check is possible, a task of a batch ends with such an error onl
 after the task had failed. So an outage fails no good task, even if it follows a run of bad ids.
 
 This module decides when a check is due, and `outages` acts on its verdict. `node.services.health_checks` finds the
-request and has it sent. Lists have checks of their own; see `node.targets.one_result.queues`.
+request and has it sent. Lists have checks of their own; see `node.targets.queues`.
 """
 
 import enum
@@ -178,6 +178,7 @@ class HealthCheck:
         report: The last failure of such a task.
         verdict: The last result, or None before the first.
         started_at: When the last check was started.
+        is_presumed_up: Whether the tasks use their own attempts without a check, because waiting has not helped.
         failures: How many tasks have failed since then, or since a later success.
         postponed: The failures that wait for a verdict, oldest first.
 
@@ -191,6 +192,7 @@ class HealthCheck:
     verdict: CheckVerdict | None = None
     started_at: float = -math.inf
     is_running: bool = False
+    is_presumed_up: bool = False
     failures: int = 0
     postponed: list[PostponedFailure] = field(default_factory=list)
 
@@ -200,7 +202,9 @@ class HealthCheck:
 
         Restarted tasks do so even without a check. They have failed before, so they are probably bad.
         """
-        return self.verdict is CheckVerdict.UP or (self.verdict is CheckVerdict.UNKNOWN and self.workload.is_retry)
+        if self.verdict is CheckVerdict.UNKNOWN:
+            return self.workload.is_retry or self.is_presumed_up
+        return self.verdict is CheckVerdict.UP
 
     def is_due(self, now: float) -> bool:
         """Check whether a postponed failure or a run of failures needs a new verdict now."""
@@ -283,6 +287,8 @@ class HealthChecks:
         has_lost_reference = check.verdict is CheckVerdict.UP and verdict is CheckVerdict.UNKNOWN
         check.is_running = False
         check.verdict = verdict
+        if verdict is not CheckVerdict.UNKNOWN:
+            check.is_presumed_up = False
 
         if verdict is CheckVerdict.DOWN or has_lost_reference:
             check.postponed = []  # they get another attempt

@@ -52,6 +52,7 @@ from node.core.scheduling.server_keys import (
     derive_server_keys,
     find_failed_key,
     has_server_answered,
+    may_be_bad_id,
     name_server,
 )
 from node.core.scheduling.shards import LiveShard
@@ -346,9 +347,21 @@ class Outages:
         time_left = outage.closed_at + self.compute_time_limit(outage) - self._scheduler.now
         if outage.failed_probes >= MIN_PROBES and time_left <= 0:
             outage.is_abandoned = True
+            self._spare_untried_ids(outage)
         if not outage.is_taking_turns:
             closure = outage.closure
             closure.close(closure.probe or "", None, self._scheduler.now, max_backoff=max(time_left, MIN_BACKOFF))
+
+    def _spare_untried_ids(self, outage: Outage) -> None:
+        """Let each task have its attempts, instead of failing it unasked, if a batch may just begin with bad ids."""
+        key = outage.key
+        if not may_be_bad_id(outage.report) or outage.has_failed_check or self.history.get_worked_ms(key):
+            return
+        for workload in list(outage.workloads):
+            check = self.checks.find_check(key, workload)
+            if check is not None and check.verdict is CheckVerdict.UNKNOWN:
+                check.is_presumed_up = True
+                self._release_workload(outage, workload, is_server_up=False)
 
     # ---- health checks
 

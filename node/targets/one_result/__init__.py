@@ -6,10 +6,6 @@ pipeline for each shard, and dead letters for its failed targets.
 
     source    plans the shards, and turns the results of targets into batches
     lists     deals the list out to the shards, and keeps each part in the durable cache
-    queues    decides which target is read next, and when one has failed for good
-    waiting   for how long a list waits for a host that is down
-    references  shares a working target of each host, for the health checks of other shards
-    readers   reads one target to its end
 
 The list does not become the start URLs of a crawl. A crawl has a shard for each site, which is too many for a list of
 home pages, and APIs and functions would need a second way.

@@ -2,7 +2,6 @@
 
 import hashlib
 import heapq
-import re
 import zlib
 from collections.abc import Iterable
 
@@ -13,28 +12,19 @@ from collect_node.plugin import Retryable, ShardPlan
 from collect_node.plugin.context import Cache
 from collect_node.plugin.remedies import Phrase
 from collect_node.schema.spec import PluginTable
-from node.spec.target_templates import PLACEHOLDER
 from node.spec.targets import Target, format_shard_key
+from node.targets.lists import find_host
 
 LIST_TTL = 14 * 86_400.0
 """Seconds within which a run and its retries must end."""
 PIECE_BYTES = 1 << 20
 """One value of the cache."""
 _CACHE_KIND = "targets"
-_HOST = re.compile(r"(?:[\w+.-]+://(?:[^/?#]*@)?(?:www\.)?(\[[^\]]*\]|[^/?#:]*))?")
 
 HostGroups = list[list[bytes]]
 """The encoded targets of each host. Decoded, a long list would take several times the memory."""
 
 decode_target = msgspec.msgpack.Decoder(Target).decode
-
-
-def find_host(source: PluginTable, target: Target) -> str:
-    """Return the host that a target reads, or "" if the source has no URL."""
-    address = str(source.get("url") or source.get("path") or next(iter(source.get("urls", ())), ""))
-    url = PLACEHOLDER.sub(lambda match: str(target.fields.get(match[1], "")), address)
-    match = _HOST.match(url.lower())
-    return (match and match[1]) or ""
 
 
 def group_by_host(source: PluginTable, targets: Iterable[Target]) -> HostGroups:

@@ -7,6 +7,7 @@ targets of the shard host by host. Each host is read in order, so the bitmap has
 import asyncio
 import base64
 import contextlib
+import functools
 import itertools
 import math
 import time
@@ -30,15 +31,12 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.context import NO_CACHE, TARGET
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import CONCURRENCY_HINT, FailedReport
-from node.core.scheduling.health_checks import CheckVerdict
+from node.core.protocol.jobs import CONCURRENCY_HINT
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.execution.host.dead_letters import ReplaySource
-from node.execution.host.notices import WAIT_EVENT
 from node.execution.host.plugin_calls import TenantCache
 from node.execution.host.plugins import JobPlugins
 from node.spec.targets import Target, build_failed_entry, is_failed_entry, parse_failed_entry
-from node.spec.units import format_duration
 from node.targets.lists import read_targets, warn_of_overlapping_pages
 from node.targets.one_result.lists import (
     HostGroups,
@@ -49,12 +47,12 @@ from node.targets.one_result.lists import (
     load_part,
     store_part,
 )
-from node.targets.one_result.queues import Attempt, HostCheck, TargetQueues
-from node.targets.one_result.readers import TargetReader
-from node.targets.one_result.references import SharedReferences
-from node.targets.one_result.waiting import WaitPolicy
 from node.targets.planning import LIST_TIMEOUT, MAX_SHARDS
+from node.targets.queues import Attempt, HostCheck, TargetQueues
+from node.targets.readers import TargetReader
+from node.targets.references import ReferenceTargets
 from node.targets.scope import TARGETS_PER_NODE
+from node.targets.waiting import WaitPolicy, is_retry, report_wait
 from plugins.capabilities import VisitsSites
 from plugins.shared.concurrency import cancel_and_wait, wait_for_event
 from plugins.shared.tables.scopes import add_scope_to_key
@@ -187,11 +185,11 @@ class TargetsSource(Source[PluginOptions]):
         bounds = itertools.pairwise(itertools.accumulate(map(len, groups), initial=0))
         indexes = (BitMap(range(*bound)) - done for bound in bounds)
         waits = WaitPolicy(self._spec.retry, hosts, job.run_policy.default_attempts)
-        queues = TargetQueues(indexes, waits, per_host=per_host, is_retry=bool(job.replay), on_wait=self._report_wait)
+        on_wait = functools.partial(report_wait, self._task.notices)
+        queues = TargetQueues(indexes, waits, per_host=per_host, is_retry=is_retry(self._task.facts), on_wait=on_wait)
 
-        # With many hosts, each would cost a call to the cache.
-        references = SharedReferences(self._cache if waits.has_few_hosts else NO_CACHE, job.key.task, self._spec.source)
         reader = TargetReader(self._task, connections=per_host * SHARDS_PER_NODE)
+        references = ReferenceTargets(self._task, reader, waits)
         reading = _ShardReading(self._spec, list(itertools.chain(*groups)), queues, reader, references, context)
 
         try:
@@ -199,10 +197,6 @@ class TargetsSource(Source[PluginOptions]):
                 yield await reading.read_round(places)
         finally:
             await cancel_and_wait(*reading.running)
-
-    def _report_wait(self, failure: FailedReport, seconds: float) -> None:
-        text = f"the list waits for its server, for up to {format_duration(round(seconds))}: {failure.error}"
-        self._task.notices.log_event(WAIT_EVENT, level="warning", text=text)
 
     def _count_places(self, context: CollectContext) -> tuple[int, int]:
         """Return how many targets the shard reads at once: in all, and of one host."""
@@ -226,7 +220,7 @@ class _ShardReading:
         targets: list[bytes],
         queues: TargetQueues,
         reader: TargetReader,
-        references: SharedReferences,
+        references: ReferenceTargets,
         context: CollectContext,
     ) -> None:
         self._spec = spec
@@ -276,13 +270,8 @@ class _ShardReading:
             self._fault = self._fault or task.exception()
 
     async def _run_check(self, check: HostCheck) -> None:
-        if check.reference is not None:
-            reference: Target | None = decode_target(self._targets[check.reference])
-        else:
-            reference = await self._references.find_target(decode_target(self._targets[check.failed]))
-            check.has_worked_elsewhere = reference is not None
-
-        verdict = CheckVerdict.UNKNOWN if reference is None else await self._reader.check_health(reference)
+        reference = None if check.reference is None else decode_target(self._targets[check.reference])
+        verdict = await self._references.run_check(check, reference, decode_target(self._targets[check.failed]))
         self._queues.record_verdict(check, verdict, time.monotonic())
 
     async def _run_attempt(self, attempt: Attempt) -> None:

@@ -2,12 +2,14 @@
 
 import time
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 
 from tests.node.copy.conftest import read_result, run_copy
 from tests.node.copy.test_one_result import CRAWL, DEAD_HOST, select_rows, write_list
 from tests.node.targets.sites import Sites, sites
+from tests.plugins.databases import query_sqlite
 
 __all__ = ["sites"]
 pytestmark = pytest.mark.slow
@@ -61,6 +63,29 @@ def test_bad_ids_fail_by_their_own_attempts(sites: Sites, status: int) -> None:
     assert not any("gave up" in error for error in result.failed_targets.values())
     requests = sites.count_requests()
     assert min(requests[name] for name in bad) == (3 if status == 500 else 1)
+
+
+@pytest.mark.core("500-40")
+@pytest.mark.parametrize(("status", "after"), [(503, 10), (500, 40), (401, 40)])
+def test_a_list_with_a_scope_for_each_line_waits_too(sites: Sites, status: int, after: int) -> None:
+    bad = set(NAMES[80:])
+    find_outage = schedule_outage(sites, status, after=after)
+    sites.find_status = lambda name: find_outage(name) or (status if name in bad else None)
+    write_list(NAMES)
+    result = read_result(f"{sites.urls[0]}/api/{{target.id}}", "out.db", "--sink-table", "t", *QUICK_RETRIES, code=3)
+
+    assert query_sqlite(Path("out.db"), "SELECT name FROM t ORDER BY 1") == [(name,) for name in NAMES[:80]]
+    assert len(Path(str(result.failed_targets_file)).read_text().splitlines()) == len(bad)
+
+
+def test_the_printed_list_of_bad_ids_is_not_waited_for(sites: Sites) -> None:
+    sites.broken = set(NAMES[10:30])
+    write_list(NAMES[:30])
+    url = f"{sites.urls[0]}/api/{{target.id}}"
+    failed = read_result(url, "out.csv", *QUICK_RETRIES, code=3).failed_targets_file
+
+    done = run_copy(url, "again.csv", "--targets", str(failed))
+    assert (done.returncode != 0, "waits" in done.stderr) == (True, False), done.stderr
 
 
 def test_a_dead_host_among_many_is_not_waited_for(sites: Sites) -> None:

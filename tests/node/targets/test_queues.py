@@ -12,8 +12,8 @@ from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import Retry
 from node.core.protocol.jobs import FailedReport, JobKey
 from node.core.scheduling.health_checks import CheckVerdict
-from node.targets.one_result.queues import Attempt, HostCheck, TargetQueues
-from node.targets.one_result.waiting import MAX_OUTAGE, WaitPolicy
+from node.targets.queues import Attempt, HostCheck, TargetQueues
+from node.targets.waiting import MAX_OUTAGE, WaitPolicy
 
 Answer = Callable[[int, float], FailedReport | None]
 """Gets the index of a target and the time. Returns None for a success."""

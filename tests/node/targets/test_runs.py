@@ -429,8 +429,9 @@ async def test_a_timeout_fails_the_target_and_not_its_shard(shops: Shops, api: A
     assert "limits.timeout" in (await shops.run("a")).errors[0][1]
 
 
-@pytest.mark.parametrize(("is_due", "attempts"), [(True, 1), (False, 3)])
+@pytest.mark.parametrize(("is_due", "attempts"), [(True, 1), (False, 6)])
 async def test_retries_of_a_hanging_target_do_not_delay_the_next_run(shops: Shops, is_due: bool, attempts: int) -> None:
+    """Each request takes 30 seconds. If no run is due, the list waits for its server as long as a lone task would."""
     requests = []
 
     async def answer(request: web.BaseRequest) -> web.Response:
@@ -490,7 +491,8 @@ async def test_only_a_target_that_may_fail_locally_moves_its_shard(shops: Shops)
     requests = list[str]()
 
     async def answer(request: web.BaseRequest) -> web.Response:
-        requests.append(request.path)
+        if "Cache-Control" not in request.headers:  # otherwise it is the health check after the 401
+            requests.append(request.path)
         return web.json_response([{"id": 1}], status=int(request.path[1:]))
 
     async with RawTestServer(answer) as server:

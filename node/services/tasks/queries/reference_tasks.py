@@ -58,10 +58,10 @@ class ReferenceTasks:
 
         # A workload that has worked before is judged by its own requests alone. Its own endpoint may be down.
         if any(answer.has_own for answer in answers):
-            found = [task for answer in answers for task in answer.own]
+            references = [task for answer in answers for task in answer.own]
         else:
-            found = [task for answer in answers for task in answer.others]
-        return sorted(found, key=lambda task: task.created_ms, reverse=True)[:MAX_REFERENCES]
+            references = [task for answer in answers for task in answer.others]
+        return sorted(references, key=lambda task: task.created_ms, reverse=True)[:MAX_REFERENCES]
 
     async def _search_mesh(self, wanted: FindReferenceTasks, *, batch: str | None) -> list[Successes]:
         search = FindSuccessesInSlots(
@@ -72,22 +72,22 @@ class ReferenceTasks:
 
     @handles
     async def _find_in_slots(self, call: FindSuccessesInSlots) -> Successes:
-        found = Successes()
-        await run_paced(self._add_successes(call, found))
-        return found
+        successes = Successes()
+        await run_paced(self._add_successes(call, successes))
+        return successes
 
-    def _add_successes(self, call: FindSuccessesInSlots, found: Successes) -> Iterator[None]:
-        """Fill `found`, and yield wherever other work may run."""
+    def _add_successes(self, call: FindSuccessesInSlots, successes: Successes) -> Iterator[None]:
+        """Fill `successes`, and yield wherever other work may run."""
         examined = itertools.count(1)
         for reader in self.search.iter_newest_first(call):
             if reader is not None:
-                _add_success(reader, call.wanted, found)
-                if len(found.own) >= call.limit or next(examined) >= MAX_EXAMINED_TASKS:
+                _add_success(reader, call.wanted, successes)
+                if len(successes.own) >= call.limit or next(examined) >= MAX_EXAMINED_TASKS:
                     return
             yield
 
 
-def _add_success(reader: TaskReader, wanted: FindReferenceTasks, found: Successes) -> None:
+def _add_success(reader: TaskReader, wanted: FindReferenceTasks, successes: Successes) -> None:
     """Add a task that has succeeded, if it has read from the wanted server with the wanted login."""
     spec = reader.effective.current
     if spec.targets is not None or spec.sites is not None:
@@ -99,8 +99,8 @@ def _add_success(reader: TaskReader, wanted: FindReferenceTasks, found: Successe
 
     is_own = (workload.batch, workload.endpoint) == (wanted.batch, wanted.endpoint)
     if is_own:
-        found.has_own = True
-    tasks = found.own if is_own else found.others
+        successes.has_own = True
+    tasks = successes.own if is_own else successes.others
     if can_repeat_request(spec) and len(tasks) < MAX_REFERENCES:
         home = reader.home
         tasks.append(ReferenceTask(msgspec.json.encode(spec), home.roots, home.node, reader.submission.created_ms))

@@ -159,6 +159,14 @@ def test_restarted_tasks_wait_if_the_check_fails() -> None:
     assert world.count_states(tasks) == {"succeeded": 99}
 
 
+def test_a_new_batch_that_begins_with_bad_ids_gets_to_its_good_ones() -> None:
+    world = CheckedWorld(reference=None)
+    world.answer = lambda request: None if request.number == 250 else BROKEN
+    tasks = world.submit(500, retry=TWICE)
+    world.run(70)
+    assert world.count_states(tasks) == {"succeeded": 1, "failed": 499}
+
+
 def test_a_sink_gets_no_check() -> None:
     world = CheckedWorld()
     world.begin_outage(SINK_DOWN)

@@ -10,12 +10,29 @@ from collect_node.schema.spec import DEFAULT_ATTEMPTS, Retry
 from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.server_keys import ServerError, classify_failure, has_server_answered
 from node.core.scheduling.timing import sum_retry_delays
+from node.execution.host.facts import JobFacts
+from node.execution.host.notices import WAIT_EVENT, JobNotices
+from node.spec.targets import FAILED_TARGETS_FILE
+from node.spec.units import format_duration
 
 MAX_OUTAGE = 120.0
 MAX_OUTAGE_OF_FEW_HOSTS = 600.0
 """Seconds for which a host that has worked may be down."""
 FEW_HOSTS = 3
 """A list with at most this many hosts probably calls APIs, and needs each of them."""
+
+
+def is_retry(facts: JobFacts) -> bool:
+    """Check whether a job reads targets that have failed before: dead letters, or the list that a command printed."""
+    assert facts.spec.targets is not None
+    list_path = str((facts.spec.targets.source or {}).get("path", ""))
+    return facts.job.replay is not None or list_path.endswith(FAILED_TARGETS_FILE)
+
+
+def report_wait(notices: JobNotices, failure: FailedReport, seconds: float) -> None:
+    """Tell the user that the list waits for a host, and for how many seconds at most."""
+    text = f"the list waits for its server, for up to {format_duration(round(seconds))}: {failure.error}"
+    notices.log_event(WAIT_EVENT, level="warning", text=text)
 
 
 class WaitPolicy(NamedTuple):
@@ -47,10 +64,8 @@ class WaitPolicy(NamedTuple):
 
         """
         retry_seconds = self._sum_retry_delays(DEFAULT_ATTEMPTS)
-        if may_be_bad_ids and not self.has_few_hosts:
-            return 0.0
         if may_be_bad_ids:
-            return retry_seconds if has_worked else self._sum_retry_delays(self.default_attempts)
+            return retry_seconds if self.has_few_hosts else 0.0
         if has_worked:
             return max(MAX_OUTAGE_OF_FEW_HOSTS, retry_seconds) if self.has_few_hosts else MAX_OUTAGE
 

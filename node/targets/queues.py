@@ -20,7 +20,7 @@ import itertools
 import math
 import random
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from msgspec.structs import replace
@@ -38,7 +38,7 @@ from node.core.scheduling.health_checks import (
 from node.core.scheduling.server_keys import classify_failure, may_be_bad_id
 from node.core.scheduling.timing import compute_retry_delay
 from node.targets.moves import DEFAULT_ATTEMPTS
-from node.targets.one_result.waiting import WaitPolicy
+from node.targets.waiting import WaitPolicy
 
 MIN_PROBES = 2
 """Probes that must fail before any target fails without a request."""
@@ -143,7 +143,7 @@ class TargetQueues:
     """The targets that have not ended.
 
     Args:
-        hosts: The indexes of the targets of each host.
+        hosts: The indexes of the targets of each host, in the order in which they are read.
         waits: The time limits, and the retry policy.
         per_host: How many targets of one host are read at once.
         is_retry: Whether the targets have failed in an earlier run. Only a failed check then makes them wait.
@@ -153,7 +153,7 @@ class TargetQueues:
 
     def __init__(
         self,
-        hosts: Iterable[BitMap],
+        hosts: Iterable[Sequence[int] | BitMap],
         waits: WaitPolicy,
         *,
         per_host: int,
@@ -183,7 +183,7 @@ class TargetQueues:
     def take_attempt(self, now: float) -> Attempt | HostCheck | None:
         """Return what may start now.
 
-        End an attempt with `record_success` or `record_failure`, and a check with `record_verdict`.
+        End an attempt with `record_success`, `record_failure` or `end_attempt`, and a check with `record_verdict`.
         """
         while self.next_time <= now:
             _, _, host, retry = heapq.heappop(self._timers)
@@ -288,6 +288,19 @@ class TargetQueues:
         if not is_queued:
             self.open_targets -= 1
         return not is_queued
+
+    def end_attempt(self, attempt: Attempt, *, retry_at: float | None) -> None:
+        """End an attempt whose failure says nothing against its host, and which the caller has judged itself.
+
+        `retry_at`: when its target is tried again; None if it has ended.
+        """
+        attempt.is_probe = False
+        self._open_host(attempt.host)
+        self._end_request(attempt.host)
+        if retry_at is None:
+            self.open_targets -= 1
+        else:
+            self._set_timer(retry_at, attempt.host, attempt)
 
     def record_verdict(self, check: HostCheck, verdict: CheckVerdict, now: float) -> None:
         """Open or close the host as the result of its health check says, and settle its postponed failures."""

@@ -20,6 +20,7 @@ from node.execution.jobs.health_check import build_check_source, send_first_requ
 from node.execution.jobs.job import build_failure_report
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.scoping import add_scope
+from node.spec.stream_sources import has_endpoints
 from node.spec.targets import Target, has_variable_connection
 from node.targets.lists import render_spec
 from node.targets.scope import limit_target_rate
@@ -115,7 +116,7 @@ class TargetReader:
         """Send the first request of a target that has worked again, to see whether its host is up."""
         try:
             plugins = self._derive_plugins(target, is_check=True)
-            if not can_repeat_request(plugins.facts.spec):
+            if has_endpoints(plugins.facts.spec) or not can_repeat_request(plugins.facts.spec):
                 return CheckVerdict.UNKNOWN
             async with asyncio.timeout(CHECK_TIMEOUT), self._open_derived_source(plugins) as source:
                 await send_first_request(plugins, source)
