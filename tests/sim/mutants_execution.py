@@ -15,7 +15,7 @@ from node.core.scheduling import state as table
 from node.core.scheduling import steward as handing
 from node.core.scheduling.executor import Executor
 from node.core.scheduling.handover import Handovers
-from node.core.scheduling.health_checks import HealthChecks
+from node.core.scheduling.health_checks import CheckVerdict
 from node.core.scheduling.outages import Outages
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.reclaiming import LeaseReclaimer
@@ -424,7 +424,11 @@ def failed_probes_are_not_repeated() -> list[Patch]:
 @planted
 def bad_ids_are_an_outage() -> list[Patch]:
     """A health check that has worked does not let the tasks use their own attempts."""
-    return [wrap_attribute(HealthChecks, "find_blaming_check", lambda _real: lambda *_: None)]
+
+    def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
+        return lambda self, check, _verdict: real(self, check, CheckVerdict.UNKNOWN)
+
+    return [wrap_attribute(Outages, "record_verdict", wrap)]
 
 
 @planted
