@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Retryable, Schema, ShardPlan, Source
 from collect_node.plugin.context import TARGET, Scope
 from collect_node.plugin.data import SelectorMatches, list_batch_fields
-from node.core.protocol.jobs import CONCURRENCY_HINT, FailedReport
+from node.core.protocol.jobs import CONCURRENCY_HINT, LIST_HINT, FailedReport
 from node.core.protocol.run_notes import MATCHED, TRIED
 from node.core.scheduling.health_checks import CHECK_TIMEOUT, CheckVerdict, can_repeat_request, judge_failed_check
 from node.execution.host.plugins import JobPlugins, OwnTables, PluginAccess
@@ -69,7 +69,7 @@ class TargetReader:
         spec.limits = replace(spec.limits, concurrency=self._connections)
         if is_check:
             spec.source = build_check_source(spec.source)
-        hints = {"shards": 1, CONCURRENCY_HINT: 1}
+        hints = {"shards": 1, CONCURRENCY_HINT: 1, LIST_HINT: True}
         job = replace(task.facts.job, spec=msgspec.json.encode(spec), hints=hints, replay=None, stream=None)
         plugins = JobPlugins(job, task.process_host, task.credentials.used)
         plugins.notices = task.notices

@@ -29,7 +29,8 @@ Below them:
 
     paging      decides which page to request next
     envelope    finds the tokens, flags and totals beside the records
-    page_status tells an empty last page from an error with status 200
+    page_status compares the code in a response with that of the pages which have rows
+    empty_pages decides whether a response without rows is an error or an expired login
     graphql     recognises the errors that GraphQL reports beside its data
     selection   leaves out records that the run did not ask for
     cached      keeps responses, and asks only whether they have changed

@@ -17,7 +17,7 @@ from plugins.http.echo import EchoFilter
 from plugins.http.fetch import HttpResponse, ReadBody, fetch_response, limit_response_size, read_body
 from plugins.http.request import HttpRequest
 from plugins.http.session import RateLimited, require_session, throttle_request
-from plugins.http.sign_in import Auth, Credentials, get_auth_session
+from plugins.http.sign_in import Auth, Credentials, LoginRefusal, get_auth_session
 from plugins.shared.options.masking import mask_text
 
 if TYPE_CHECKING:
@@ -27,6 +27,7 @@ _PLAIN_PATH = re.compile(r"[\w.:-]*")
 
 ResponseCheck = Callable[[HttpResponse], object]
 """Raises RateLimited if a response reports a rate limit. Its result and its other `CollectError`s are ignored."""
+FindRefusal = Callable[[HttpResponse], Awaitable[LoginRefusal | None]]
 Result = TypeVar("Result")
 StoreBody = Callable[["aiohttp.ClientResponse", AsyncIterator[bytes]], Awaitable[Result]]
 """Takes a successful response, and as many blocks of its body as it needs."""
@@ -42,12 +43,23 @@ class HttpClient:
         """The server's clock at its last response, in seconds since 1970, rounded up. None if it did not tell."""
 
     async def send_request(
-        self, build_request: Callable[[Credentials | None], HttpRequest], check: ResponseCheck | None = None
+        self,
+        build_request: Callable[[Credentials | None], HttpRequest],
+        check: ResponseCheck | None = None,
+        *,
+        find_refusal: FindRefusal | None = None,
+        has_worked: bool = False,
     ) -> HttpResponse:
-        """Build the request with the current credentials and send it. After a 401, sign in again and retry.
+        """Build the request with the current credentials and send it. If they are refused, sign in again and retry.
 
-        A response that reports a rate limit closes the task's `rate_key`, and is returned like any other. `check`
-        recognises such a response; by default its status decides.
+        A response that reports a rate limit closes the task's `rate_key`, and is returned like any other.
+
+        Args:
+            build_request: Builds the request for the credentials, which are None without the option `auth`.
+            check: Recognises a rate limit. By default the status decides.
+            find_refusal: Recognises an expired token in a response with a success status.
+            has_worked: Whether the URL is known to be good, so that a refusal cannot be due to a bad id.
+
         """
         session = self._session
         if session is None:
@@ -58,7 +70,14 @@ class HttpClient:
         while True:
             credentials = await session.get_credentials(self._send_sign_in, self.context, refused=credentials)
             response = await self._fetch_masked_response(build_request(credentials), credentials, check)
-            if response.status != 401 or renewals >= session.max_renewals:
+            refusal = await _find_login_refusal(response, find_refusal) if session.max_renewals else None
+            if refusal is None:
+                return response
+
+            if renewals >= (session.max_renewals if refusal.is_certain else 1):
+                session.record_futile_renewal(refusal)
+                return response
+            if not renewals and not session.is_worth_renewing(refusal, credentials, has_worked=has_worked):
                 return response
             renewals += 1
 
@@ -151,6 +170,14 @@ class HttpClient:
         except CollectError as error:
             if isinstance(error, RateLimited):
                 raise
+
+
+async def _find_login_refusal(response: HttpResponse, find_in_body: FindRefusal | None) -> LoginRefusal | None:
+    if response.status == 401:
+        return LoginRefusal("status 401", is_certain=True)
+    if find_in_body is None or not is_success(response.request.method, response.status):
+        return None
+    return await find_in_body(response)
 
 
 def _read_server_time(response: HttpResponse) -> float | None:

@@ -26,18 +26,19 @@ from plugins.http.cached import store_response
 from plugins.http.choices import Choices, add_options
 from plugins.http.client import HttpClient
 from plugins.http.conventions import Convention
+from plugins.http.empty_pages import EmptyPages
 from plugins.http.fetch import HttpResponse
 from plugins.http.graphql import find_graphql_errors
 from plugins.http.lists import choose_records
 from plugins.http.options import Endpoint, HttpOptions
-from plugins.http.page_status import find_status_change
+from plugins.http.page_status import UsualStatus
 from plugins.http.paging import PageState, Paginator
 from plugins.http.probing import Finding, Sample
 from plugins.http.records import PageContent, extract_content, may_be_error, split_items
 from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
-from plugins.http.template import TemplateValues, render_params, render_template, render_url
+from plugins.http.template import PAGING_PLACEHOLDERS, TemplateValues, render_params, render_template, render_url
 from plugins.http.urls import is_same_origin, parse_url, remove_params, resolve_link, set_params
 from plugins.shared.options.decoding import MASK
 
@@ -101,6 +102,13 @@ class EndpointReader:
         self._is_callback = is_action and client.context.discards_records
         """The request is sent only for its effect, so no body of a response is a reason to send it again."""
 
+        # The siblings of a task have other URLs, but their codes are those of one API.
+        address = str(home) if client.context.has_siblings else endpoint.url
+        name = f"{options.stream} {options.endpoints.index(endpoint)} {endpoint.method} {address}"
+        has_siblings = client.context.has_siblings or endpoint is not options.endpoints[0]
+        usual = UsualStatus(client.context, name, has_siblings=has_siblings)
+        self._empty_pages = EmptyPages(client.context, endpoint.response_actions, usual)
+
     async def read_page(
         self, state: PageState, values: TemplateValues, response: HttpResponse | None = None
     ) -> ApiPage:
@@ -123,7 +131,9 @@ class EndpointReader:
             return ApiPage([{"status": response.status}], size=len(response.body))
 
         self._check_readable(response)
+        self._refuse_expired_login(response)
         if not state and choices.has_no_rows(response):
+            await self._empty_pages.check_first_page(response)
             return ApiPage(size=len(response.body))
 
         is_row = choices.accept_keyed_row(response, self._key)
@@ -132,8 +142,9 @@ class EndpointReader:
         self._refuse_error_message(response)
         content = self._extract_content(response, first=not state, is_row=is_row)
         choices.check_page(response, content)
-        if not state and not content.items:
-            self._warn_of_error_status(response)
+        content = await self._empty_pages.check_page(
+            response, content, is_first=not state, expects_list=self._expects_list(values)
+        )
 
         second = None
         if not state:
@@ -145,14 +156,16 @@ class EndpointReader:
         await store_response(self._client.context, response)
         return page
 
-    def _warn_of_error_status(self, response: HttpResponse) -> None:
-        """Some APIs send their error with an empty list. It is only a warning, because others mean "no rows" by it."""
-        status = find_status_change(response.document, {})
-        if status and status.is_error and find_matching_rule(response, self._endpoint.response_actions) is None:
-            self._client.context.warn(
-                f"rows may be missing: the response has none, and its {status.name} is {status.value!r}; say in "
-                "response_actions whether to fail or to ignore such a response"
-            )
+    def _refuse_expired_login(self, response: HttpResponse) -> None:
+        """An object to which the option `records` leads is data, whatever its code is."""
+        is_stated_record = self._endpoint.records not in ("", "@") and self.choices.path.extract_value(response)
+        if not is_stated_record:
+            self._empty_pages.refuse_expired_login(response)
+
+    def _expects_list(self, values: TemplateValues) -> bool:
+        """Check whether the task pages or asks for a span of time, so that a lone message cannot be its data."""
+        asks_for_span = values.get("since") is not None or values.get("until") is not None
+        return self.choices.paging.kind in PAGING_PLACEHOLDERS or (self._yields_rows and asks_for_span)
 
     def _build_page(self, state: PageState, values: TemplateValues, sample: Sample) -> ApiPage:
         response, content = sample
@@ -172,17 +185,27 @@ class EndpointReader:
         """Request the first page, and raise unless the API answers with a document."""
         if self._is_callback:  # the run would send it a second time
             return
-        response = await self._request_page(self.choices.endpoint, self.choices.paging, {}, values)
+        response = await self._request_page(self.choices.endpoint, self.choices.paging, {}, values, has_worked=True)
         if self._classify_page(response, {}) == "accept":
             self._check_readable(response)
+            self._refuse_expired_login(response)
 
     async def _request_page(
-        self, endpoint: Endpoint, paging: Paginator, state: PageState, values: TemplateValues
+        self,
+        endpoint: Endpoint,
+        paging: Paginator,
+        state: PageState,
+        values: TemplateValues,
+        *,
+        has_worked: bool = False,
     ) -> HttpResponse:
+        """Send the request for a page. `has_worked`: its URL is known to be good, as that of any later page is."""
         values = {**values, **paging.build_placeholder_values(state)}
-        build_request = functools.partial(self._build_request, endpoint, state, values)
         return await self._client.send_request(
-            build_request, functools.partial(self._check_rate_limit, first=not state)
+            functools.partial(self._build_request, endpoint, state, values),
+            functools.partial(self._check_rate_limit, first=not state),
+            find_refusal=functools.partial(self._empty_pages.find_login_refusal, usual=state.get("status")),
+            has_worked=has_worked or bool(state),
         )
 
     def _check_rate_limit(self, response: HttpResponse, *, first: bool) -> None:

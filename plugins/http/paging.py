@@ -174,6 +174,7 @@ class Paginator:
         if self.kind == "once":
             return Advance(content.items, None, page.warnings)
 
+        self._check_status(page)
         taken = content.items
         following = None
         if self._more is not None and not is_truthy(self._more.extract_value(response)):
@@ -187,7 +188,6 @@ class Paginator:
 
         if following is None:
             _check_truncation(page)
-            self._check_status(page)
         else:
             if self._is_page_promised(page):
                 following["promised"] = True
@@ -203,22 +203,16 @@ class Paginator:
         return Advance(taken, following, page.warnings)
 
     def _check_status(self, page: _Page) -> None:
-        """Check that the empty page at which the pages end is not an error in place of a page."""
+        """Check that a later page without rows is not an error, unless the pages before it were all that there are."""
         state = page.state
         if not state or page.content.entries or self.is_past_end(state, refused=True):
             return
-        change = find_status_change(page.response.document, state.get("status", {}))
-        if change is None:
-            return
-
-        # An API may refuse a number past its last page, but not a page that it has named or announced.
-        is_expected = self.kind not in ("page", "offset") or bool(self.explain_expected_page(state, refused=True))
-        page.report_loss(
-            f"the pages ended at an empty page with {change.name} = {change.value}: {page.response.excerpt}; describe "
-            'that response with when in a rule of response_actions, with the action "retry" if the error is '
-            'temporary, or "ignore" if the API always ends its pages so',
-            certain=change.is_error and is_expected,
-        )
+        if change := find_status_change(page.response.document, state.get("status", {})):
+            page.report_loss(
+                f"a page has no rows and {change}, unlike the page before: {page.response.excerpt}; "
+                f"{change.suggest_rules()}",
+                certain=True,
+            )
 
     def _is_final_page(self, page: _Page, following: PageState) -> bool:
         """Check whether the API says that a numbered page is the last one."""

@@ -109,11 +109,16 @@ def join_path(keys: Sequence[str]) -> str:
     """Return the path along these keys: a plain one if their spelling allows it."""
     plain = ".".join(keys)
     is_plain = _PLAIN_PATH.fullmatch(plain) and not any("." in key for key in keys[:-1])
-    return plain if is_plain else ".".join(map(_quote_key, keys))
+    return plain if is_plain else format_keys(keys)
+
+
+def format_keys(keys: Sequence[str]) -> str:
+    """Return the path along these keys in JMESPath, so that it can be part of an expression."""
+    return ".".join(map(_quote_key, keys))
 
 
 def _quote_key(key: str) -> str:
-    return key if key.isascii() and key.isidentifier() else json.dumps(key)
+    return key if key.isascii() and key.isidentifier() else json.dumps(key, ensure_ascii=False)
 
 
 def _split_expression(node: Any) -> tuple[list[str | int], str]:

@@ -1,7 +1,9 @@
 """Signs in to an API, and keeps the token or cookie until it expires.
 
-A process signs in once for all shards with the same credentials. After a 401 it signs in again, once for each request.
-Other processes and nodes find the token in the cache.
+A process signs in once for all shards with the same credentials. Other processes and nodes find the token in the cache.
+After a 401, or an error in the body that may mean the same, it signs in again and repeats the request once. If the new
+token gets the same answer, the request itself is bad. That answer then causes no further login for a while, so that a
+list of bad ids does not log in for each of them.
 
 A server may replace the refresh token at each use, and revoke the previous access token with it. So a refresh token is
 spent under the lock of its `Rotation`. The access token is kept with the successor, since the cache may be out of date.
@@ -13,7 +15,7 @@ import contextlib
 import hashlib
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 import msgspec
 from yarl import URL
@@ -45,6 +47,12 @@ RENEWAL_MARGIN = 30.0
 """A token is renewed this many seconds before it expires, but not within the first three quarters of its life."""
 MAX_ROTATED_RENEWALS = 3
 """How often a request is repeated after a 401, if the sign-in of another process may have revoked its token."""
+RENEWAL_PAUSE = 30.0
+UNCERTAIN_RENEWAL_PAUSE = 900.0
+"""Seconds for which an answer causes no login after one has not helped. The longer time applies if nothing in that
+answer blames the token.
+"""
+MAX_FUTILE_REFUSALS = 100
 CANCEL_GRACE = 10.0
 """Seconds for which a cancelled job still waits for the successor of a refresh token."""
 MAX_TOKEN_TTL = 3600.0
@@ -139,6 +147,13 @@ class Credentials(msgspec.Struct, frozen=True):
         return [self.headers.get("Authorization", "").partition(" ")[2], self.refresh_token, *cookies]
 
 
+class LoginRefusal(NamedTuple):
+    """An answer that may mean an expired token. `code`: what such answers share. `is_certain`: it blames the token."""
+
+    code: str
+    is_certain: bool
+
+
 class _MemoryRotation:
     """A `Rotation` for a single caller on a host without storage, such as a test."""
 
@@ -165,6 +180,8 @@ class AuthSession:
         self._key = msgspec.json.encode(auth).decode()
         self._digest = hashlib.blake2b(self._key.encode(), digest_size=16).digest()
         self._memory = _MemoryRotation()
+        self._futile_at: dict[LoginRefusal, float] = {}
+        """When a new login has last failed to help against each answer."""
 
     @property
     def max_renewals(self) -> int:
@@ -172,6 +189,20 @@ class AuthSession:
         if self._credentials is not None and self._credentials.refresh_token:
             return MAX_ROTATED_RENEWALS
         return 1 if self._auth.type in ("oauth2", "login") else 0
+
+    def is_worth_renewing(self, refusal: LoginRefusal, refused: Credentials, *, has_worked: bool) -> bool:
+        """Check whether to repeat a refused request with a new token. `has_worked`: its URL is known to be good."""
+        is_renewed_already = refused is not self._credentials  # by another request, so this costs no login
+        if is_renewed_already or refusal not in self._futile_at:
+            return True
+        pause = RENEWAL_PAUSE if refusal.is_certain else UNCERTAIN_RENEWAL_PAUSE
+        return (has_worked and refusal.is_certain) or self._clock() >= self._futile_at[refusal] + pause
+
+    def record_futile_renewal(self, refusal: LoginRefusal) -> None:
+        """Record that a new token has got the same answer as the old one."""
+        if len(self._futile_at) >= MAX_FUTILE_REFUSALS:
+            self._futile_at.clear()
+        self._futile_at[refusal] = self._clock()
 
     async def get_credentials(
         self, send: Send, context: PluginContext, *, refused: Credentials | None = None

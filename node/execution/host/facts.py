@@ -15,7 +15,7 @@ from collect_node.plugin.faults import FULL_REFRESH
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.core.protocol.jobs import Job
+from node.core.protocol.jobs import LIST_HINT, Job
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
 from node.spec.effective import deletes_rows, get_task_source, require_sections
@@ -143,6 +143,21 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if self.source_class.limits_own_rate:
             return True
         return bool(self.spec.limits.rate_key) and takes_turns_with_key(self.spec.source)
+
+    @property
+    def has_siblings(self) -> bool:
+        """Whether the source is read for one of many lines, slices or tasks of a batch."""
+        job = self.job
+        return bool(job.batch or job.target or job.hints.get(LIST_HINT)) or job.mode == "range"
+
+    @property
+    def job_name(self) -> str:
+        """See `PluginContext.job_name`."""
+        job = self.job
+        if job.batch is not None:
+            return f"batch {job.batch.name}"
+        may_run_again = bool(self.spec.name) or self.spec.is_recurring or job.run_policy.keeps_state_in_sink
+        return name_main_task(job.key.task) if may_run_again or self.has_siblings else ""
 
     @property
     def discards_records(self) -> bool:

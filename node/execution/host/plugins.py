@@ -312,6 +312,8 @@ class JobPlugins:
             budget=context.budget if facts.counts_requests else _UNLIMITED,
             task_key=self._get_names(facts.spec).source_key,
             expects_one_record=facts.spec.expect.records == 1,
+            job_name=facts.job_name,
+            has_siblings=facts.has_siblings,
             discards_records=facts.discards_records,
             load_time=datetime.fromtimestamp(load_ms / 1000, UTC) if load_ms else None,
         )

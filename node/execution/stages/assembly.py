@@ -22,6 +22,7 @@ from node.execution.stages.cursor_warnings import CursorStage
 from node.execution.stages.error_documents import ErrorDocumentStage, may_replace_by_document
 from node.execution.stages.keyless_appends import KeylessAppendStage, appends_for_lack_of_key
 from node.execution.stages.limits import QuotaStage, RateLimitStage, SampleStage
+from node.execution.stages.lone_messages import LoneMessageStage, may_replace_by_message
 from node.execution.stages.merged_keys import MergedKeysStage
 from node.execution.stages.scoping import ScopeStage
 from node.execution.stages.start_zone import StartZoneStage, reads_from_start
@@ -45,6 +46,7 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
         ErrorDocumentStage: may_replace_by_document(facts),
         StartZoneStage: reads_from_start(facts),
         TransformStage: needs_transforms(plugins),
+        LoneMessageStage: may_replace_by_message(facts),
         MergedKeysStage: bool(list_merged_keys(facts)) and not can_compare_before_run(facts),
         KeylessAppendStage: appends_for_lack_of_key(facts),
         ChoicesStage: TRAITS[facts.source].is_api,

@@ -14,6 +14,8 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadTaskBatch, Stage
 from plugins.shared.records.error_messages import may_be_error_message
+from plugins.shared.records.status_envelopes import read_status_envelope
+from plugins.traits import TRAITS
 
 _DOCUMENT_START = re.compile(
     r"\s*(<(!doctype|html|head|body|title|h1|\?xml|error)\b|[{\[]\s*$|(http\S* )?[45]\d\d[ :-]+"
@@ -45,7 +47,7 @@ def reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> B
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     # An error message is the only record of its input. With `expect.records = 1`, the user has declared that to be
     # data.
-    is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and may_be_error_message(first)
+    is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and _is_message(facts, first)
     if column is None and not is_message:
         return batch
 
@@ -61,6 +63,14 @@ def reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> B
     rejected = [Rejected(record, reason, "error-document") for record in records if record.get(column) is not None]
     kept = [record for record in records if record.get(column) is None and any(record.values())]
     return replace(batch, records=kept, rejected=[*batch.rejected, *rejected])
+
+
+def _is_message(facts: JobFacts, record: Record) -> bool:
+    if may_be_error_message(record):
+        return True
+    # The source `http` has judged its envelopes itself, and knows the rules of the task.
+    envelope = None if TRAITS[facts.source].is_api else read_status_envelope(record)
+    return envelope is not None and envelope.has_data_field
 
 
 def _list_records(batch: Batch, limit: int) -> list[Record]:

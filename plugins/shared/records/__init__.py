@@ -7,6 +7,7 @@
     messages      reads a message of a queue as a record, and fills `{field}` in the key of a message
     added_fields  the option `add_fields`
     error_messages  tells a server's error message from a record
+    status_envelopes  reads the code and the message in which an API wraps its data
 
 May import only `collect_node`.
 """

@@ -20,11 +20,11 @@ _LABEL_KEYS = frozenset({"title", "description"})
 """Some errors explain themselves in these fields, but so do many records."""
 _FLAG_KEYS = frozenset({"ok", "success", "response"})
 _PAYLOAD_KEYS = frozenset({"data", "result"})
-_CONTEXT_KEYS = frozenset({
+CONTEXT_KEYS = frozenset({
     "correlationid", "documentationurl", "errortype", "erroruri", "hostid", "instance", "moreinfo", "path", "requestid",
     "query", "resource", "retryafter", "timestamp", "traceid", "type",
 })  # fmt: skip
-_KNOWN_KEYS = _CONTEXT_KEYS.union(
+_KNOWN_KEYS = CONTEXT_KEYS.union(
     _ERROR_KEYS, _MESSAGE_KEYS, _STATUS_KEYS, _ERROR_CODE_KEYS, _LABEL_KEYS, _FLAG_KEYS, _PAYLOAD_KEYS
 )
 _RECORD_MARK = re.compile(r".*(id|name|time|timestamp|date|edat)|at|ts|level|severity|event|url|data|result")
@@ -84,7 +84,7 @@ def _declares_failure(document: Mapping[str, Any]) -> bool:
         return True
 
     names = {_normalize_name(name) for name, value in document.items() if value is not None}
-    marks = names - (_CONTEXT_KEYS - {"timestamp"})
+    marks = names - (CONTEXT_KEYS - {"timestamp"})
     return len(names - _KNOWN_KEYS) <= MAX_OTHER_FIELDS and not any(map(_RECORD_MARK.fullmatch, marks))
 
 

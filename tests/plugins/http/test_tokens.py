@@ -283,7 +283,7 @@ async def test_an_error_with_status_200_is_not_the_last_page(api: FakeApi, name:
         ({"status": "OK"}, {"status": "INVALID_REQUEST"}, "error"),
         ({"code": 1}, {"code": 40001, "msg": "token expired"}, "error"),
         ({}, {"statusCode": 503}, "error"),
-        ({"code": 0}, {"code": 40001}, "warning"),
+        ({"code": 0}, {"code": 40001}, "error"),
         ({"status": "OK"}, {"status": "ZERO_RESULTS"}, ""),
         ({"code": 0}, {"code": 7, "msg": "No more data"}, ""),
         ({"code": 10000}, {"code": 10000}, ""),

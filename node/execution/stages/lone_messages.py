@@ -1,0 +1,121 @@
+"""The stage that keeps the message of an API from replacing rows of another shape.
+
+`{"code": 1, "msg": "请求太快"}` may be an error, or the whole answer of a small API, and its words do not tell which.
+The earlier result does: a source that has always sent such a record has left rows with the same fields.
+"""
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any
+
+from collect_node.plugin import Batch, Comparable, Permanent
+from collect_node.plugin.copies import ALL_ROWS, CopyContext
+from collect_node.plugin.data import list_batch_fields
+from collect_node.plugin.remedies import SetOption
+from node.execution.checks.empty_input import replaces_rows
+from node.execution.host.facts import JobFacts
+from node.execution.host.records import list_first_records
+from node.execution.pipeline.stage import ReadTaskBatch, Stage
+from node.execution.stages.error_documents import may_replace_by_document
+from node.spec.streams import has_placeholder
+from plugins.shared.records.status_envelopes import read_status_envelope
+from plugins.shared.tables.names import INTERNAL_PREFIX
+from plugins.traits import TRAITS, is_download
+
+MAX_MESSAGE_FIELDS = 5
+"""A message whose fields have unknown names has at most so many."""
+_ADDED_PREFIXES = (INTERNAL_PREFIX, "_target", "_site")
+
+
+def may_replace_by_message(facts: JobFacts) -> bool:
+    """Check whether the run reads from an HTTP server, and replaces rows that an earlier run has stored."""
+    reads_responses = TRAITS[facts.source].is_api or is_download(facts.spec.source)
+    has_no_earlier_rows = facts.job.is_first_run and not facts.job.run_policy.keeps_state_in_sink
+    is_declared_data = facts.spec.expect.records == 1
+    return reads_responses and may_replace_by_document(facts) and not (has_no_earlier_rows or is_declared_data)
+
+
+class LoneMessageStage(Stage):
+    """Compares a first record that may be a message with the stored rows. It follows the transforms, as those did."""
+
+    _is_named_message = False
+    _may_be_message = False
+
+    async def read(self, read_next: ReadTaskBatch) -> Batch:
+        batch = await read_next()
+        self._is_named_message = False
+        self._may_be_message = False
+
+        is_first = not (self.progress.has_read_records or self.plugins.facts.job.resume)
+        # Each line of a list has its own response, so all of them may be messages.
+        is_lone = len(batch.records) == 1 or self.plugins.facts.spec.has_one_result
+        if is_first and is_lone and batch.records:
+            records = [self._select_own_fields(record) for record in list_first_records(batch.records, 100)]
+            self._is_named_message = all(map(read_status_envelope, records))
+            self._may_be_message = self._is_named_message or all(map(_has_form_of_message, records))
+        return batch
+
+    def _select_own_fields(self, record: Any) -> dict[str, Any]:
+        """Return the fields that come from the response. A record of another class than a dict has none."""
+        if not isinstance(record, Mapping):
+            return {}
+        added = self.plugins.facts.spec.source.get("add_fields", ())
+        return {
+            name: value for name, value in record.items() if name not in added and not name.startswith(_ADDED_PREFIXES)
+        }
+
+    async def apply(self, batch: Batch) -> Batch:
+        if not (self._may_be_message and batch.records):
+            return batch
+        facts = self.plugins.facts
+        fields = _fold_names(self._select_own_fields(dict.fromkeys(list_batch_fields(batch))))
+
+        for index in range(len(facts.spec.sink)):
+            stored = await self._read_stored_fields(index) if replaces_rows(facts, index) else set()
+            if stored and self._has_other_shape(fields, stored):
+                raise Permanent(
+                    f"the response looks like an error message: it has the fields {', '.join(sorted(fields))}, which "
+                    "differ from those of the earlier result, so that result stays. Run it again; if the response is "
+                    f"data, {SetOption('expect.records', 1)}",
+                    code="error-document",
+                )
+        return batch
+
+    def _has_other_shape(self, fields: set[str], stored: set[str]) -> bool:
+        """A record that has merely gained or lost a field keeps its shape."""
+        if self._is_named_message:  # rows may have a `code` or a `status` of their own
+            return not (fields <= stored or stored <= fields) or len(stored) > 2 * len(fields)
+        return fields.isdisjoint(stored)
+
+    async def _read_stored_fields(self, index: int) -> set[str]:
+        """Return the fields of the first stored row. It is empty if there is none, or the sink cannot be read."""
+        facts = self.plugins.facts
+        if has_placeholder(facts.spec.sink[index]) or not facts.get_sink_traits(index).has(Comparable):
+            return set()
+
+        copy = CopyContext(task=facts.job.key.task, stream=facts.stream_name)
+        async with self.plugins.open_sink(index) as sink:
+            if not isinstance(sink, Comparable):
+                return set()
+            try:
+                await sink.describe_copy(copy)
+            except Permanent as error:
+                if error.code != "not-comparable":
+                    raise
+                return set()
+            async with contextlib.aclosing(sink.read_copy(copy, ALL_ROWS)) as batches:
+                async for stored in batches:
+                    if stored.records:
+                        return _fold_names(self._select_own_fields(dict.fromkeys(list_batch_fields(stored))))
+        return set()
+
+
+def _has_form_of_message(record: Mapping[str, Any]) -> bool:
+    """Check for a few plain values with a text among them, whatever their names are."""
+    values = record.values()
+    is_flat = not any(value and isinstance(value, list | dict) for value in values)
+    return is_flat and len(record) <= MAX_MESSAGE_FIELDS and any(isinstance(value, str) for value in values)
+
+
+def _fold_names(fields: Mapping[str, Any]) -> set[str]:
+    return {name.casefold() for name in fields}
