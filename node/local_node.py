@@ -26,7 +26,7 @@ from node.execution.host.programs import list_programs
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.workers.runner import INSTALLED_PLUGINS, Runner
-from node.files import FORMAT, CannotStart, DataDirectory
+from node.files import CannotStart, DataDirectory
 from node.mesh.membership.bootstrap import JoinOptions, StartDecision, TokenJoiner, decide_startup
 from node.runtime.compaction import CompactionPolicy
 from node.runtime.driver import CoreDriver
@@ -138,7 +138,6 @@ class LocalNode(abc.ABC):
 
         self.driver.load_state(folder)
         self._data.record_version(self.version, upgraded=False)
-        self.core.scheduler.is_mesh_upgraded = self._data.format >= FORMAT
         increment_boot(folder, self._boot - 1)  # only now: a start that is refused for a damaged log changes nothing
 
     async def _start_runner(self, stack: AsyncExitStack) -> Runner:

@@ -240,8 +240,7 @@ class CoreDriver:
             case Resend(to, ranges):
                 self.spawn_task(self._resend_envelopes(to, ranges))
             case SendSnapshot(to, slot, heads):
-                # A node of version 3.3.0 waits for all archived rows, as if it had none.
-                self.slot_sender.queue_slot(to, slot, heads if self.core.scheduler.is_mesh_upgraded else {})
+                self.slot_sender.queue_slot(to, slot, heads)
             case SavePromises(serial, items):
                 self._save_promises(serial, items)
             case Notice():

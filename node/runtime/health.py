@@ -532,7 +532,6 @@ class NodeHealth:
         if self._data.format < FORMAT and not self.outdated_nodes and self._knows_own_mesh(gets_tasks=gets_tasks):
             with contextlib.suppress(OSError):  # the next check tries again
                 self._data.record_version(self._version)
-        self._core.scheduler.is_mesh_upgraded = self._data.format >= FORMAT and not self.outdated_nodes
 
     def _knows_own_mesh(self, *, gets_tasks: bool) -> bool:
         """Check whether this node has met its peers, or works alone. An unused node may yet find an older mesh."""

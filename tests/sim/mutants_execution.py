@@ -286,8 +286,8 @@ def outcomes_of_a_last_portion_are_dropped() -> list[Patch]:
     """The last outcomes of a submission are not written once all its tasks are done."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
-        def take(self: BulkGroup, at_ms: int, *, is_mesh_upgraded: bool) -> Any:
-            return real(self, at_ms, is_mesh_upgraded=is_mesh_upgraded) if len(self) else None
+        def take(self: BulkGroup, at_ms: int) -> Any:
+            return real(self, at_ms) if len(self) else None
 
         return take
 

@@ -269,7 +269,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     `target_reloads`: like `reload`, by id.
     `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
     `batch`: None unless the task belongs to a batch.
-    `is_mesh_upgraded`: see `SchedulerState.is_mesh_upgraded`. Only a lease has it.
+    `is_mesh_upgraded`: the job may write the stored forms of protocol 8. Every lease of a mesh has it, unless a
+    steward of version 3.4.0 still waits for an older node. A command writes none of these forms.
     `base`: the counts of the shard's earlier attempts. Reports repeat it, because a job that is still running may be
     leased again, and the steward's totals then include a part of that job.
     """

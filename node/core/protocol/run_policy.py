@@ -32,6 +32,8 @@ class RunPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     Otherwise each shard reads the list itself, because other copies may store theirs in the same place.
     """
+    writes_newest_forms: bool
+    """Sinks may store the forms that the mesh's protocol allows. A command can go back to any earlier version."""
     default_attempts: int
     """Attempts of a job whose task does not set them. With the default delays, five outlast a failure of 15 seconds."""
 
@@ -41,6 +43,7 @@ TASK_POLICY = RunPolicy(
     tracks_edits=True,
     inspects_sinks_first=False,
     shares_target_list=True,
+    writes_newest_forms=True,
     default_attempts=DEFAULT_ATTEMPTS,
 )
 COPY_POLICY = RunPolicy(
@@ -48,5 +51,6 @@ COPY_POLICY = RunPolicy(
     tracks_edits=False,
     inspects_sinks_first=True,
     shares_target_list=False,
+    writes_newest_forms=False,
     default_attempts=5,
 )

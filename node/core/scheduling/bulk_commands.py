@@ -79,7 +79,7 @@ def _split_by_treatment(indices: BitMap, desired: BulkState, submitted_priority:
 
 
 def fail_waiting_tasks(scheduler: SchedulerState, group: BulkGroup, error: str, fault: Fault | None) -> None:
-    """Fail the waiting tasks of a group with one fact. Its leased tasks go on. Needs `is_mesh_upgraded`."""
+    """Fail the waiting tasks of a group with one fact. Its leased tasks go on."""
     waiting = BitMap(group.pending)
     del group.pending[:]
     scheduler.backlog.remove(group)

@@ -250,7 +250,7 @@ class Leasing:
             is_first_run=True,
             load_ms=self._scheduler.wall_ms,
             is_command=self._scheduler.is_command,
-            is_mesh_upgraded=self._scheduler.is_mesh_upgraded,
+            is_mesh_upgraded=self._scheduler.run_policy.writes_newest_forms,
             past=build_initial_past(submission, self._scheduler.mesh_id),
             checkpoint_key=_choose_checkpoint_key(submission) if spec.transform else "",
             batch=_find_batch_membership(submission),
@@ -303,7 +303,7 @@ class Leasing:
             job,
             checkpoint_key=_choose_checkpoint_key(task.submission, task.desired.checkpoint_key),
             host=self._scheduler.get_node_name(node),
-            is_mesh_upgraded=self._scheduler.is_mesh_upgraded,
+            is_mesh_upgraded=self._scheduler.run_policy.writes_newest_forms,
             batch=_find_batch_membership(task.submission),
         )
         select = partial(self._balancer.avoidance.select_nodes, task, shard, side="sink")

@@ -461,26 +461,15 @@ class BulkGroup:
         """Return the indices whose outcome has not been written yet."""
         return BitMap(itertools.chain.from_iterable(self.outcomes.values()))
 
-    def take_outcomes(self, at_ms: int, *, is_mesh_upgraded: bool) -> Outcomes | None:
+    def take_outcomes(self, at_ms: int) -> Outcomes | None:
         """Return the fact for the successes since the last call, if there are any."""
         if not self.outcomes:
             return None
-        groups = []
-        for key, sizes in self.outcomes.items():
-            parts = [sizes] if is_mesh_upgraded else _split_by_size(sizes)
-            groups += [_build_outcome_group(key, part, at_ms) for part in parts]
+        groups = [_build_outcome_group(key, sizes, at_ms) for key, sizes in self.outcomes.items()]
         findings = [FindingGroup(bits.serialize(), fields, names) for bits, fields, names in self._findings.values()]
         self.outcomes = {}
         self._findings = {}
         return Outcomes(at_ms, groups, findings)
-
-
-def _split_by_size(sizes: dict[int, int]) -> list[dict[int, int]]:
-    """Separate the tasks by the bytes that they have read, for nodes that do not know `OutcomeGroup.sizes`."""
-    parts: dict[int, dict[int, int]] = {}
-    for index, size in sizes.items():
-        parts.setdefault(size, {})[index] = size
-    return list(parts.values())
 
 
 def _build_outcome_group(key: OutcomeKey, sizes: dict[int, int], at_ms: int) -> OutcomeGroup:

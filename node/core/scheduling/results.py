@@ -809,7 +809,7 @@ class ResultRecorder:
             for group in groups:
                 self.scheduler.emit_bulk_notice(slot, submission, group.collect_unrecorded_indices(), "succeeded")
                 self.counters.add_bulk(group)
-                outcomes = group.take_outcomes(self.scheduler.wall_ms, is_mesh_upgraded=self.scheduler.is_mesh_upgraded)
+                outcomes = group.take_outcomes(self.scheduler.wall_ms)
                 if outcomes is not None:
                     key = model.make_fact_key("o", submission, self.scheduler.writer, self.scheduler.next_serial())
                     self.scheduler.queue_fact(slot, submission, key, outcomes)

@@ -14,6 +14,7 @@ from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
 from node.core.protocol.messages import NodeFacts
+from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask, LiveTaskIndex, TaskKey
 from sharding.ids import TaskId, format_task_ids
@@ -48,8 +49,6 @@ class SchedulerState:
 
     is_command = False
     """Set by the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
-    is_mesh_upgraded = False
-    """Whether no node has the previous version or can go back to it. Never true in a command, which can go back."""
     paused_tenants: Mapping[str, str] = MappingProxyType({})
     """Tenant -> who has paused it. Change it with `Core.set_paused_tenants`."""
     request_upstream: Callable[[TaskKey], None] | None = None
@@ -250,6 +249,11 @@ class SchedulerState:
         slot, submission, index = task.id
         for key, fact in model.build_plan_facts(plan, submission, index, run, self.writer):
             self.queue_fact(slot, submission, key, fact)
+
+    @property
+    def run_policy(self) -> RunPolicy:
+        """That of the jobs which this node leases."""
+        return COPY_POLICY if self.is_command else TASK_POLICY
 
     @property
     def busy(self) -> bool:

@@ -342,7 +342,7 @@ class Steward:
     def _fail_bulk_tasks(self, group: BulkGroup, report: FailedReport, budget: int) -> int:
         """Fail waiting tasks of the group. Returns how much of the budget that has used."""
         # A task that is alone may have a name, and the tasks that run after it need a full record of its run.
-        if self.scheduler.is_mesh_upgraded and group.pending_count > 1:
+        if group.pending_count > 1:
             self.results.counters.runs[group.tenant, "failed"] += group.pending_count
             fail_waiting_tasks(self.scheduler, group, report.error, report.fault)
             return 1

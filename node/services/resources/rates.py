@@ -56,8 +56,6 @@ USABLE_SHARE = 0.975
 """The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench ONLY=rate-limits`."""
 LOCK_TENANT = "_rates"
 """The tenant of the locks. No real tenant has such a name."""
-REDIRECT_PROTOCOL = 8
-"""From this protocol on, nodes call the holder of a key's lock, and pass over a node that is `Meta.behind`."""
 
 
 class GiveTurns(RequestTurns, name="rate.give-many"):
@@ -213,17 +211,10 @@ class SharedRates:
         ownership = self._host.core.ownership
         live = sorted(ownership.get_live_nodes())
         storing = [node for node in live if ownership.members[node].meta.weight] or live
-        if self._uses_rank_only:
-            return storing
         return [node for node in storing if not ownership.members[node].meta.behind] or storing
 
-    @property
-    def _uses_rank_only(self) -> bool:
-        """Whether a member always calls the storing node that ranks first. All others must then call it too."""
-        return self._host.core.protocol < REDIRECT_PROTOCOL
-
     def _can_keep_key(self, holder: str) -> bool:
-        return not self._uses_rank_only and holder in self._list_candidates()
+        return holder in self._list_candidates()
 
     def _find_coordinator(self, key: str) -> NodeId:
         if key in self._last_answers:

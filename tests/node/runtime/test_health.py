@@ -259,7 +259,6 @@ def check_upgrade(host: ServiceHost) -> tuple[list[str], bool]:
     host.health.synced = True
     meta = host.health.run_checks(read_boottime())
     is_final = meta.oldest == FORMAT_PROTOCOL
-    assert host.core.scheduler.is_mesh_upgraded == is_final
     return list(host.health.build_spec_context().outdated_nodes), is_final
 
 
@@ -302,5 +301,4 @@ async def test_the_first_task_of_a_single_node_may_use_new_forms(tmp_path: Path,
     async with open_host(harness, tmp_path) as host:
         host.health.synced = False
         host.health.prepare_for_tasks()
-        assert harness.core.scheduler.is_mesh_upgraded != has_peer
         assert (host.health.build_gossip_meta().oldest == FORMAT_PROTOCOL) != has_peer

@@ -100,7 +100,7 @@ class BulkSender:
         if action == "retry":
             # A new retry policy, or a replay of dead letters, is a command for each task.
             has_options = options != ControlOptions(confirmed=options.confirmed)
-            if has_options or not self.host.core.scheduler.is_mesh_upgraded:
+            if has_options:
                 return False
             selection = selection._replace(last_run=None, error=None)
         return not any(selection._replace(state=(), tenant=None, batch=None))

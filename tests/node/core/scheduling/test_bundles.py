@@ -275,16 +275,13 @@ def test_expected_records_and_allowed_errors_stay_in_a_bundle(harness: CoreHarne
     assert [(job.min_records, job.dead_budget) for job in bundle] == [(2, 7)] * 3
 
 
-def make_remote_bundle(
-    count: int = 4, *, is_mesh_upgraded: bool = False, **facts: Any
-) -> tuple[CoreHarness, CoreHarness, list[str]]:
+def make_remote_bundle(count: int = 4, **facts: Any) -> tuple[CoreHarness, CoreHarness, list[str]]:
     """Return a steward that cannot run its tasks, the node to which it has leased them, and the tasks."""
     harnesses = steward, other = CoreHarness("a"), CoreHarness("b", concurrency=16)
     members = make_member("a"), make_member("b")
     for harness in harnesses:
         harness.set_members(*members)
     advance_all([*harnesses], 3.0)
-    steward.core.scheduler.is_mesh_upgraded = is_mesh_upgraded
     steward.core.steward.accept_handover(range(8))
     steward.core.scheduler.node_facts[steward.name] = replace(
         make_node_facts(steward.name), **facts or {"collects": False}
@@ -305,18 +302,17 @@ def test_a_bundle_on_another_node_runs_once(lose: type[messages.ReplicaMessage] 
 
 
 @pytest.mark.parametrize("lose", [None, messages.BundleSucceeded])
-@pytest.mark.parametrize(("is_mesh_upgraded", "parts"), [(True, 2), (False, 4)])
 def test_members_that_differ_only_in_size_share_a_message_and_an_outcome(
-    lose: type[messages.ReplicaMessage] | None, *, is_mesh_upgraded: bool, parts: int
+    lose: type[messages.ReplicaMessage] | None,
 ) -> None:
-    steward, other, tasks = make_remote_bundle(is_mesh_upgraded=is_mesh_upgraded)
+    steward, other, tasks = make_remote_bundle()
     deliver_messages(steward, other)
     counts = [JobCounts(rows, rows, bytes=size) for rows, size in ((1, 30), (2, 40), (1, 10), (1, 20))]
     done = [(each, [key]) for each, key in zip(counts, other.jobs, strict=True)]
     other.core.handle_runner_reports([BundleReport(other.bundles[0], done[::-1])], other.now, other.wall)
     other.flush()
     sent = [message for _, message in other.outbox if isinstance(message, messages.BundleSucceeded)]
-    assert (len(sent), any(message.sizes for message in sent)) == (parts, is_mesh_upgraded)
+    assert (len(sent), any(message.sizes for message in sent)) == (2, True)
 
     deliver_messages(steward, other, lose=lose)
     advance_all([steward, other], 2.0)
@@ -325,7 +321,7 @@ def test_members_that_differ_only_in_size_share_a_message_and_an_outcome(
     assert [(run.records.written, run.bytes) for run in runs] == [(each.written, each.bytes) for each in counts]
     assert steward.core.steward.results.counters.read_bytes["t"] == 100
     groups = [outcome.group for outcome in readers[0].submission.outcomes]
-    assert (len(groups), any(group.sizes for group in groups)) == (parts, is_mesh_upgraded)
+    assert (len(groups), any(group.sizes for group in groups)) == (2, True)
 
 
 def test_many_unconfirmed_successes_are_repeated_in_portions(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -198,10 +198,8 @@ def test_other_credentials_and_tenants_go_on(answer: Answer, field: str, other: 
     assert world.count_states(tasks) == {"succeeded": 50}
 
 
-@pytest.mark.parametrize("is_mesh_upgraded", [False, True])
-def test_the_wait_for_a_server_that_had_worked_ends_too(*, is_mesh_upgraded: bool) -> None:
+def test_the_wait_for_a_server_that_had_worked_ends_too() -> None:
     world = World()
-    world.first.core.scheduler.is_mesh_upgraded = is_mesh_upgraded
     world.first.core.steward.outages.max_wait = 500
     tasks = world.begin_outage(SINK_DOWN)
     world.first.send_command(tasks[-1], "pause")
@@ -210,7 +208,7 @@ def test_the_wait_for_a_server_that_had_worked_ends_too(*, is_mesh_upgraded: boo
     world.run(20)
     assert world.count_states(tasks[:-1]).keys() == {"succeeded", "failed"}
     assert world.count_states(tasks[-1:]) == {"paused": 1}
-    assert bool(world.first.locate_task(tasks[0])[0].bulk_commands) == is_mesh_upgraded
+    assert world.first.locate_task(tasks[0])[0].bulk_commands
     assert world.first.core.steward.results.counters.runs["t", "failed"] == world.count_states(tasks)["failed"]
 
 

@@ -250,7 +250,7 @@ def test_a_live_task_that_another_steward_ended_in_bulk_is_stopped() -> None:
     group = BulkGroup(at.slot, at.submission, "t", decode_spec(make_spec()), [0])
     group.lease_tasks(1, BulkLease(harness.name, 0.0, WALL_START_MS))
     group.mark_tasks_succeeded({0: 0}, JobCounts(1, 1))
-    outcomes = group.take_outcomes(WALL_START_MS, is_mesh_upgraded=True)
+    outcomes = group.take_outcomes(WALL_START_MS)
     assert outcomes is not None
     receive_fact(harness, task, make_fact_key("o", at.submission, OTHER_WRITER, 1), outcomes)
     assert harness.run_state(task) == "succeeded"

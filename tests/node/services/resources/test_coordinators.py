@@ -10,11 +10,9 @@ from msgspec.structs import replace
 
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from gossip.versions import OLDEST_PROTOCOL
 from node.core.protocol import messages
 from node.core.quorum.quorum import LeaseConfig
 from node.execution.host.plugin_calls import ListResources, ReportResponse, RequestPermit, RequestTurns, Turns
-from node.problems import Refused
 from node.runtime.calls import Rpc
 from node.runtime.health import INITIAL_SYNC_TIMEOUT
 from node.service import ServiceHost, make_services
@@ -37,13 +35,12 @@ class Trio:
         self.cores = [CoreHarness(node, leases=LeaseConfig.local()) for node in NODES]
         self.hosts: dict[NodeId, ServiceHost] = {}
 
-    def announce(self, *, behind: str = "", dead: str = "", old: str = "") -> None:
+    def announce(self, *, behind: str = "", dead: str = "") -> None:
         """Set the members. Each argument names a node."""
         members = []
         for node in NODES:
             member = make_member(node, state=MemberState.DEAD if node == dead else MemberState.ALIVE)
-            protocol = OLDEST_PROTOCOL if node == old else member.meta.protocol
-            members.append(replace(member, meta=replace(member.meta, behind=node == behind, protocol=protocol)))
+            members.append(replace(member, meta=replace(member.meta, behind=node == behind)))
         for core in self.cores:
             core.set_members(*members)
 
@@ -132,22 +129,9 @@ async def test_a_key_moves_to_a_returning_node_only_while_it_is_unused(voting: T
     assert await voting.use_key(THIRD, SECOND, FIRST) == FIRST
 
 
-@pytest.mark.parametrize(("old", "coordinator"), [("", SECOND), (THIRD, FIRST)])
-async def test_a_node_that_is_behind_coordinates_only_beside_an_old_one(
-    voting: Trio, old: str, coordinator: str
-) -> None:
-    voting.announce(behind=FIRST, old=old)
-    assert await voting.use_key(*NODES) == coordinator
-
-
-async def test_no_node_keeps_a_key_that_an_old_one_would_not_find(voting: Trio) -> None:
-    voting.announce(dead=FIRST, old=THIRD)
-    assert await voting.use_key(SECOND) == SECOND
-    voting.announce(old=THIRD)
-    with pytest.raises(Refused, match="is held by"):
-        await voting.ask(SECOND)
-    voting.advance(LOCK_TTL + 1)
-    assert await voting.use_key(SECOND) == FIRST
+async def test_a_node_that_is_behind_does_not_coordinate(voting: Trio) -> None:
+    voting.announce(behind=FIRST)
+    assert await voting.use_key(*NODES) == SECOND
 
 
 async def test_a_low_rate_holds_when_the_key_moves(voting: Trio) -> None:
