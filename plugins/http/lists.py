@@ -24,6 +24,7 @@ from plugins.http.envelope import (
 from plugins.http.fetch import HttpResponse
 from plugins.http.records import COLUMN_KEYS, PageContent, is_single_record, reports_error
 from plugins.http.selector import Selector, join_path
+from plugins.shared.records.status_envelopes import list_status_fields
 
 MAX_DEPTH = 6
 """The most keys on the way to the rows. GraphQL nests deepest, as in `data.organization.team.members.nodes`."""
@@ -247,7 +248,7 @@ def _has_envelope_fields(candidate: _Candidate) -> bool:
     names = [
         normalize_name(key)
         for holder, step in zip(candidate.holders, candidate.keys, strict=True)
-        for key in holder.keys() - {step}
+        for key in holder.keys() - {step} - list_status_fields(holder)
     ]
     if any(PAGING_FIELD.fullmatch(name) or classify_name(name, candidate.name) for name in set(names) - {"total"}):
         return True

@@ -18,6 +18,7 @@ from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadTaskBatch, Stage
 from node.execution.stages.error_documents import may_replace_by_document
 from node.spec.streams import has_placeholder
+from plugins.files.outputs import remove_work_folders
 from plugins.shared.records.status_envelopes import read_status_envelope
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.traits import TRAITS, is_download
@@ -90,11 +91,20 @@ class LoneMessageStage(Stage):
     async def _read_stored_fields(self, index: int) -> set[str]:
         """Return the fields of the first stored row. It is empty if there is none, or the sink cannot be read."""
         facts = self.plugins.facts
-        if has_placeholder(facts.spec.sink[index]) or not facts.get_sink_traits(index).has(Comparable):
+        table = facts.spec.sink[index]
+        if has_placeholder(table) or not facts.get_sink_traits(index).has(Comparable):
             return set()
 
+        # `collect copy` builds a single file in a work folder, and the earlier result is the file that it replaces.
+        path = str(table.get("path", ""))
+        destination = remove_work_folders(path)
+        if destination == path:
+            opened = self.plugins.open_sink(index)
+        else:
+            opened = self.plugins.open_sink_table(table | {"path": destination})
+
         copy = CopyContext(task=facts.job.key.task, stream=facts.stream_name)
-        async with self.plugins.open_sink(index) as sink:
+        async with opened as sink:
             if not isinstance(sink, Comparable):
                 return set()
             try:

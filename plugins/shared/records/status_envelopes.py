@@ -89,6 +89,14 @@ def read_message(document: Any) -> str:
     return " ".join(value for keys, value in fields if isinstance(value, str) and _has_name(keys, _MESSAGE_NAME))
 
 
+def list_status_fields(holder: Mapping[str, Any]) -> set[str]:
+    """Return the names of an object's code and message, if it has both."""
+    fields: dict[Keys, Any] = {(key,): value for key, value in holder.items()}
+    codes = _select_codes(fields)
+    messages = [keys for keys, value in fields.items() if isinstance(value, str) and _has_name(keys, _MESSAGE_NAME)]
+    return {keys[0] for keys in (*codes, *messages)} if codes and messages else set()
+
+
 def read_status_envelope(document: Any) -> StatusEnvelope | None:
     """Describe a response that has nothing but a code, a message and empty data. Returns None for any other."""
     fields = dict(_iter_fields(document))
@@ -116,7 +124,7 @@ def read_status_envelope(document: Any) -> StatusEnvelope | None:
     has_number = any(isinstance(code, int) or code.lstrip("-").isdigit() for code in codes.values())
     if not messages and not (has_data_name and (ambiguous_messages or has_number)):
         return None
-    message = " ".join(filter(None, messages + ambiguous_messages))
+    message = " ".join(filter(None, [*messages, *ambiguous_messages]))
     has_time = any(_normalize_name(keys[-1]) == "timestamp" for keys in fields)
     return StatusEnvelope(codes, message, bool(data), has_list=any(map(_has_list, data)), has_time=has_time)
 
