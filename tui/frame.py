@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 
+from rich.cells import cell_len
 from rich.console import Group, RenderableType
 from rich.panel import Panel
 from rich.table import Column, Table
@@ -270,7 +271,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
 
     row = view.build_task_row(task, snapshot.node_names)
     lag = "" if task.lag_s is None or task.changes else f"   lag {view.format_duration(task.lag_s)}"
-    note_height = max(1, min(len(row.note) // NOTE_WIDTH + 1, lines_left // 4))
+    note_height = max(1, min(cell_len(row.note) // NOTE_WIDTH + 1, lines_left // 4))
     lines_left -= note_height - 1
     work = {"steps": row.route} if task.has_only_steps else {"copies": f"{row.source}  →  {row.sink}"}
     facts = {

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 
 import msgspec
+from rich.cells import cell_len, set_cell_size
 
 from collect_node import AsyncClient
 from collect_node.plugin.faults import name_host
@@ -51,9 +52,9 @@ async def _fetch_spec(client: AsyncClient, ref: str) -> list[str]:
 
 async def _fetch_targets(client: AsyncClient, ref: str) -> list[str]:
     page = await client.list_targets(ref, limit=200)
-    width = max((len(target.id) for target in page.items), default=0)
+    width = max((cell_len(target.id) for target in page.items), default=0)
     lines = [
-        f"{target.id:<{width}}  {target.state:<9}  last success {target.last_success or 'never':<24}  "
+        f"{set_cell_size(target.id, width)}  {target.state:<9}  last success {target.last_success or 'never':<24}  "
         f"wrote {target.rows:<9,}  {name_host(target.error, target.fault) if target.error else format_cursors(target)}"
         for target in page.items
     ]

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from rich.cells import cell_len
 from rich.console import Console, ConsoleOptions, Group, JustifyMethod, RenderableType, RenderResult
 from rich.panel import Panel
 from rich.table import Column, Table
@@ -249,7 +250,8 @@ class Listing(Generic[Row]):
             position: name for position, name in enumerate(self.columns) if name and _is_column_shown(name, screen)
         }
         widths = {
-            position: max([len(name), *(len(cells[position]) for cells in rows)]) for position, name in shown.items()
+            position: max([len(name), *(cell_len(str(cells[position])) for cells in rows)])
+            for position, name in shown.items()
         }
         widths[0] = min(widths[0], int(screen * self.name_share))
         if ROUTE_COLUMN in self.columns:

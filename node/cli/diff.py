@@ -26,7 +26,7 @@ from node.cli.session import (
 )
 from node.terminal.failures import UsageError, choose_exit_code, format_json, sanitize_text
 from node.terminal.inputs import parse_value
-from node.terminal.output import print_result, print_warning
+from node.terminal.output import measure_width, pad_text, print_result, print_warning
 
 SHOWN_ROWS = 10
 """The rows of each stream that the table names."""
@@ -215,11 +215,11 @@ def _label_stream(results: Sequence[DiffResult], result: DiffResult, stream: Str
 
 def _format_streams(streams: Sequence[tuple[str, StreamDiff]]) -> Iterator[str]:
     sizes = [f"{stream.rows:,}" for _, stream in streams]
-    label_width = max((len(label) for label, _ in streams), default=0)
+    label_width = max((measure_width(label) for label, _ in streams), default=0)
     size_width = max(map(len, sizes), default=0)
     for (label, stream), size in zip(streams, sizes, strict=True):
         unit = "row " if stream.rows == 1 else "rows"
-        yield f"{label:<{label_width}}   {size:>{size_width}} {unit}   {describe_stream_diff(stream)}"
+        yield f"{pad_text(label, label_width)}   {size:>{size_width}} {unit}   {describe_stream_diff(stream)}"
 
     for label, stream in streams:
         if stream.differences or stream.examples or stream.notes:

@@ -87,23 +87,40 @@ def format_table(
     names = [name for name in rows[0] if any(row[name] is not None for row in rows)]
     cells = [[_format_cell(row[name]) for name in names] for row in rows]
     head = [headings.get(name, name).upper() for name in names]
-    widths = [max(map(len, column)) for column in zip(head, *cells, strict=True)]
+    widths = [max(map(measure_width, column)) for column in zip(head, *cells, strict=True)]
     numeric = [all(isinstance(row[name], int | float | None) for row in rows) for name in names]
 
     def format_line(texts: Sequence[str]) -> str:
         return "  ".join(
-            _colour_state(text.rjust(width) if right else text.ljust(width), text, colour=colour)
+            _colour_state(pad_text(text, width, right=right), text, colour=colour)
             for text, width, right in zip(texts, widths, numeric, strict=True)
         ).rstrip()
 
     return "\n".join(map(format_line, [head, *cells]))
 
 
+def measure_width(text: str) -> int:
+    """Return the columns that a text takes in a terminal. A Chinese character takes two, and an accent none."""
+    if text.isascii():
+        return len(text)
+    from rich.cells import cell_len  # most commands print only ASCII, and start faster without it
+
+    return cell_len(text)
+
+
+def pad_text(text: str, width: int, *, right: bool = False) -> str:
+    """Fill a text with spaces to a width in terminal columns. `right`: align it to the right."""
+    padding = " " * (width - measure_width(text))
+    return padding + text if right else text + padding
+
+
 def format_pairs(pairs: Mapping[str, Any], *, colour: bool = False) -> str:
     """Format one line `name  value` for each pair, except those whose value is None."""
     cells = {name: _format_cell(value) for name, value in pairs.items() if value is not None}
-    width = max(map(len, cells), default=0)
-    return "\n".join(f"{name:<{width}}  {_colour_state(text, text, colour=colour)}" for name, text in cells.items())
+    width = max(map(measure_width, cells), default=0)
+    return "\n".join(
+        f"{pad_text(name, width)}  {_colour_state(text, text, colour=colour)}" for name, text in cells.items()
+    )
 
 
 def format_changes(changes: dict[str, tuple[Any, Any]]) -> list[str]:

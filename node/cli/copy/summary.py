@@ -12,7 +12,7 @@ from node.copy.arguments import (
 )
 from node.copy.session import run_copies
 from node.terminal.failures import sanitize_text
-from node.terminal.output import print_result
+from node.terminal.output import measure_width, pad_text, print_result
 from node.tuning import freeze_loaded_objects
 from plugins.shared.tables.definitions import abbreviate_names
 
@@ -82,12 +82,12 @@ def _describe_tables(result: CopyResult, *, is_quiet: bool) -> list[str]:
     if len(tables) <= 1:
         return []
 
-    name_width = max(len(table.name) for table in tables)
+    name_width = max(measure_width(table.name) for table in tables)
     count_width = max(len(f"{table.rows:,}") for table in tables)
     lines = []
     for table in tables:
         outcome = f"failed: {table.error}" if table.error else f"{table.rows:>{count_width},}  {table.destination}"
-        lines.append(f"{table.name:<{name_width}}  {outcome}")
+        lines.append(f"{pad_text(table.name, name_width)}  {outcome}")
     return lines
 
 

@@ -49,6 +49,7 @@ from node.terminal.failures import CommandError, UsageError, sanitize_text
 from node.terminal.output import (
     format_pairs,
     format_table,
+    measure_width,
     print_item,
     print_items,
     print_result,
@@ -360,7 +361,7 @@ def print_tasks(tasks: list[Task], output: Output) -> None:
     rows = [build_short_task_row(task) for task in tasks]
     errors = [_describe_failure(task) for task in tasks]
     if any(errors) and sys.stdout.isatty():
-        used = max(map(len, format_table(rows).splitlines())) + len("  ")
+        used = max(map(measure_width, format_table(rows).splitlines())) + len("  ")
         room = max(MIN_ERROR_WIDTH, shutil.get_terminal_size().columns - used)
         errors = [f"{error[: room - 1]}…" if error and len(error) > room else error for error in errors]
     print_result(tasks, [row | {"error": error} for row, error in zip(rows, errors, strict=True)], output)
