@@ -295,3 +295,11 @@ def _matches_part(name: str, part: str, exact: set[str]) -> bool:
 
 def _is_hidden(name: str) -> bool:
     return name.startswith(".") or name in WORK_FOLDERS
+
+
+def escape_name(name: str) -> str:
+    r"""Return a file name as valid text. Bytes that are not UTF-8 are written as escapes, such as `\xb6`.
+
+    Python keeps such bytes as lone surrogates, which can be neither stored nor sent. Use the original to open the file.
+    """
+    return name if name.isascii() else name.encode("utf-8", "surrogateescape").decode("utf-8", "backslashreplace")

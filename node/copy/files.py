@@ -22,7 +22,7 @@ import msgspec
 
 from collect_node.platform.files import lock_file, replace_path, sync_file, sync_folder
 from collect_node.platform.paths import require_valid_name, to_native_path, to_portable_path, to_sqlite_uri
-from collect_node.plugin.tree import is_pattern
+from collect_node.plugin.tree import escape_name, is_pattern
 from collect_node.schema.spec import TaskSpec
 from node.spec import addresses
 from node.spec.write_modes import hash_filter, hash_target_list
@@ -141,7 +141,9 @@ def describe_source_files(path: object) -> str:
     names = [str(local), f"{local}-wal", f"{local}.wal"]  # a database changes there first
     if is_pattern(str(local)):
         names += sorted(glob.glob(str(local), recursive=True))  # noqa: PTH207 -- the pattern is absolute
-    return hash_value([(name, version) for name in names if (version := _read_version(name)) and version[0]])
+    return hash_value(
+        [(escape_name(name), version) for name in names if (version := _read_version(name)) and version[0]]
+    )
 
 
 def _read_version(path: str | Path) -> tuple[int, int] | None:

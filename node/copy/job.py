@@ -18,7 +18,7 @@ from collect_node.platform import find_unsupported
 from collect_node.platform.paths import FILE_SYSTEM_ROOT, FOLDER_WITHOUT_FILES, fold_name, to_slashes
 from collect_node.plugin import Source, ordering
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
-from collect_node.plugin.tree import matches_pattern
+from collect_node.plugin.tree import escape_name, matches_pattern
 from collect_node.schema.losses import Loss
 from node.config.config import Config, NetworkConfig, RootConfig, load_config
 from node.copy import files
@@ -206,6 +206,7 @@ def prepare_jobs(
     if "targets" in table and isinstance(source, dict):
         _prepare_targets(source, is_streamed=bool(piped or channel))
     _resolve_paths(table, config, has_roots=bool(draft.file))
+    _refuse_undecodable_paths([source, *sinks])
 
     # The state is named before the paths of this call, such as that of piped input, go into the task.
     lasting = files.locate_state_folder() / "copies" / _hash_task(table, config, registry)
@@ -286,6 +287,19 @@ def _name_origin(task: CheckedSpec, config: Config, *, piped: bool) -> str:
     """Return `CopyJob.origin`, which tells a sample from the whole copy."""
     origin = _hash_origin(task, config, piped=piped)
     return origin if task.spec.limit is None else origin + SAMPLE_SUFFIX
+
+
+def _refuse_undecodable_paths(plugins: list[Any]) -> None:
+    """Raise UsageError for a path with bytes that are not UTF-8. A task is text, and cannot hold them."""
+    for plugin in plugins:
+        if not isinstance(plugin, dict):
+            continue
+        for path in (plugin.get("path"), plugin.get("url")):
+            if isinstance(path, str) and escape_name(path) != path:
+                raise UsageError(
+                    f"the path {escape_name(path)} is not UTF-8; rename the file or folder. To read it as it is, "
+                    "put a wildcard in place of that name and quote the path, as in 'inbox/*.csv'"
+                )
 
 
 def _hash_task(table: Table, config: Config, registry: Registry) -> str:

@@ -53,7 +53,7 @@ from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.evolution import MAX_FIELDS
 from collect_node.plugin.faults import UNFINISHED_LINE
 from collect_node.plugin.options import MaybeSecret, OptionProblem, PluginUsage, about, check_headers, report_ignored
-from collect_node.plugin.tree import is_pattern
+from collect_node.plugin.tree import escape_name, is_pattern
 from collect_node.plugin.values import infer_type
 from plugins.files.reading.lines import find_complete_end, find_sample_offsets
 from plugins.files.reading.published import PublishedParts, is_manifest_path
@@ -506,7 +506,7 @@ class FileSource(Source[FileOptionsT]):
             compression=self.options.compression,
             member=self.options.member,
             suffixes=self.suffixes,
-            encoding=getattr(self.options, "encoding", "utf-8"),
+            encoding=getattr(self.options, "encoding", "") or "utf-8",
             counts_records=self.counts_records,
         )
 
@@ -591,7 +591,7 @@ class FileSource(Source[FileOptionsT]):
                     if chunk.duplicate_keys:
                         self.context.count_changed_values("any field", DUPLICATE_KEY, chunk.duplicate_keys)
                     end = [number, reader.position] if is_bundle else reader.position
-                    yield self._build_batch(chunk, position, end, segment.input_file.label, reader)
+                    yield self._build_batch(chunk, position, end, escape_name(segment.input_file.label), reader)
                     position = end
                     del chunk  # the next one takes its place in the cache
                     await asyncio.sleep(0)

@@ -32,7 +32,7 @@ from collect_node.plugin import CollectError, CollectRequest, Permanent, Retryab
 from collect_node.plugin.context import Roots
 from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.remedies import Phrase
-from collect_node.plugin.tree import OpenFolder, OutsideRoot, get_fixed_prefix, is_pattern
+from collect_node.plugin.tree import OpenFolder, OutsideRoot, escape_name, get_fixed_prefix, is_pattern
 from plugins.files.stores.charset import detect_wide_encoding
 from plugins.files.stores.compression import ARCHIVES, SUFFIXES, Compression, detect_codec, detect_codec_by_content
 from plugins.files.stores.tar import Member, list_tar_members, open_tar_member
@@ -240,12 +240,16 @@ class InputFile(msgspec.Struct, frozen=True):
 
     @property
     def name(self) -> str:
-        return self.file.name if self.member is None else f"{self.file.name}#{self.member}"
+        """The name for messages."""
+        return escape_name(self._append_member(self.file.name))
 
     @property
     def label(self) -> str:
-        """The name for the records."""
-        return self.file.label if self.member is None else f"{self.file.label}#{self.member}"
+        """The name that identifies the file. Records get it through `escape_name`."""
+        return self._append_member(self.file.label)
+
+    def _append_member(self, name: str) -> str:
+        return name if self.member is None else f"{name}#{self.member}"
 
     @property
     def id(self) -> str:
@@ -262,7 +266,7 @@ class InputFile(msgspec.Struct, frozen=True):
     @property
     def version_id(self) -> str:
         """Identify the file by its name and content."""
-        return _hash_version(self.name, self.content_id)
+        return _hash_version(self._append_member(self.file.name), self.content_id)
 
     @contextlib.contextmanager
     def open(self) -> Iterator[IO[bytes]]:
@@ -276,7 +280,7 @@ class InputFile(msgspec.Struct, frozen=True):
             else:
                 stream = exit_stack.enter_context(self.file.open())
             if self.codec == "zip":
-                stream = exit_stack.enter_context(self._open_member(exit_stack.enter_context(zipfile.ZipFile(stream))))
+                stream = exit_stack.enter_context(self._open_member(exit_stack.enter_context(_open_zip(stream))))
 
             codec = self.codec if self.member is None else _split_codec(self.member)[1]
             if codec in DECOMPRESSORS:
@@ -290,6 +294,16 @@ class InputFile(msgspec.Struct, frozen=True):
             raise build_file_changed_error(self.name, "the archive no longer has this member") from None
         except RuntimeError as error:  # it is encrypted
             raise translate_read_error(self.name, error) from error
+
+
+def _open_zip(stream: IO[bytes]) -> zipfile.ZipFile:
+    """Open an archive. A name that is not marked as UTF-8 is read as code page 437, in which all bytes are valid."""
+    try:
+        return zipfile.ZipFile(stream)
+    except UnicodeDecodeError as error:
+        raise zipfile.BadZipFile(
+            f"the name {error.object!r} is marked as UTF-8, but is not; unpack the archive"
+        ) from None
 
 
 @contextlib.contextmanager
@@ -394,7 +408,7 @@ def list_members(file: StoredFile, codec: Compression) -> tuple[list[Member], by
     """List the files of an archive, except hidden ones. Also returns the `archive_id` of its input files."""
     archive_id = None
     if codec == "zip":
-        with file.open() as stream, zipfile.ZipFile(stream) as archive:
+        with file.open() as stream, _open_zip(stream) as archive:
             entries = [entry for entry in archive.infolist() if not entry.is_dir()]
         members = [Member(entry.filename, entry.file_size, entry.CRC) for entry in entries]
     else:

@@ -15,6 +15,7 @@ from collect_node.grouping import group_by
 from collect_node.plugin import Dropped, Permanent, Record, RecordError, ordering
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.options import InvalidOption
+from collect_node.plugin.tree import escape_name
 from plugins.files.stores.inputs import InputFile
 
 TIME_UNITS = {"year": 4, "month": 7, "day": 10, "hour": 13}
@@ -32,7 +33,7 @@ INTEGER_FLAGS = "abcdefghijklm"
 def parse_partition_path(input_file: InputFile) -> dict[str, Any]:
     """Return the partition columns in the path of a file, with their values as text or None."""
     folders = [*_ROOT.sub("", input_file.file.name).split("/")[:-1], *(input_file.member or "").split("/")[:-1]]
-    pairs = (folder.partition("=") for folder in folders)
+    pairs = (escape_name(folder).partition("=") for folder in folders)
     values = {}
     for name, separator, value in pairs:
         if name and separator:
