@@ -16,7 +16,7 @@ EXTRAS = {
     "render": ("playwright",),
     "s3": ("botocore", "obstore"),
     "sqlalchemy": ("sqlalchemy",),
-    "web": ("feedparser", "lxml", "protego", "selectolax", "webencodings"),
+    "web": ("feedparser", "lxml", "protego", "selectolax"),
     "xml": ("lxml",),
 }
 """Extra -> the modules that it installs. A test compares this with pyproject.toml."""

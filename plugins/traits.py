@@ -121,6 +121,11 @@ def is_download(table: Mapping[str, Any]) -> bool:
     return get_traits(table).is_file and str(table.get("path")).startswith(("http://", "https://"))
 
 
+def has_browser_encoding(table: Mapping[str, Any]) -> bool:
+    """Check whether a source sets `encoding`, and decodes as a browser does. Other files have always had the option."""
+    return "encoding" in table and table.get("plugin") in ("http", "crawl", "feed", "xml")
+
+
 def takes_turns_with_key(table: Mapping[str, Any]) -> bool:
     """Check whether the rate of a source counts rows, but requests or calls if its task has a `rate_key`."""
     return is_download(table) or get_traits(table).runs_function

@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from collect_node.plugin.notices import WIDENED_COLUMN
+from collect_node.plugin.notices import ENCODING_GUESS, WIDENED_COLUMN
 from collect_node.plurals import format_count
 from collect_node.schema.copy import CopyFailure
 from collect_node.schema.tasks import TERMINAL, DeadLetterItem, Task
 from node.copy.call import CopyCall
+from node.copy.files import locate_state_folder
 from node.copy.messages import format_message
 from node.copy.notes import select_new_notes, suggest_remedies
 from node.copy.rejections import describe_earlier_rejections
@@ -77,6 +78,7 @@ class CopySummary:
         self._drop_shown_warnings(task)
         rows = [letter for letter in self.dead_letters if not is_failed_entry(letter.record)]
         add_run(self._call.result, task, self._call.streams, rows, is_printed=job.spool is not None)
+        self._drop_named_guesses(task)
         self._warn_of_earlier_rejections(task, rows)
         if job.task.spec.has_one_result:
             self._count_targets(rejected_rows=len(rows))
@@ -222,6 +224,27 @@ class CopySummary:
                 row.warnings = [text for text in row.warnings if text == REPEATED_ROWS]
             else:
                 row.warnings = [text for text in row.warnings if text == REPEATED_ROWS or text not in shown]
+
+    def _drop_named_guesses(self, task: Task) -> None:
+        """Remove the warnings about guessed encodings that an earlier call has shown, and remember the new ones.
+
+        A source remembers its guesses in the cache of its node, but a full copy deletes that when it ends.
+        """
+        notices = task.run.notices if task.run else {}
+        guesses = {text: notice.summary for text, notice in notices.items() if notice.kind == ENCODING_GUESS}
+        if not guesses:
+            return
+
+        file = locate_state_folder() / "guesses" / self._call.job.folder.name
+        named: set[str] = set()
+        with contextlib.suppress(OSError):  # without the file, the guesses are only named again
+            if file.exists() and not self._has_new_columns(task):
+                named = set(file.read_text(encoding="utf-8").splitlines())
+            file.parent.mkdir(exist_ok=True)
+            file.write_text("\n".join(sorted(named.union(guesses.values()))), encoding="utf-8")
+
+        warnings = self._call.result.warnings
+        warnings[:] = [text for text in warnings if guesses.get(text) not in named]
 
     def _warn_of_earlier_rejections(self, task: Task, letters: Sequence[DeadLetterItem]) -> None:
         job = self._call.job

@@ -28,7 +28,7 @@ from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone, parse_instant
 from plugins.shared.options.texts import walk_texts
-from plugins.traits import takes_turns_with_key
+from plugins.traits import has_browser_encoding, takes_turns_with_key
 
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
@@ -86,6 +86,8 @@ def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], probl
     """Refuse what needs an upgraded mesh. The source must be bound to its connection. A site checks for itself."""
     if spec.limits.rate_key and spec.sites is None and takes_turns_with_key(spec.source):
         require_upgraded_mesh("a rate_key for a file or a function", "/limits/rate_key", context(), problems)
+    if has_browser_encoding(spec.source) and spec.sites is None:
+        require_upgraded_mesh("the option encoding of this source", "/source/encoding", context(), problems)
 
 
 def find_recurring_key(spec: TaskSpec) -> str | None:

@@ -1,4 +1,4 @@
-"""Parses response bodies: JSON, JSON Lines, CSV and XML, compressed with gzip or not, in any charset.
+"""Parses response bodies: JSON, JSON Lines, CSV and XML, compressed with gzip or not.
 
 Every format becomes one JSON value, the *document*, so the same paths lead into all of them. CSV is a list of lists.
 XML is an object: elements by name, repeated ones as a list, attributes as `@name`, text next to them as `#text`.
@@ -11,7 +11,6 @@ import io
 import json
 import re
 import zlib
-from codecs import BOM_UTF8 as BOM
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -36,33 +35,32 @@ _FORMAT_PATTERNS: tuple[tuple[BodyFormat, re.Pattern[str]], ...] = (
 _HTML_START = re.compile(rb"\s*(<!--.*?-->\s*)*<(!doctype\s+html|html|head|body)\b", re.IGNORECASE | re.DOTALL)
 WEB_PAGE = "a web page"
 USE_CRAWL = Phrase("use-crawl", "to collect fields of web pages, use the source `crawl`")
-_UTF_16 = (b"\xff\xfe", b"\xfe\xff")
 
 
 class UnreadableBody(ValueError):
     """The body is not in the expected format. Gateways in trouble send such bodies, so the request is repeated."""
 
 
-def parse_body(body: bytes, body_format: BodyFormat, charset: str | None, on_nan: _Constant = lambda _: None) -> Any:
-    """Parse a body into a document. `on_nan`: see `decode_json`. Raises UnreadableBody."""
+def parse_body(body: bytes, body_format: BodyFormat, on_nan: _Constant = lambda _: None) -> Any:
+    """Parse a body in UTF-8 into a document. `on_nan`: see `decode_json`. Raises UnreadableBody."""
     if _HTML_START.match(body[:4096]):
         raise UnreadableBody(WEB_PAGE)
     match body_format:
         case "csv":
-            return _parse_csv(decode_text(body, charset))
+            return _parse_csv(body.decode())
         case "xml":
             return _parse_xml(body)
         case "jsonl":
-            return [_parse_json_line(line, on_nan) for line in body.removeprefix(BOM).splitlines() if line.strip()]
+            return [_parse_json_line(line, on_nan) for line in body.splitlines() if line.strip()]
         case _:
-            return _parse_json(body, charset, on_nan)
+            return _parse_json(body, on_nan)
 
 
-def count_lossy_documents(document: Any, body: bytes, charset: str | None) -> int:
+def count_lossy_documents(document: Any, body: bytes) -> int:
     """Count the JSON texts in a body that have lost a value in `document`, because an object repeats a key."""
-    text = decode_text(body, charset)
-    if has_all_members(document if isinstance(document, list) else [document], text.encode(errors="replace")):
+    if has_all_members(document if isinstance(document, list) else [document], body):
         return 0
+    text = body.decode()
     return sum(map(has_duplicate_keys, re.split(r"[\r\n]+", text))) or int(has_duplicate_keys(text))
 
 
@@ -88,7 +86,7 @@ def detect_format(body: bytes, content_type: str, path: str) -> BodyFormat:
     for body_format, pattern in _FORMAT_PATTERNS:
         if pattern.search(content_type) or ("json" not in content_type and pattern.search(path)):
             return body_format
-    return "xml" if body.lstrip(BOM + b" \t\r\n")[:1] == b"<" else "json"
+    return "xml" if body.lstrip()[:1] == b"<" else "json"
 
 
 def decode_json(data: bytes, on_nan: _Constant) -> Any:
@@ -112,12 +110,10 @@ def _parse_float(text: str) -> float | str:
 _exact_decoder = msgspec.json.Decoder(float_hook=_parse_float)
 
 
-def _parse_json(body: bytes, charset: str | None, on_nan: _Constant) -> Any:
+def _parse_json(body: bytes, on_nan: _Constant) -> Any:
     try:
-        return decode_json(body.removeprefix(BOM), on_nan)
+        return decode_json(body, on_nan)
     except ValueError as error:
-        if "UTF-8" in str(error) or body.startswith(_UTF_16):
-            return _parse_json(decode_text(body, charset).encode(), None, on_nan)
         lines = body.splitlines()
         if len(lines) > 1 and "trailing characters" in str(error):  # JSON Lines that say they are JSON
             items = [_parse_json_line(line, on_nan) for line in lines if line.strip()]
@@ -132,18 +128,6 @@ def _parse_json_line(line: bytes, on_nan: _Constant) -> Any:
         return decode_json(line, on_nan)
     except ValueError:
         return line.decode("utf-8", "replace")
-
-
-def decode_text(body: bytes, charset: str | None) -> str:
-    """Decode by the byte order mark, else the declared charset, else as UTF-8, else as Windows-1252."""
-    if body.startswith((BOM, *_UTF_16)):
-        charset = "utf-8-sig" if body.startswith(BOM) else "utf-16"
-    elif charset is not None and charset.lower() in ("iso-8859-1", "latin1"):
-        charset = "cp1252"  # as browsers read it
-    for name in (charset or "utf-8-sig", "utf-8-sig"):
-        with contextlib.suppress(LookupError, ValueError):
-            return body.decode(name)
-    return body.decode("cp1252", "replace")
 
 
 def _parse_csv(text: str) -> list[list[str]]:
@@ -161,7 +145,8 @@ def _parse_xml(body: bytes) -> Any:
     if b"<!ENTITY" in body:
         raise UnreadableBody("XML with entities of its own, which are not read")
     try:
-        root = ET.fromstring(body)  # noqa: S314 -- without entities, expat expands nothing
+        # As text, because the declaration may name the encoding that the body had before it was decoded.
+        root = ET.fromstring(body.decode())  # noqa: S314 -- without entities, expat expands nothing
     except (ET.ParseError, ValueError, LookupError) as error:
         raise UnreadableBody(f"not XML ({error})") from None
     return {_strip_namespace(root.tag): _convert_element(root)}

@@ -35,12 +35,13 @@ from plugins.http.page_status import UsualStatus
 from plugins.http.paging import PageState, Paginator
 from plugins.http.probing import Finding, Sample
 from plugins.http.records import PageContent, extract_content, may_be_error, split_items
-from plugins.http.request import HttpRequest
+from plugins.http.request import HttpRequest, describe_url
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Credentials
 from plugins.http.template import PAGING_PLACEHOLDERS, TemplateValues, render_params, render_template, render_url
 from plugins.http.urls import is_same_origin, parse_url, remove_params, resolve_link, set_params
 from plugins.shared.options.decoding import MASK
+from plugins.shared.text.report import EncodingReport
 
 PAST_END_STATUSES = frozenset({400, 416, 422})
 """Some APIs return these statuses, or 404, past the last page."""
@@ -86,6 +87,7 @@ class EndpointReader:
         self._written_links: dict[str, str] = {}
         """The links to the next pages as the server wrote them, by their form in a position."""
         self._has_repeated_probe = False
+        self.encodings = EncodingReport(client.context)
         self.is_paging_unstated = self.choices.paging.is_unstated
         self.placeholders = endpoint.placeholders
         self.repeatable = endpoint.method == "GET"
@@ -153,6 +155,8 @@ class EndpointReader:
             second = await choices.choose_paging(Sample(response, content), probe)
         page = self._build_page(state, values, Sample(response, content))
         page.next_response = second
+        if not response.has_undecodable_lines:
+            self.encodings.add_text(response.text, describe_url(response.request.url))
         await store_response(self._client.context, response)
         return page
 
@@ -304,6 +308,7 @@ class EndpointReader:
             timeout=self._options.timeout,
             max_bytes=self._options.max_bytes,
             format=endpoint.format,
+            encoding=self._options.encoding,
             cache=endpoint.cache,
             page=self.choices.paging.find_page_number(state),
             counters=_list_counters(endpoint),

@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import re
+from codecs import BOM_UTF8
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -27,6 +28,7 @@ from plugins.http.redirects import MAX_REDIRECTS, build_loop_error, build_redire
 from plugins.http.request import DEFAULT_MAX_BYTES, HttpRequest
 from plugins.http.urls import resolve_link
 from plugins.shared.network.net import explain_connection_error
+from plugins.shared.text.decoding import UTF8, DecodedText, decode_text
 
 if TYPE_CHECKING:
     import aiohttp
@@ -74,25 +76,38 @@ class HttpResponse:
     @property
     def duplicate_keys(self) -> int:
         """The number of JSON texts in the body in which an object repeats a key."""
-        return count_lossy_documents(self.document, self.body, self.charset) if self.format in ("json", "jsonl") else 0
+        return count_lossy_documents(self.document, self.text.data) if self.format in ("json", "jsonl") else 0
+
+    @functools.cached_property
+    def text(self) -> DecodedText:
+        """The body as text."""
+        return decode_text(self.body, self.charset, self.request.encoding)
+
+    @property
+    def has_undecodable_lines(self) -> bool:
+        """Whether the body is JSON Lines in UTF-8 with invalid bytes. Such a line is rejected, and not repaired."""
+        return self.format == "jsonl" and self.text.encoding == UTF8 and self.text.replaced > 0
 
     @functools.cached_property
     def format(self) -> BodyFormat:
         if self.request.format != "auto":
             return self.request.format
-        return detect_format(self.body, self.headers.get("Content-Type", "").partition(";")[0].lower(), self.url.path)
+        return detect_format(
+            self.text.data, self.headers.get("Content-Type", "").partition(";")[0].lower(), self.url.path
+        )
 
     @functools.cached_property
     def _parse_result(self) -> tuple[Any, str | None]:
+        data = self.body.removeprefix(BOM_UTF8) if self.has_undecodable_lines else self.text.data
         try:
-            return parse_body(self.body, self.format, self.charset, self.not_finite.append), None
+            return parse_body(data, self.format, self.not_finite.append), None
         except UnreadableBody as error:
             return None, str(error)
 
     @property
     def unmasked_start(self) -> str:
         """The beginning of the body, to be searched. It may quote a credential, so show `excerpt` instead."""
-        return self.body[: 4 * EXCERPT_CHARS].decode("utf-8", "replace")
+        return self.text.data[: 4 * EXCERPT_CHARS].decode("utf-8", "replace")
 
     @functools.cached_property
     def excerpt(self) -> str:

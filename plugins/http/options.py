@@ -31,6 +31,7 @@ from plugins.http.template import (
     find_unknown_placeholder,
 )
 from plugins.shared.records.formats import check_layouts
+from plugins.shared.text.decoding import EncodingOption, check_encoding_label
 
 MAX_RESPONSE_BYTES = 1 << 30
 """Bytes of a response. It is held in memory as a whole."""
@@ -169,6 +170,7 @@ class HttpOptions(Endpoint, kw_only=True):
             "month",
         ),
     ] = None
+    encoding: EncodingOption = ""
     stream: Annotated[str, about("A label for the rows.", "issues")] = ""
     timeout: Annotated[float, about("Seconds for one request, without its wait for a free connection.", 60)] = 30.0
     max_bytes: Annotated[int, about("The maximum size of a response, unpacked.", 1_000_000)] = 16 << 20
@@ -180,6 +182,7 @@ class HttpOptions(Endpoint, kw_only=True):
                 "parent", "is missing, so {parent} never has a value", remedy="[source.parent] with its url"
             )
         check_layouts(self.formats)
+        check_encoding_label(self.encoding)
         if self.timeout <= 0:
             raise InvalidOption("timeout", "is not positive", allowed="seconds, more than 0")
         if not 0 < self.max_bytes <= MAX_RESPONSE_BYTES:

@@ -32,7 +32,7 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     seconds for the whole exchange. `max_bytes`: limit of the decompressed response. `format`: that of the response.
     `follow`: follow redirects. Otherwise the redirect is the response. `cache`: seconds for which an `HttpClient` may
     take the response from the cache; None: it does not use the cache. `is_large`: `timeout` applies to each part of
-    the response instead.
+    the response instead. `encoding`: that of the response, if the task states it.
 
     For error messages, `page` is the number of the page, and `counters` are the parameters whose numbers may be shown.
     """
@@ -44,6 +44,7 @@ class HttpRequest(msgspec.Struct, frozen=True, kw_only=True):
     timeout: float = 30.0
     max_bytes: int = DEFAULT_MAX_BYTES
     format: BodyFormat = "auto"
+    encoding: str = ""
     follow: bool = True
     is_large: bool = False
     cache: float | None = None

@@ -74,7 +74,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
     })  # fmt: skip
     defining_options = frozenset({
         "url", "method", "params", "body", "records", "format", "columns", "next", "has_more", "parent", "add_fields",
-        "formats", "window", "stream",
+        "formats", "window", "stream", "encoding",
     })  # fmt: skip
 
     @staticmethod
@@ -97,6 +97,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         self._host = None if home is None else home.host
         self._placeholders = {name for level in levels for name in level.placeholders}
         self._choices = [level.choices for level in levels]
+        self._encodings = [level.encodings for level in levels]
         self._has_unread_pages = False
 
     @property
@@ -188,6 +189,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
                     batch.end = {**batch.end, **self._build_run_state(selection, began)}
                 batch.start = position
                 position = batch.end
+                for report in self._encodings:
+                    await report.name_guesses(context)
                 yield batch
 
         # With a list of parents, such as accounts, all of them move the same cursor. The node warns of that.
@@ -196,6 +199,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
             self.highest_cursor = selection.get_highest_value()
         self._warn_of_cursor_ahead(context.request.since, selection)
         self._warn_of_times(selection)
+        for report in self._encodings:
+            await report.remember_guesses(context)
 
     def _build_run_state(self, selection: TimeFilter, began: str) -> PageState:
         """Return what a run that resumes must keep: its bound, the layout of its times, and its choices."""

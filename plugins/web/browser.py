@@ -23,6 +23,7 @@ from collect_node.platform.machine import is_root_user
 from collect_node.plugin import CollectError, Permanent, Retryable
 from collect_node.plugin.faults import LOCAL_FAULT
 from plugins.shared.options.masking import mask_text
+from plugins.shared.text.guessing import is_decodable
 from plugins.web.client import SiteClient, SiteRequest, SiteResponse
 from plugins.web.urls import get_origin, get_site, is_login_url, normalize_url
 
@@ -479,8 +480,8 @@ def _build_headers(response: SiteResponse) -> dict[str, str]:
     names = {name.lower() for name in response.headers} - _TRANSFER_HEADERS
     headers = {name: ", ".join(response.headers.getall(name)).encode(errors="replace").decode() for name in names}
     headers = {"access-control-allow-origin": get_origin(response.url), "content-type": "text/html", **headers}
-    if response.is_html and not response.charset and not response.body.isascii():
-        with contextlib.suppress(UnicodeDecodeError):  # as for pages that are not rendered
-            response.body.decode()
-            headers["content-type"] += "; charset=utf-8"
+    if response.is_html and response.charset:  # it may differ from the header, if the crawl has corrected it
+        headers["content-type"] = f"{headers['content-type'].partition(';')[0]}; charset={response.charset}"
+    elif response.is_html and not response.body.isascii() and is_decodable(response.body, "utf-8"):  # as in a frame
+        headers["content-type"] += "; charset=utf-8"
     return headers

@@ -113,7 +113,7 @@ class CrawlSource(Source[CrawlOptions], VisitsSites):
     defining_options = frozenset({
         "urls", "hosts", "follow", "store", "items", "jsonld", "table", "fields", "detail", "types", "key", "streams",
         "report_deleted", "include", "exclude", "depth", "max_pages", "links", "canonical", "robots",
-        "ignore_parameters", "keep_parameters", "render", "wait_for", "download", "add_fields", "stream",
+        "ignore_parameters", "keep_parameters", "render", "wait_for", "download", "add_fields", "stream", "encoding",
     })  # fmt: skip
     tracks_changes = compares_runs = True
 
@@ -186,7 +186,9 @@ class CrawlSource(Source[CrawlOptions], VisitsSites):
             self._tally = crawl.tally
             async with contextlib.aclosing(crawl.read_batches(context)) as batches:
                 async for batch in batches:
+                    await visitor.encodings.name_guesses(context)
                     yield add_fields(batch, self.options.add_fields)
+            await visitor.encodings.remember_guesses(context)
 
 
 def _find_last_crawl(request: CollectRequest, key: str) -> str | list[Position] | None:

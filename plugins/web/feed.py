@@ -27,8 +27,10 @@ from plugins.http.cached import store_response
 from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpResponse
 from plugins.http.options import MAX_RESPONSE_BYTES
-from plugins.http.request import HttpRequest
+from plugins.http.request import HttpRequest, describe_url
 from plugins.shared.records.added_fields import AddedFields, add_fields
+from plugins.shared.text.decoding import EncodingOption, check_encoding_label
+from plugins.shared.text.report import EncodingReport
 from plugins.web.urls import check_web_url
 
 REMEMBERED_ENTRIES = 200
@@ -49,12 +51,14 @@ class FeedOptions(PluginOptions, kw_only=True):
     add_fields: AddedFields = {}
     timeout: Annotated[float, about("Seconds for the request.", 60, gt=0)] = 30.0
     max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1, le=MAX_RESPONSE_BYTES)] = 16 << 20
+    encoding: EncodingOption = ""
     stream: Annotated[str, about("A label for the rows.", "news")] = ""
 
     def __post_init__(self) -> None:
         require_package("url", "feedparser", "web")
         check_web_url("url", self.url)
         check_headers(self.headers)
+        check_encoding_label(self.encoding)
 
 
 class FeedSource(Source[FeedOptions]):
@@ -65,7 +69,7 @@ class FeedSource(Source[FeedOptions]):
     limits_own_rate = True
     deterministic = False
     operational_options = frozenset({"headers", "max_bytes", "timeout"})
-    defining_options = frozenset({"url", "params", "add_fields", "stream"})
+    defining_options = frozenset({"url", "params", "add_fields", "stream", "encoding"})
 
     async def warm_up(self) -> None:
         import feedparser  # noqa: F401 -- loading it is the purpose
@@ -79,12 +83,16 @@ class FeedSource(Source[FeedOptions]):
         seen = dict.fromkeys(_parse_cursor(since.value) if since else ())
         response = await self._fetch_feed()
         entries = _index_entries(await asyncio.to_thread(_parse_entries, response))
+        encodings = EncodingReport(self.context)
+        encodings.add_text(response.text, describe_url(response.request.url))
+        await encodings.name_guesses(context)
         await store_response(self.context, response)
         new = [record for entry_hash, record in entries.items() if entry_hash not in seen]
         departed = [entry_hash for entry_hash in seen if entry_hash not in entries]
         end = [" ".join([*entries, *departed[: max(REMEMBERED_ENTRIES, len(seen) - len(entries))]])]
         batch = Batch(self.options.stream, new, None, end, len(response.body), schema=_SCHEMA)
         yield add_fields(batch, self.options.add_fields)
+        await encodings.remember_guesses(context)
 
     async def _fetch_feed(self) -> HttpResponse:
         options = self.options
@@ -94,6 +102,7 @@ class FeedSource(Source[FeedOptions]):
             headers=options.headers,
             timeout=options.timeout,
             max_bytes=options.max_bytes,
+            encoding=options.encoding,
             cache=0,
         )
         response = await HttpClient(self.context, None).send_request(lambda _: request)
@@ -134,15 +143,15 @@ def _parse_entries(response: HttpResponse) -> list[Record]:
     import feedparser
 
     # Do not pass the bytes themselves: feedparser would take them for the name of a file.
-    headers = {"content-type": response.headers.get("Content-Type", "application/xml")}
-    body = _REFERENCES.sub(_join_surrogates, response.body)
+    headers = {"content-type": "application/xml; charset=utf-8"}
+    body = _REFERENCES.sub(_join_surrogates, response.text.data)
     parsed = feedparser.parse(io.BytesIO(body), response_headers=headers)
 
     if not parsed.get("version"):
         raise Retryable(
             f"{response.request}: no RSS or Atom feed; check {THE_URL}: {response.excerpt}", code="unreadable"
         )
-    if parsed.bozo and not _CLOSING_TAG.search(response.body[-4096:].replace(b"\0", b"")):
+    if parsed.bozo and not _CLOSING_TAG.search(body[-4096:]):
         raise Retryable(f"{response.request}: the feed is cut off", code="unreadable")
     if len(parsed.entries) > MAX_ENTRIES:
         raise Permanent(

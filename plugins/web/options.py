@@ -24,6 +24,7 @@ from plugins.files.stores.sftp import Sftp
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.session import CONNECTIONS_PER_HOST
 from plugins.shared.records.added_fields import AddedFields
+from plugins.shared.text.decoding import EncodingOption, check_encoding_label
 from plugins.web.selectors import AnySelector, FieldSelector, TypeOptions, check_selector, split_attribute
 from plugins.web.urls import check_web_url
 
@@ -194,12 +195,14 @@ class CrawlOptions(PluginOptions, kw_only=True):
     wait_for: Annotated[str, about("With `render`: wait until this CSS selector matches.", ".price")] = ""
     login: Annotated[Login | None, about("Log in with a form first, and again when the session expires.")] = None
     download: Annotated[Download | None, about("Store the files that rows link to.")] = None
+    encoding: EncodingOption = ""
     stream: Annotated[str, about("A label for the rows.", "pages")] = ""
 
     def __post_init__(self) -> None:
-        for package in ("selectolax", "protego", "webencodings"):
+        for package in ("selectolax", "protego"):
             require_package("urls", package, "web")
         self._check_browser_options()
+        check_encoding_label(self.encoding)
         check_headers({**self.headers, "User-Agent": self.user_agent})
 
         for url in self.urls:

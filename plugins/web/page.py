@@ -1,12 +1,9 @@
 """Takes fields and links out of an HTML page or a sitemap.
 
-The character encoding of a page is found as in browsers (WHATWG HTML, "Determining the character encoding").
-A byte order mark decides first, then the header Content-Type, then the first meta element that names an encoding,
-however late it comes, then an XML declaration. Labels mean what the WHATWG Encoding standard says, so `iso-8859-1` is
-Windows-1252, and an unknown label is skipped. A page that names nothing is UTF-8 if it can be, and else Windows-1252.
+A page names its encoding in the first meta element that has a known label, however late it comes, or else in an XML
+declaration. `plugins.shared.text.decoding` weighs that against the header and the bytes.
 """
 
-import codecs
 import html
 import re
 from collections.abc import Iterable, Iterator, Mapping
@@ -15,7 +12,8 @@ from typing import TYPE_CHECKING, Literal
 import msgspec
 
 from collect_node.plugin import Permanent, Record
-from plugins.http.body import UnreadableBody, decode_text
+from plugins.http.body import UnreadableBody
+from plugins.shared.text.decoding import DecodedText, decode_text, find_xml_labels
 from plugins.web.extraction import Document, Extractor, Item
 from plugins.web.options import has_items
 from plugins.web.urls import get_origin, is_robots_url, normalize_url, resolve_links
@@ -33,13 +31,7 @@ _ENTITY = re.compile(r"&(?:amp|lt|gt|quot|apos|#\d{1,7}|#x[\da-fA-F]{1,6});")
 _RELATED = frozenset({"next", "prev", "index", "search", "author", "help", "license", "copyright"})
 """Values of `rel` with which a link element leads to a page."""
 _HEAD_AND_FRAMES = ("title", "link", "meta", "base", "area", "frame", "iframe")
-_BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16le", codecs.BOM_UTF16_BE: "utf-16be"}
 _IN_CONTENT = re.compile(r"""charset\s*=\s*["']?([^\s"';]+)""", re.IGNORECASE)
-_IN_XML = re.compile(rb"""<\?xml[^>]*?encoding\s*=\s*["']([\w-]+)""")
-_IN_PAGE = {"utf-16le": "utf-8", "utf-16be": "utf-8", "x-user-defined": "windows-1252"}
-"""What a page means if it names these encodings itself. A declaration that is readable as ASCII is not UTF-16."""
-_SUPERSETS = {"gbk": "gb18030", "euc-jp": "euc_jis_2004"}
-"""Python's codecs of these names lack characters that browsers decode."""
 
 
 class WebPage(msgspec.Struct, array_like=True):
@@ -161,7 +153,7 @@ def parse_sitemap(url: str, body: bytes) -> WebPage | None:
     """
     if _HTML_START.match(body[:4096]):
         return None
-    text = decode_text(body, None)
+    text = decode_text(body).data.decode()
     if is_robots_url(url):
         # As a start URL, robots.txt stands for the sitemaps that it lists, or else for the home page.
         links = resolve_links(_SITEMAP_LINE.findall(text), url)
@@ -200,39 +192,23 @@ def reserve_parser_memory() -> None:
 
 def parse_html(body: bytes, declared: str | None) -> "LexborHTMLParser":
     """Parse a page into a tree. `declared`: the charset in its header Content-Type."""
-    import webencodings
     from selectolax.lexbor import LexborHTMLParser
 
-    for mark, name in _BYTE_ORDER_MARKS.items():
-        if body.startswith(mark):
-            return LexborHTMLParser(body[len(mark) :].decode(name, "replace"))
-    if encoding := webencodings.lookup(declared or ""):
-        return LexborHTMLParser(_decode_page(body, encoding.name))
-
-    tree = LexborHTMLParser(_decode_page(body, "utf-8"))
-    encoding = next(filter(None, map(webencodings.lookup, _find_charset_labels(tree, body))), None)
-    name = _IN_PAGE.get(encoding.name, encoding.name) if encoding else "utf-8"
-    return tree if name == "utf-8" else LexborHTMLParser(_decode_page(body, name))
+    return LexborHTMLParser(decode_page(body, declared).data.decode())
 
 
-def _find_charset_labels(tree: "LexborHTMLParser", body: bytes) -> Iterator[str]:
-    """Yield the encodings that a page names. The parser has already left out those in comments and scripts."""
+def decode_page(body: bytes, declared: str | None, stated: str = "") -> DecodedText:
+    """Decode a page. `declared`: the charset in its header Content-Type. `stated`: the option `encoding`."""
+    return decode_text(body, declared, stated, _find_charset_labels)
+
+
+def _find_charset_labels(body: bytes) -> Iterator[str]:
+    """Yield the encodings that a page names. The parser leaves out those in comments and scripts."""
+    from selectolax.lexbor import LexborHTMLParser
+
+    tree = LexborHTMLParser(body.decode("latin-1"))
     for attributes in (node.attributes for node in tree.tags("meta")):
         yield attributes.get("charset") or ""
         if (attributes.get("http-equiv") or "").lower() == "content-type":
             yield from _IN_CONTENT.findall(attributes.get("content") or "")
-    if declaration := _IN_XML.match(body):
-        yield declaration[1].decode()
-
-
-def _decode_page(body: bytes, name: str) -> str:
-    """Decode a page. Many servers say UTF-8 by default, so a page that is mostly invalid as UTF-8 is Windows-1252."""
-    import webencodings
-
-    if name in _SUPERSETS:
-        return body.decode(_SUPERSETS[name], "replace")
-    text: str = webencodings.decode(body, name)[0]
-    damaged = text.count("\ufffd") - body.count("\ufffd".encode()) if name == "utf-8" else 0
-    if damaged and 2 * damaged >= len(text) - len(text.encode("ascii", "ignore")):
-        return body.decode("cp1252", "replace")
-    return text
+    yield from find_xml_labels(body)

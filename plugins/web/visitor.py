@@ -14,13 +14,22 @@ from plugins.http.body import UnreadableBody
 from plugins.http.cached import build_conditional_headers
 from plugins.http.redirects import REDIRECT_STATUSES
 from plugins.http.request import HttpRequest
+from plugins.shared.text.decoding import UTF8, find_label
+from plugins.shared.text.report import EncodingReport
 from plugins.web.browser import Browser
 from plugins.web.client import FORBIDDEN_REASON, SiteClient, SiteRequest, SiteResponse
 from plugins.web.downloads import Downloader, has_file_suffix
 from plugins.web.extraction import Extractor
 from plugins.web.login import LoginSession
 from plugins.web.options import CrawlOptions, has_items
-from plugins.web.page import WebPage, apply_robots_rules, extract_html_page, filter_robots_headers, parse_sitemap
+from plugins.web.page import (
+    WebPage,
+    apply_robots_rules,
+    decode_page,
+    extract_html_page,
+    filter_robots_headers,
+    parse_sitemap,
+)
 from plugins.web.parameters import ParameterFilter
 from plugins.web.urls import (
     CrawlScope,
@@ -69,13 +78,21 @@ class PageFetcher:
         self.extractor = Extractor(options)
         if routed := [url for url in options.urls if "#/" in url or "#!" in url]:
             context.warn(f"the crawl cannot visit a route after a #, and starts without it: {routed[0]}")
+        self.encodings = EncodingReport(context)
         self._cookie_checks: dict[str, asyncio.Lock] = {}
 
     @property
     def variant(self) -> list[Any]:
         """The options with which a URL gives another page, for the key of the cache."""
         options = self._options
-        return [options.headers, options.user_agent, options.login, options.ignore_parameters, options.keep_parameters]
+        return [
+            options.headers,
+            options.user_agent,
+            options.login,
+            options.ignore_parameters,
+            options.keep_parameters,
+            options.encoding,
+        ]
 
     async def fetch_page(self, url: str, *, start: bool, cached_page: WebPage | None = None) -> VisitOutcome:
         """Fetch a page. `start`: the URL may be a sitemap. `cached_page`: returned if the page is unchanged.
@@ -138,9 +155,19 @@ class PageFetcher:
         response = await self.client.send_request(request, read)
         if response.status in (302, 303, 307) and await self._pass_cookie_check(response, cookies):
             response = await self.client.send_request(request, read)
-        if browser is not None and response.status == 200 and response.body and response.is_html:
-            return await browser.render_page(response)
-        return response
+        if response.status not in (200, 203) or not response.body:
+            return response
+
+        text = decode_page(response.body, response.charset, self._options.encoding)
+        if response.is_html:
+            self.encodings.add_text(text, request.url.partition("?")[0])
+        if browser is None or response.status != 200 or not response.is_html:
+            return response._replace(body=text.data, charset=UTF8)
+
+        # The browser gets the original bytes, because the scripts of a page inherit its encoding.
+        if label := find_label(text.encoding):
+            return await browser.render_page(response._replace(charset=label))
+        return await browser.render_page(response._replace(body=text.data, charset=UTF8))
 
     async def _read_page(self, request: HttpRequest, answer: "aiohttp.ClientResponse", *, start: bool) -> SiteResponse:
         """Read the body only if it may be a page or a sitemap."""

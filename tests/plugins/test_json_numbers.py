@@ -39,7 +39,7 @@ async def read_files(folder: Path, number: str) -> list[tuple[list[Any], int]]:
 async def test_a_number_beyond_float_is_kept(tmp_path: Path, number: str) -> None:
     assert await read_files(tmp_path, number) == [([1, Decimal(number), 2], 0)] * 4
     data = f'{{"v": {number}}}'.encode()
-    for record in (messages.decode_message(data, "json"), body.parse_body(data, "json", None)):
+    for record in (messages.decode_message(data, "json"), body.parse_body(data, "json")):
         assert isinstance(record, dict)
         assert Decimal(str(record["v"])) == Decimal(number)
 

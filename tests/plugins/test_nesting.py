@@ -72,7 +72,7 @@ def test_a_value_that_contains_itself_is_too_deep() -> None:
 
 def test_a_document_at_the_limit_is_parsed() -> None:
     row = build_row(MAX_DOCUMENT_DEPTH)
-    parsed = [from_json(row), parse_json(row), parse_body(row, "json", None), parse_message_body(row, "json")]
+    parsed = [from_json(row), parse_json(row), parse_body(row, "json"), parse_message_body(row, "json")]
     assert parsed == [json.loads(row)] * 4
 
 
@@ -83,7 +83,7 @@ def test_a_deeper_document_is_refused(levels: int) -> None:
         with pytest.raises(ValueError, match="at most 256 levels"):
             parse(row)
     with pytest.raises(UnreadableBody, match="at most 256 levels"):
-        parse_body(row, "json", None)
+        parse_body(row, "json")
     assert isinstance(parse_message_body(row, "json"), Rejected)
 
 

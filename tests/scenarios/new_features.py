@@ -28,4 +28,5 @@ NEW_FEATURES = [
     NewFeature("/limits/rate_key", {"source": {"plugin": "csv", "path": "http://127.0.0.1:9/a.csv"}, "limits": KEYED}),
     NewFeature("/limits/rate_key", {"source": {"plugin": "python", "function": FUNCTION}, "limits": KEYED}),
     NewFeature("/targets", {"source": LISTED_API, "targets": {"values": [{"id": "a"}]}}, allows_edit=False),
+    NewFeature("/source/encoding", {"source": {"plugin": "http", "url": "http://127.0.0.1:9/a", "encoding": "gbk"}}),
 ]

@@ -28,7 +28,6 @@ from plugins.files.formats.csv_dialect import CsvOptions
 from plugins.files.reading.blocks import TABLE_BLOCK_BYTES, BlockReader, cut_lines
 from plugins.files.reading.casts import build_declared_cast, declare_fields, get_domain
 from plugins.files.reading.encoding_check import EncodingCheck
-from plugins.files.reading.encodings import explain_undecodable
 from plugins.files.reading.lines import (
     BOM,
     HEAD_BYTES,
@@ -47,6 +46,7 @@ from plugins.files.stores.inputs import build_file_changed_error, translate_read
 from plugins.files.writing.partitions import parse_partition_path
 from plugins.shared.reading.selection import check_field_exists, choose_layout
 from plugins.shared.records.formats import STANDARD, ValueLayout
+from plugins.shared.text.guessing import explain_undecodable
 
 if TYPE_CHECKING:
     from plugins.files.formats.csv_layout import CsvLayout

@@ -8,7 +8,6 @@ from typing import Any
 from collect_node.plugin import Record, Rejected
 from collect_node.plugin.ordering import get_column
 from plugins.files.reading.encoding_check import EncodingCheck
-from plugins.files.reading.encodings import is_decodable
 from plugins.files.reading.lines import (
     BOM,
     HEAD_BYTES,
@@ -31,6 +30,7 @@ from plugins.files.reading.source import (
     SegmentReader,
 )
 from plugins.files.stores.inputs import InputFile, build_file_changed_error
+from plugins.shared.text.guessing import is_decodable
 
 MAX_RAW_CHARS = 4096
 """Characters of a line that a dead letter keeps."""

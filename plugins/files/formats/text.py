@@ -9,9 +9,9 @@ from typing import Annotated
 from collect_node.plugin import Permanent, Record
 from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsage, about, report_ignored
 from plugins.files.formats.line_source import LineReader, LineSource, split_lines
-from plugins.files.reading.encodings import explain_undecodable
 from plugins.files.reading.source import BATCH_RECORDS, FileOptions, FileSource, ReadResult
 from plugins.files.stores.charset import check_encoding_name
+from plugins.shared.text.guessing import explain_undecodable
 
 
 class LinesOptions(FileOptions, kw_only=True):

@@ -4,12 +4,13 @@ The document is streamed, and each element is dropped once it has been read. The
 entity. libxml2 limits the expansion of internal entities, the depth of nesting and the length of a text.
 """
 
+import codecs
 import collections
 import contextlib
 import itertools
 import re
 from collections.abc import Iterator, Sequence
-from typing import Annotated, Any
+from typing import IO, Annotated, Any
 
 from collect_node.plugin import CollectRequest, Field, Permanent, Record, about, types
 from collect_node.plugin.options import require_package
@@ -20,6 +21,17 @@ from plugins.files.reading.lines import MAX_LINE_BYTES
 from plugins.files.reading.shards import Segment, spread_evenly
 from plugins.files.reading.source import FilterFactory
 from plugins.files.stores.inputs import InputFile
+from plugins.shared.text.decoding import (
+    STRICT,
+    UTF8,
+    EncodingOption,
+    check_encoding_label,
+    decode_text,
+    detect_unicode_form,
+    find_codec,
+    find_xml_labels,
+)
+from plugins.shared.text.guessing import explain_undecodable
 
 BLOCK_BYTES = 1 << 16
 SAMPLE_BYTES = 1 << 20
@@ -45,22 +57,53 @@ class XmlOptions(TypedJsonOptions, kw_only=True):
     infer: Annotated[
         bool, about("Infer the types of the other fields, for sinks that store types. If not, they are text.", False)
     ] = True
+    encoding: EncodingOption = ""
 
     def __post_init__(self) -> None:
         super().__post_init__()
         require_package("path", "lxml", "xml")
+        check_encoding_label(self.encoding)
 
 
-def parse_blocks(input_file: InputFile) -> Iterator[Iterator[tuple[str, Element]]]:
-    """Yield the start and end events of each block of a document. Raises CollectError."""
+def _choose_codec(head: bytes, stated: str) -> str:
+    """Choose the codec of a document from its first bytes and the option `encoding`. A file is not read by a guess."""
+    if form := detect_unicode_form(head)[0]:
+        return form
+    if stated:
+        return find_codec(stated)
+
+    declared = next(map(find_codec, find_xml_labels(head)), "")
+    if not declared or declared.startswith(("utf-16", "utf-32")):  # the declaration was readable as ASCII
+        return UTF8
+    whole_elements = head[: head.rfind(b">") + 1]
+    is_mislabelled_utf8 = not whole_elements.isascii() and decode_text(whole_elements).encoding == UTF8
+    return UTF8 if is_mislabelled_utf8 else declared
+
+
+def _read_utf8_blocks(stream: IO[bytes], name: str, stated: str) -> Iterator[bytes]:
+    """Yield a document in blocks of UTF-8. Raises Permanent for bytes that are invalid in its encoding."""
+    block = stream.read(BLOCK_BYTES)
+    codec = _choose_codec(block, stated)
+    decoder = codecs.getincrementaldecoder(codec)(STRICT)
+    try:
+        while block:
+            yield decoder.decode(block).encode()
+            block = stream.read(BLOCK_BYTES)
+    except UnicodeDecodeError:
+        raise Permanent(f"{name}: the file is {explain_undecodable(codec, block)}", code="encoding") from None
+
+
+def parse_blocks(input_file: InputFile, encoding: str) -> Iterator[Iterator[tuple[str, Element]]]:
+    """Yield the start and end events of each block of a document. `encoding`: the option. Raises CollectError."""
     from lxml import etree
 
     parser = etree.XMLPullParser(  # do not set `collect_ids=False`: libxml2 then loads external DTDs
         ("start", "end"), resolve_entities="internal", no_network=True, remove_comments=True, remove_pis=True,
+        encoding=UTF8,
     )  # fmt: skip
     with input_file.open() as stream:
         try:
-            while block := stream.read(BLOCK_BYTES):
+            for block in _read_utf8_blocks(stream, input_file.name, encoding):
                 parser.feed(block)
                 for entry in parser.feed_error_log.filter_types(etree.ErrorTypes.WAR_UNDECLARED_ENTITY):
                     raise _build_syntax_error(input_file.name, f"{entry.message}, line {entry.line}")
@@ -82,10 +125,10 @@ def _build_syntax_error(name: str, reason: str) -> Permanent:
     return Permanent(f"{name}: this is not valid XML: {reason}{hint}", code="source-damaged")
 
 
-def read_head(input_file: InputFile) -> Element:
+def read_head(input_file: InputFile, encoding: str) -> Element:
     """Return the root element with the content of the first `SAMPLE_BYTES`. Raises CollectError."""
     root = None
-    with contextlib.closing(parse_blocks(input_file)) as blocks:  # type: ignore[type-var]
+    with contextlib.closing(parse_blocks(input_file, encoding)) as blocks:  # type: ignore[type-var]
         for events in itertools.islice(blocks, SAMPLE_BYTES // BLOCK_BYTES):
             if root is None:
                 root = next(events, (None, None))[1]
@@ -245,7 +288,7 @@ class XmlReader(SequenceReader):
     options: XmlOptions
 
     def _open_segment(self, segment: Segment, make_filter: FilterFactory | None) -> None:
-        root = read_head(self._input_file)
+        root = read_head(self._input_file, self.options.encoding)
         wanted = self.options.records or detect_record_path(root, self._name)
         steps = [step.rpartition(":")[2] for step in wanted.removeprefix("//").rstrip("/").split("/")]
         self._path = "/".join(steps if steps[0] == "" else ["", *steps])
@@ -275,7 +318,7 @@ class XmlReader(SequenceReader):
         inner_events = 0  # two for each element in the open record
         pending = size = 0  # bytes since an element was last dropped: with and without the latest block
 
-        for events in parse_blocks(self._input_file):
+        for events in parse_blocks(self._input_file, self.options.encoding):
             for event, element in events:
                 if record is not None and element is not record:
                     inner_events += 1
@@ -329,7 +372,7 @@ def _report_outside_element(path: str, reported: dict[str, None]) -> str:
 class XmlSource(SequenceSource[XmlOptions]):
     """Elements of XML documents."""
 
-    defining_options = SequenceSource.defining_options | {"types", "records", "lists", "infer"}
+    defining_options = SequenceSource.defining_options | {"types", "records", "lists", "infer", "encoding"}
     Reader = XmlReader
     suffixes = (".xml",)
     has_types = False
@@ -337,7 +380,7 @@ class XmlSource(SequenceSource[XmlOptions]):
     def _plan_schema(self, request: CollectRequest, segments: Sequence[Segment]) -> None:
         """Also check that the files agree on the record element, if it is detected."""
         files = [] if self.options.records else [segment.input_file for segment in spread_evenly(segments)]
-        paths = {detect_record_path(read_head(file), file.name): file.name for file in files}
+        paths = {detect_record_path(read_head(file, self.options.encoding), file.name): file.name for file in files}
         if len(paths.keys() - {""}) > 1:
             listed = ", ".join(f"{path} in {name}" for path, name in paths.items() if path)
             raise Permanent(

@@ -9,7 +9,6 @@ repeated_records  finds the files that repeat the records of a file that they ha
 replaced_results  finds the folders of sinks whose files repeat rows that were collected
 lines          reads whole lines with their exact byte offsets, and refuses files of another format
 encoding_check refuses a file that is in another encoding as a whole
-encodings      guesses the encoding of a text that does not decode
 layout         finds the header and the footer of a table that was made for people
 blocks         reads text formats as Arrow tables, and hands doubtful blocks to the row path
 small_batches  joins the batches of small files

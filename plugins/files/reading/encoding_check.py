@@ -8,10 +8,10 @@ import codecs
 from collections.abc import Iterable, Iterator
 
 from collect_node.plugin import Permanent
-from plugins.files.reading.encodings import decodes_by_chance, is_decodable, suggest_encoding
 from plugins.files.reading.lines import BOM, detect_line_end, read_blocks
 from plugins.files.stores.charset import detect_wide_encoding
 from plugins.files.stores.inputs import InputFile
+from plugins.shared.text.guessing import decodes_by_chance, is_decodable, suggest_encoding
 
 SAMPLE_BYTES = 16 << 20
 """Bytes around a faulty line that are searched for other lines with characters beyond ASCII."""

@@ -14,6 +14,7 @@ from plugins.http.fetch import HttpResponse
 from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector, is_truthy
 from plugins.http.template import find_misspelling, render_template, render_url
+from plugins.shared.text.decoding import decode_text
 
 DAY = "2024-01-05T10:00:00Z"
 
@@ -115,7 +116,7 @@ def test_every_digit_is_kept_and_nan_is_null() -> None:
         b'[{"id": 18446744073709551616, "sum": 955031734.1681486901, "pi": 3.141592653589793, "e": 1e2},'
         b' {"id": 1, "sum": 0.30000000000000004, "money": 99999999999999.99}'
     )
-    first, second = parse_body(text + b"]", "json", None)
+    first, second = parse_body(text + b"]", "json")
     assert first == {
         "id": 18446744073709551616,
         "sum": "955031734.1681486901",
@@ -123,7 +124,7 @@ def test_every_digit_is_kept_and_nan_is_null() -> None:
         "e": 100,
     }
     assert second == {"id": 1, "sum": 0.30000000000000004, "money": "99999999999999.99"}
-    odd = parse_body(text + b', {"a": NaN, "b": -Infinity, "c": 0.1}]', "json", None, (counted := list[str]()).append)
+    odd = parse_body(text + b', {"a": NaN, "b": -Infinity, "c": 0.1}]', "json", (counted := list[str]()).append)
     assert counted == ["NaN", "-Infinity"]
     assert odd == [first, second, {"a": None, "b": None, "c": 0.1}]
 
@@ -149,7 +150,8 @@ def test_every_digit_is_kept_and_nan_is_null() -> None:
     ],
 )
 def test_bodies_are_read_in_their_format(body: bytes, content_type: str, path: str, document: Any) -> None:
-    assert parse_body(body, detect_format(body, content_type, path), None) == document
+    body = decode_text(body).data
+    assert parse_body(body, detect_format(body, content_type, path)) == document
 
 
 @pytest.mark.parametrize(
@@ -165,7 +167,7 @@ def test_bodies_are_read_in_their_format(body: bytes, content_type: str, path: s
 )
 def test_other_bodies_are_unreadable(body: bytes, form: Any) -> None:
     with pytest.raises(UnreadableBody):
-        parse_body(body, form, None)
+        parse_body(body, form)
 
 
 def test_gzip_files_are_unpacked_up_to_the_limit() -> None:

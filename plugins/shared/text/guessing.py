@@ -1,4 +1,4 @@
-"""Guesses the encoding of a text that does not decode, to refuse it with a remedy. No file is ever read by a guess."""
+"""Guesses the encoding of a text. Responses are read by the guess. A file is refused, with the guess as the remedy."""
 
 import codecs
 import re
@@ -10,22 +10,40 @@ _SAMPLE_LINES = 100
 _MIN_SCORE = 0.55
 _SIGNS = re.compile("[\xa0€£§°²³µ«»“”„‘’–—…•©®™¿¡ºª×½]")  # noqa: RUF001 -- signs of the Windows code pages
 _LATIN_ALPHABETS = {
-    "cp1252": ("äöüßàâçéèêëîïôùûœáíóúñãõ", "åäöæøéü", "àèéìòù"),
+    "cp1252": ("äöüßàâçéèêëîïôùûœáíóúñãõ", "åäöæøéü", "àèéìòù", "áéíóúýþæöð"),
     "cp1250": ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "áéíóöőúüű", "čćđšž", "ăâîşţ"),
+    "iso-8859-2": ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "čćđšž"),
     "cp1254": ("çğıöşü",),
 }
-_FREQUENT_LETTERS = {"cp1251": "оеаинтсрвлкмдпуяыі", "cp1253": "αοετινσςρπκμυηάέίόλ", "cp1255": "יוהלארתמבשנםע"}
+_RUSSIAN_LETTERS = "оеаинтсрвлкмдпуяыі"
+_GREEK_LETTERS = "αοετινσςρπκμυηάέίόλ"
+_FREQUENT_LETTERS = {
+    "cp1251": _RUSSIAN_LETTERS,
+    "cp1253": _GREEK_LETTERS,
+    "cp1255": "יוהלארתמבשנםע",
+    "koi8-r": _RUSSIAN_LETTERS,
+    "iso-8859-5": _RUSSIAN_LETTERS,
+    "cp866": _RUSSIAN_LETTERS,
+    "cp1256": "اليمونرتبةعدسف",
+}
 _FREQUENT_PAIRS = {
     "cp949": rb"[\xa1\xb0-\xc8][\xa1-\xfe]",
     "gb18030": rb"[\xa1\xa3\xb0-\xd7][\xa1-\xfe]",
     "cp932": rb"[\x81-\x83\x88-\x97].",
+    "euc-jp": rb"[\xa1\xa4\xa5\xb0-\xcf][\xa1-\xfe]",
     "big5": rb"[\xa1\xa4-\xc6].",
 }
 """Each standard has its punctuation and its common characters in a range of their own."""
 _MIN_CHANCE_SCORE = 0.7
 """Higher than `_MIN_SCORE`, because half of the Cyrillic letters of UTF-8 are common characters of GBK."""
 _FEW_LINES = 3
-_REAL_UTF8 = re.compile("[\u0800-\U0010ffff]|[\u0370-\u07ff]{4}|[A-Za-z][\xc0-\u024f]|[\xc0-\u024f][a-z]")
+_LATIN_LETTER = re.compile(
+    rb"(?<=[A-Za-z])[\x80-\xff]|[\x80-\xff](?=[A-Za-z])|(?<![\x80-\xff])[\x80-\xff](?![\x80-\xff])"
+)
+"""A byte beyond ASCII that stands next to an ASCII letter, or alone as the French word "à" does."""
+_INVALID_PENALTY = 3
+"""An invalid byte speaks against an encoding more than a rare character does."""
+REAL_UTF8 = re.compile("[\u0800-\U0010ffff]|[\u0370-\u07ff]{4}|[A-Za-z][\xc0-\u024f]|[\xc0-\u024f][a-z]")
 """What other encodings seldom give by chance: a character of three bytes, a word, or an accent in a Latin word."""
 
 
@@ -51,7 +69,7 @@ def decodes_by_chance(encoding: str, decoded: Sequence[bytes], faulty: Sequence[
     if encoding != "utf-8":
         return all(is_decodable(line, "utf-8") for line in (*faulty, *decoded))
 
-    real_lines = sum(bool(_REAL_UTF8.search(line.decode())) for line in decoded)
+    real_lines = sum(bool(REAL_UTF8.search(line.decode())) for line in decoded)
     if 2 * real_lines > len(decoded):
         return False
 
@@ -94,7 +112,7 @@ def guess_encoding(sample: bytes) -> str:
         return "utf-8"
 
     # The special letters of a Latin alphabet stand next to ASCII letters. Those of other scripts do not.
-    in_latin_words = len(re.findall(rb"(?<=[A-Za-z])[\x80-\xff]|[\x80-\xff](?=[A-Za-z])", text))
+    in_latin_words = len(_LATIN_LETTER.findall(text))
     is_latin = 2 * in_latin_words >= len(_SIGNS.sub("", _list_special_characters(text, "cp1252")))
     scores = {
         encoding: max(_score_letters(text, encoding, alphabet) for alphabet in alphabets)
@@ -108,14 +126,21 @@ def guess_encoding(sample: bytes) -> str:
     return best if scores[best] >= _MIN_SCORE else ""
 
 
+def is_latin_encoding(guess: str) -> bool:
+    """Check whether a result of `guess_encoding` is a single-byte encoding of a Latin alphabet."""
+    return guess in _LATIN_ALPHABETS
+
+
 def _list_special_characters(text: bytes, encoding: str) -> str:
     return re.sub(r"[\0-\x7f]+", "", text.decode(encoding, "replace"))
 
 
 def _score_pairs(text: bytes, encoding: str) -> float:
     """Return the share of the characters beyond ASCII that are common ones of this East Asian encoding."""
-    encoded = [character.encode(encoding, "replace") for character in _list_special_characters(text, encoding)]
-    return sum(bool(re.fullmatch(_FREQUENT_PAIRS[encoding], data)) for data in encoded) / len(encoded)
+    special = _list_special_characters(text, encoding)
+    pairs = (character.encode(encoding, "replace") for character in special)
+    common = sum(bool(re.fullmatch(_FREQUENT_PAIRS[encoding], pair)) for pair in pairs)
+    return (common - _INVALID_PENALTY * special.count("\ufffd")) / len(special)
 
 
 def _score_letters(text: bytes, encoding: str, letters: str) -> float:
