@@ -24,7 +24,7 @@ MAX_AMBIGUOUS_NAMES = 3
 QUERY = ("params",)
 BODY = ("body",)
 
-_PAGE_NAME = re.compile(r"(current)?page(number|num|no|index)?")
+_PAGE_NAME = re.compile(r"(current)?page(number|num|no|index)?|current")
 _OFFSET_NAME = re.compile(r"(page|result)?offset|skip|start(at|index|position|row)?")
 _PAGE_SIZE_NAME = re.compile(r"(items|results|hits)?perpage|page(size|len|limit)")
 _LIMIT_NAME = re.compile(r"limit|top|count|size|rows|take|first|max(results|items|records)?")
@@ -34,6 +34,10 @@ _SYNONYMS = {"cursor": ("start cursor",), "token": ("page token", "pagination to
 _FIRST_TOKENS = ("0", "-1", "*")
 """The values with which some APIs expect to be asked for the first page."""
 _LAST_ID_PARAMETERS = ("starting_after", "after", "after_id")
+_PAGE_PARAMETERS = ("page", "pageNumber", "page_number", "_page")
+_JAVA_PAGE_PARAMETERS = ("pageNum", "pageNo", "current")
+_JAVA_ENVELOPE_FIELDS = frozenset({"code", "errcode", "msg", "message", "success", "status"})
+_JAVA_LIST_NAMES = ("list", "rows", "records")
 _OFFSET_PARAMETERS = ("offset", "skip", "start", "startAt", "$skip")
 
 
@@ -48,6 +52,7 @@ class Convention(NamedTuple):
         is_named: The response itself suggests the name of the parameter.
         place: The option that holds the parameter, followed by the keys of any nested objects.
         first_token: What the task sends for the first page; "" if it sends nothing.
+        is_always_tried: It is tried even after the others have used up the requests of a search.
 
     """
 
@@ -58,6 +63,7 @@ class Convention(NamedTuple):
     is_named: bool = False
     place: tuple[str, ...] = QUERY
     first_token: str = ""
+    is_always_tried: bool = False
 
     @property
     def placeholder(self) -> str:
@@ -95,6 +101,7 @@ def list_conventions(
         conventions += _list_sort_values(response, content, envelope, path)
         conventions += _list_repeated_numbers(envelope, response)
         conventions += _list_usual_numbers(envelope, _find_last_id(response, path))
+        conventions += _list_java_pages(response, content)
 
     # A token that is a number may be a page or an offset, whose tests also show that no row is left out.
     prefers_numbers = token is not None and str(token.value).isdigit() and len(str(token.value)) < 6
@@ -299,15 +306,21 @@ def _list_repeated_numbers(envelope: Envelope, response: HttpResponse) -> Iterat
         if str(value) not in ("0", "1"):
             continue
         if _PAGE_NAME.fullmatch(normalize_name(name)):
-            if normalize_name(name).startswith("current"):
-                yield Convention("page", "page", first=int(value), is_named=True)
-            yield Convention("page", name, first=int(value), is_named=True)
+            for parameter in _suggest_page_parameters(name):
+                yield Convention("page", parameter, first=int(value), is_named=True)
         elif _OFFSET_NAME.fullmatch(normalize_name(name)) or (name == "from" and str(value) == "0"):
             yield Convention("offset", name, first=int(value), is_named=True)
 
 
+def _suggest_page_parameters(field: str) -> list[str]:
+    """List the parameters that may set the page whose number a response has in this field."""
+    if normalize_name(field) == "current":  # MyBatis-Plus names the field, and each application its parameter
+        return [field, "page", "pageNum", "pageNo"]
+    return ["page", field] if normalize_name(field).startswith("current") else [field]
+
+
 def _list_usual_numbers(envelope: Envelope, last_id: str) -> list[Convention]:
-    page, *other_pages = (Convention("page", name, first=1) for name in ("page", "pageNumber", "page_number", "_page"))
+    page, *other_pages = (Convention("page", name, first=1) for name in _PAGE_PARAMETERS)
     offset, *other_offsets = (Convention("offset", name) for name in _OFFSET_PARAMETERS)
     by_id = [Convention("last_id", name, last_id) for name in _LAST_ID_PARAMETERS if last_id]
 
@@ -318,6 +331,15 @@ def _list_usual_numbers(envelope: Envelope, last_id: str) -> list[Convention]:
     if not envelope.find_promise():
         other_offsets.append(Convention("offset", "$offset"))
     return [page, offset, *other_offsets, *by_id[:1], *other_pages]
+
+
+def _list_java_pages(response: HttpResponse, content: PageContent) -> list[Convention]:
+    """List the page parameters of PageHelper and MyBatis-Plus, if the envelope looks like that of such a server."""
+    document = response.document
+    has_status = isinstance(document, dict) and not _JAVA_ENVELOPE_FIELDS.isdisjoint(map(normalize_name, document))
+    if not has_status and content.name not in _JAVA_LIST_NAMES:
+        return []
+    return [Convention("page", name, first=1, is_always_tried=True) for name in _JAVA_PAGE_PARAMETERS]
 
 
 def _find_last_id(response: HttpResponse, records: Selector) -> str:

@@ -65,7 +65,7 @@ PAGING_OBJECT = re.compile(
     r"|pages?|hydraview"
 )
 PAGING_FIELD = re.compile(
-    r"(current|per|total)?pages?(size|number)?|limit|offset|skip|start(at|index)|maxresults|has(more|next).*"
+    r"(current|per|total)?pages?(size|number|num|no)?|limit|offset|skip|start(at|index)|maxresults|has(more|next).*"
     r"|pageable|numberofelements"
 )
 """Fields which show that their object describes a page."""
@@ -80,6 +80,7 @@ _POSSIBLE_TOKEN = re.compile(r".*offset|token|end")
 """Names that mostly mean something else, but may be the token if more rows are promised and nothing else leads on."""
 _OPAQUE_OFFSET = re.compile(r"(?!([A-Z]{3,5}([-+][\d:]+)?|[-+\d.:]+([a-z]{0,3}|T[-+\d.:]+Z?))$)\S{4,}")
 """Any word but a time zone such as `UTC+2`, a quantity such as `30min`, or a time."""
+_INTEGER_TEXT = re.compile(r"[0-9]{1,18}")
 _ID_FIELD = re.compile(r"id|uuid|guid")
 _AMOUNT_FIELD = re.compile(r".*(amount|price|total|cost|sum|quantity|qty)")
 RESULT_LISTS = frozenset({"results", "data", "records", "rows", "hits", "nodes", "edges", "entry", "entries", "value"})
@@ -144,7 +145,7 @@ class Envelope:
             self._places = list(_walk_envelope(response.document, content, cursor_holder))
             for place in self._places:
                 hints += _read_object(place, content.name, content.count)
-                self.numbers |= {key: value for key, value in place.fields.items() if type(value) is int}
+                self.numbers |= _read_integers(place.fields)
 
         self._hints = hints
         if not hints:
@@ -355,6 +356,15 @@ def _is_other_collection(node: dict[str, Any], name: str, list_name: str) -> boo
     return any(isinstance(node.get(key), list) for key in (*RESULT_LISTS, "items", list_name))
 
 
+def _read_integers(fields: Mapping[str, Any]) -> dict[str, int]:
+    """Return the integers among the fields. XML and many Java servers write them as text."""
+    return {
+        key: int(value)
+        for key, value in fields.items()
+        if type(value) is int or (isinstance(value, str) and _INTEGER_TEXT.fullmatch(value))
+    }
+
+
 def _read_object(place: _Place, list_name: str, count: int) -> Iterator[Hint]:
     """Yield the hints among the fields of one object. `list_name`, `count`: the name and length of the page's list."""
     is_near = place.distance <= MAX_CERTAIN_DISTANCE
@@ -370,8 +380,10 @@ def _read_object(place: _Place, list_name: str, count: int) -> Iterator[Hint]:
             hint = _read_value(Hint(kind, path, value, certain and is_near))
             if hint is None or _means_something_else(hint, name, place, count):
                 continue
-            # Outside a paging object, a `total` may be a sum of money if it is nested, or is written as text.
-            may_be_amount = name == "total" and not place.is_paging and (place.distance or isinstance(value, str))
+            # Outside a paging object, a `total` may be a sum of money if it is nested, or is written as text beside a
+            # list that may belong to a thing, such as the `items` of an order.
+            may_be_price = isinstance(value, str) and list_name not in (*RESULT_LISTS, "list")
+            may_be_amount = name == "total" and not place.is_paging and (place.distance or may_be_price)
             if may_be_amount:  # such as `summary.total`
                 hint = hint._replace(certain=False)
             yield hint

@@ -116,7 +116,7 @@ class Prober:
             "link": self._test_token,
         }
         for convention in conventions:
-            if self._trials[convention.place] >= MAX_TRIALS:
+            if self._trials[convention.place] >= MAX_TRIALS and not convention.is_always_tried:
                 continue
             if proof := await tests[convention.kind](convention):
                 return proof
