@@ -126,6 +126,15 @@ def has_browser_encoding(table: Mapping[str, Any]) -> bool:
     return "encoding" in table and table.get("plugin") in ("http", "crawl", "feed", "xml")
 
 
+def get_proxy_name(table: Mapping[str, Any]) -> str:
+    """Return the option `proxy` of a source, or "". A third party's plugin may have its own option of that name."""
+    name = table.get("proxy")
+    if not isinstance(name, str):
+        return ""
+    traits = get_traits(table)
+    return name if traits.is_api or traits.reads_web or traits.is_file else ""
+
+
 def takes_turns_with_key(table: Mapping[str, Any]) -> bool:
     """Check whether the rate of a source counts rows, but requests or calls if its task has a `rate_key`."""
     return is_download(table) or get_traits(table).runs_function

@@ -116,6 +116,8 @@ class TableError(Permanent):
 
 READ_ONLY = "server-read-only"
 """The code of a `Retryable` from a server that accepts no writes, as during a failover."""
+PROXY_FAILED = "proxy"
+"""The code of an error that lies with the proxy of a task: it cannot be reached, or it refuses the login."""
 NOT_ADMITTED = "not-admitted"
 """The code of a `Permanent` from a server that refuses the address of this host, whatever the password is."""
 CONNECTION_CODES = frozenset({"credentials", "network", NOT_ADMITTED, "secret", "ssh", "tls"})

@@ -52,6 +52,7 @@ class ConnectionSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     - `allow_sql`: whether tasks may run SQL steps on this connection.
     - `credentials`: in place of a password, the NAME of a section `[credentials.NAME]` in the `node.toml` of the nodes,
       which has an AWS role or a command. Only an admin of the whole mesh may set it.
+    - `proxy`: the URL is that of an HTTP or SOCKS5 proxy. Only an admin of the whole mesh may add one.
     """
 
     url: str
@@ -62,6 +63,7 @@ class ConnectionSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     nodes: tuple[str, ...] = ()
     allow_sql: bool = False
     credentials: Annotated[str, Meta(pattern=f"^{NAME_PATTERN}$")] | None = None
+    proxy: bool = False
 
     def __repr__(self) -> str:
         return "ConnectionSpec(...)"
@@ -93,6 +95,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     - `tls`: the TLS files that it has, out of `ca`, `cert` and `key`.
     - `credentials`: the section of `node.toml` that has its role or its command, or null.
     - `granted`: an admin of the whole mesh has added it, so its host and port are allowed even if they are private.
+    - `proxy`: it is a proxy, which a source names with its option `proxy`.
     - `limited_to`: the only nodes that may store it, or an empty list. `nodes` names the live nodes that have it.
     - `place`: a hash of its servers and its database. `fingerprint` is the same, unless the database has only moved.
     - `moved_ms`: when it last changed to another database, in Unix milliseconds, or 0.
@@ -110,6 +113,7 @@ class ConnectionInfo(msgspec.Struct, frozen=True, kw_only=True):
     allow_sql: bool = False
     credentials: str | None = None
     granted: bool = False
+    proxy: bool = False
     limited_to: tuple[str, ...] = ()
     nodes: tuple[str, ...] = ()
     fingerprint: str = ""

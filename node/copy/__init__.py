@@ -4,6 +4,7 @@ session       one call: its questions, its signals and its exit code
 arguments     turns the arguments into a task, and writes it as a task file
 headers       `--header`
 logins        the caller's passwords for a task file, and the prompt
+proxies       the proxy of a copy, from its name or its URL
 saving        adapts a task to a mesh, and lists what the mesh needs for it
 job           a checked task, its state folder and its locks
 files         local files: standard input and output, and the single file that a copy produces

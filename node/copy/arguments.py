@@ -23,6 +23,7 @@ from node.copy.files import detect_database_format, detect_lake_format, detect_m
 from node.copy.folders import explain_folder, is_local_folder, list_table_folders, locate_manifest
 from node.copy.functions import add_functions, is_function_address
 from node.copy.headers import add_headers
+from node.copy.proxies import resolve_proxies
 from node.copy.samples import apply_limit
 from node.logins.local_connections import check_local_connection, find_connection
 from node.logins.passwords import complete_connection
@@ -275,6 +276,7 @@ def build_task(
     _refuse_partial_replacement(task, arguments)
     _make_name_unique(task, name, arguments, registry)
 
+    named += resolve_proxies(task)
     draft = DraftTask(table=task, connections=connections, named=named, served=add_functions(task, arguments.functions))
     draft.has_default_name = not any(setting.startswith("name=") for setting in arguments.settings)
     draft.secret_headers = secret_headers

@@ -8,6 +8,7 @@ from node.copy.arguments import DraftTask, Table, add_download_login, extract_se
 from node.copy.files import hash_value
 from node.copy.job import list_sinks
 from node.copy.messages import CopyFailed, format_message
+from node.copy.proxies import resolve_proxies
 from node.core.scheduling.eligibility import find_secret_names
 from node.logins.passwords import MAX_PROMPTS, complete_connection, describe_password_sources, prompt_password
 from node.spec.targets import get_list_source
@@ -25,6 +26,7 @@ def add_logins(draft: DraftTask, registry: Registry) -> DraftTask:
     Keeps the login of each URL in `draft.connections`, where a password from a prompt can replace it.
     """
     completed = DraftTask(table=copy.deepcopy(draft.table), file=draft.file)
+    completed.named = resolve_proxies(completed.table)
     endpoints = [("source", completed.table.get("source")), *(("sink", sink) for sink in list_sinks(completed.table))]
     for role, table in [*endpoints, ("source", get_list_source(completed.table))]:
         # The table is absent or malformed, which the check of the task reports, or the file gives it a login itself.

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from collect_node.plugin.errors import NOT_ADMITTED, READ_ONLY
+from collect_node.plugin.errors import NOT_ADMITTED, PROXY_FAILED, READ_ONLY
 from collect_node.schema.tasks import ErrorEntry, Task
 from node.copy.call import INSPECT_ATTEMPTS, CopyCall
 from node.copy.messages import CopyFailed
@@ -15,7 +15,7 @@ from state import merge
 
 FATAL_CODES = ("disk-full", "credentials", NOT_ADMITTED)
 """A node retries these errors, because an operator may remove the cause. A command reports them at once."""
-API_OUTAGE_CODES = ("connection", "timeout", "http-", "unreadable", "empty-answer")
+API_OUTAGE_CODES = ("connection", "timeout", "http-", "unreadable", "empty-answer", PROXY_FAILED)
 
 
 def have_steps_failed(reader: TaskReader) -> bool:

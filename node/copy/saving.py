@@ -39,9 +39,11 @@ from node.spec.connections import unbind_table
 from node.spec.functions import get_function_name
 from node.spec.hosts import find_host, list_private_addresses
 from node.spec.masks import hides_cursor, list_mask_secrets
+from node.spec.proxies import format_add_command
 from node.spec.streams import list_all_transforms
 from node.spec.target_templates import MARK
 from node.spec.targets import get_list_source
+from node.spec.tenant_grants import DEFAULT
 from node.spec.toml import format_task_file
 from node.terminal.failures import FAILED, CommandError, UsageError
 from node.terminal.inputs import confirm_losses
@@ -49,7 +51,7 @@ from node.terminal.output import print_warning
 from plugins.files.outputs import locate_parts
 from plugins.registry import Registry
 from plugins.shared.network.policy import CALLER_POLICY
-from plugins.traits import get_traits
+from plugins.traits import get_proxy_name, get_traits
 
 CONNECTION_HINT = (
     "A connection needs no restart and no separate secret: run `collect connections add NAME URL`, and repeat this "
@@ -113,6 +115,8 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
     # Each endpoint of an API may name secrets of its own, in `streams.NAME.source`.
     endpoint_secrets = find_secret_names(list_endpoint_options(draft.table))
     for role, table in _list_endpoints(draft).items():
+        if proxy := get_proxy_name(table):
+            steps.append(f"Unless the mesh has it, add the proxy: {format_add_command(proxy, DEFAULT)}")
         if connection := table.get("connection"):
             if connection in read_local_connections():  # any other connection has come from the mesh
                 steps.append(f"Unless the mesh has it, add the connection: collect connections add {connection}")
@@ -121,7 +125,8 @@ def list_mesh_steps(draft: DraftTask, roots: dict[str, Path], file: Path, takeov
             continue
         host = find_host(table)
         # Unlike the command, a node connects to a private address such as 10.0.0.5 only if node.toml allows it.
-        if private := list_private_addresses(host):
+        private = [] if proxy else list_private_addresses(host)
+        if private:
             private_hosts[str(host)] = private
 
         # A Python function gets no secret that is bound to a host.

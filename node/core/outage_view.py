@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from collect_node.plugin.faults import REMEDY_SEPARATOR, put_reason_first
 from collect_node.schema.batches import BatchOutage
 from node.core.scheduling.outages import Outage, Outages
-from node.core.scheduling.server_keys import list_credentials
+from node.core.scheduling.server_keys import list_credentials, name_server
 from node.error_summary import OUTPUT_SEPARATOR
+from node.spec.proxies import format_add_command
 
 MAX_SUMMARY_LENGTH = 400
 MAX_COMMANDS = 3
@@ -48,6 +49,9 @@ def iter_batch_outages(outages: Outages) -> Iterator[tuple[tuple[str, str], Batc
 
 
 def _suggest_action(outage: Outage) -> str:
+    if outage.key.side == "proxy":
+        command = format_add_command(name_server(outage.spec, "proxy"), outage.tenant)
+        return f"the tasks go on by themselves when it is back, or when you replace it with `{command}`"
     if not outage.key.login:
         return "the tasks go on by themselves when it is back"
     credentials = list_credentials(outage.tenant, outage.spec, outage.key.side)

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import tomllib
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from collect_node.client.contexts import resolve_urls
 from collect_node.client.tokens import get_token_folder, locate_token_file
 from collect_node.platform.files import get_permissions
-from collect_node.schema.connections import ConnectionInfo, ConnectionSpec
+from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionSpec
 from node.terminal.failures import CommandError, UsageError
 from node.terminal.inputs import load_node_config
 from node.terminal.output import print_warning
@@ -72,11 +73,12 @@ def check_local_connection(name: str, spec: ConnectionSpec, tenant: str = "defau
     """Add the caller's passwords and defaults, and check the result. It may reach its host. Raises UsageError."""
     from collect_node.plugin import InvalidOption
     from node.logins.passwords import complete_connection
-    from node.spec.connections import build_connection
+    from node.spec.connections import build_connection, describes_proxy
     from plugins.registry import Registry
 
     is_http = spec.url.lower().startswith("http")
-    completed = spec if is_http and spec.password else complete_connection(spec)
+    is_complete = describes_proxy(spec) or (is_http and spec.password)
+    completed = spec if is_complete else complete_connection(spec)
     try:
         return build_connection(name, tenant, completed, Registry.from_entry_points(), granted=True)
     except InvalidOption as error:
@@ -146,10 +148,12 @@ def _ask_mesh(name: str, tenant: str) -> "Connection | None":
     remedy = f"add it for yourself with `collect connections add {name} URL --local`"
     if info.ssh or not info.plugin:
         raise UsageError(f"the mesh does not hand out the SSH or storage settings of the connection {name}; {remedy}")
+    if info.proxy and "@" in info.url:
+        raise UsageError(f"the mesh does not hand out the password of the proxy {name}; {remedy[:-1]} --proxy`")
     if withheld := [*info.options, *(f"the TLS {file}" for file in info.tls)]:
         print_warning(f"the mesh does not hand out {', '.join(withheld)} of the connection {name}; if needed, {remedy}")
     options = {"tls": "verify"} if "tls" in info.options else {}  # never weaker than what the mesh uses
-    return check_local_connection(name, ConnectionSpec(url=info.url, options=options), tenant)
+    return check_local_connection(name, ConnectionSpec(url=info.url, options=options, proxy=info.proxy), tenant)
 
 
 def _list_local_names(tenant: str) -> list[str]:
@@ -180,6 +184,9 @@ def export_connections(task: dict[str, Any], tenant: str = "") -> dict[str, str]
         tables += sinks.values()
     named = [table.get("connection") for table in tables if isinstance(table, dict)]
     names = {name for name in named if isinstance(name, str)}
+    # A table that leaves its plugin to its connection does not show yet whether `proxy` names a connection.
+    proxies = [str(table.get("proxy", "")) for table in tables if isinstance(table, dict)]
+    names.update(name for name in proxies if re.fullmatch(NAME_PATTERN, name))
 
     # A name with a field of the targets stands for each local connection that it matches.
     owner = str(task.get("tenant", "default"))

@@ -176,7 +176,8 @@ def prompt_password(spec: ConnectionSpec) -> ConnectionSpec | None:
     Returns None if there is no terminal, the address takes no password, or the user enters nothing.
     """
     match = _URL.fullmatch(spec.url)
-    if match is None or not name_password_sources(spec.url) or not (sys.stdin.isatty() and sys.stderr.isatty()):
+    takes_password = spec.proxy or bool(name_password_sources(spec.url))
+    if match is None or not takes_password or not (sys.stdin.isatty() and sys.stderr.isatty()):
         return None
     user = f"{unquote(match['user'])}@" if match["user"] else ""
     try:

@@ -85,7 +85,7 @@ class OutageService(Service):
     async def collect_metrics(self) -> list[Metric]:
         counts = Counter[tuple[str, str]]()
         for outage in self._outages.list_confirmed():
-            counts[outage.tenant, outage.key.side] += self._outages.count_waiting_tasks(outage).total()
+            counts[outage.tenant, outage.key.task_side] += self._outages.count_waiting_tasks(outage).total()
         about = "Tasks that this node holds back because their source or sink is unavailable, or refuses the login."
         return [
             Metric("collect_outage_waiting_tasks", "gauge", about, count, {"tenant": tenant, "side": side})

@@ -13,6 +13,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     placeholders refuses placeholders that nothing fills in
     leftovers    warns of copies and buffers that an edit does not reach
     own_tables   finds a sink that would write into the tables of its source, and a copy that gets another source
+    proxies      checks the option `proxy` of a source
     problems     collects the errors of a task; finds the fields in which two specs differ
     shape_keys   defines when two tasks have the same shape
     shapes       checks once what the tasks of a shape have in common

@@ -54,6 +54,7 @@ from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import FindConnection, PluginChecker, describe_plugin_usage
 from node.spec.problems import InvalidSpec, SpecProblems, describe_type, escape_pointer, redact_value
+from node.spec.proxies import check_proxies
 from node.spec.rules import check_new_features, check_placement, check_rules, require_mode_section
 from node.spec.sinks import split_sinks
 from node.spec.steps import check_steps, check_task_of_steps
@@ -316,6 +317,7 @@ class SpecChecker:
                 load_extension("sites:check-task")(spec, problems)
             self._check_plugins(spec, problems, single=single)
             check_new_features(spec, lambda: self.plugins.context, problems)
+            check_proxies(spec, self.plugins, problems)
         if spec.steps and spec.sites is None:
             check_steps(spec, self.get_plugin_checker(spec), problems)
         problems.raise_if_invalid()

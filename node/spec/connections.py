@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from collect_node.plugin import InvalidOption, Permanent, Plugin, System
-from collect_node.plugin.hosts import InvalidHost, has_parent_segment, parse_hosts
+from collect_node.plugin.hosts import InvalidHost, has_parent_segment, normalize_host, parse_hosts
 from collect_node.plugin.options import NEEDS_SECRET, check_hosts
 from collect_node.schema.connections import NAME_PATTERN, ConnectionInfo, ConnectionPatch, ConnectionSpec
 from collect_node.schema.spec import PluginTable, TaskSpec
@@ -31,7 +31,7 @@ from plugins.files.stores.schemes import STORE_OPTIONS, get_store_option
 from plugins.registry import PluginRegistry
 from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
 from plugins.shared.options.decoding import OptionErrors, decode_options, list_recipients, list_routed_hosts
-from plugins.traits import TRAITS
+from plugins.traits import TRAITS, get_proxy_name
 
 CONNECTION_KEYS = frozenset({"connection", "connection_url"})
 """Keys of a bound table that are not options of its plugin."""
@@ -39,6 +39,11 @@ MAX_URL_LENGTH = 2048
 MAX_BYTES = 60_000
 """Bytes of a connection as JSON, with its certificates and keys."""
 _SSH_PORT = 22
+_PROXY_PORTS = {"http": 80, "socks5": 1080, "socks5h": 1080}
+"""The default port for each scheme of a proxy. Both SOCKS schemes let the proxy resolve host names."""
+_MAX_SOCKS_LOGIN_BYTES = 255
+PROXY_PROBE_URL = "http://connection-test.invalid/"
+"""The test of a proxy requests this URL. A proxy checks the login before it finds that the host does not exist."""
 BASE_SCHEMES = ("http", "https", *STORE_OPTIONS)
 """The URL of such a connection is a base, to which a task adds a path."""
 _OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params")} | {
@@ -68,8 +73,11 @@ def make_connection_key(tenant: str, name: str) -> str:
 
 
 def list_connection_keys(spec: TaskSpec) -> list[str]:
-    tables = (spec.source, *spec.sink)
-    return [make_connection_key(spec.tenant, table["connection"]) for table in tables if "connection" in table]
+    """List the keys of the connections that the source and the sinks name, and then that of the source's proxy."""
+    names = [table["connection"] for table in (spec.source, *spec.sink) if "connection" in table]
+    if proxy := get_proxy_name(spec.source):
+        names.append(proxy)
+    return [make_connection_key(spec.tenant, name) for name in names]
 
 
 # ---- checking a connection
@@ -83,6 +91,9 @@ def build_connection(
         raise InvalidOption("name", "is not valid", allowed="1 to 63 letters, digits, _ and -")
     if len(given.url) > MAX_URL_LENGTH or len(msgspec.json.encode(given)) > MAX_BYTES:
         raise InvalidOption("url", f"may have {MAX_URL_LENGTH} characters, and the connection {MAX_BYTES:,} bytes")
+
+    if describes_proxy(given):
+        return build_proxy(name, tenant, given, granted=granted)
 
     scheme = addresses.get_scheme(given.url)
     kind = _choose_kind(given.url)
@@ -119,6 +130,48 @@ def build_connection(
 
     place = _hash_place(spec)
     return Connection(replace(info, fingerprint=place, place=place), spec)
+
+
+def describes_proxy(spec: ConnectionSpec) -> bool:
+    """Check whether a connection is meant as a proxy. Only an `http://` address has to say so."""
+    return spec.proxy or addresses.get_scheme(spec.url).startswith("socks")
+
+
+def build_proxy(name: str, tenant: str, given: ConnectionSpec, *, granted: bool) -> Connection:
+    """Check the connection of a proxy, and move the password out of its URL. Raises InvalidOption."""
+    if not granted:  # a proxy resolves names itself, so it could lead beyond the networks of the tenant
+        remedy = "ask one of them to add it with --tenant"
+        raise InvalidOption("proxy", "can be added only by an admin of the whole mesh", remedy=remedy)
+    scheme = addresses.get_scheme(given.url)
+    if scheme not in _PROXY_PORTS:
+        raise InvalidOption("url", "is not the address of a proxy", allowed=["http://HOST:PORT", "socks5://HOST:PORT"])
+    for setting in ("options", "tls", "ssh", "allow_sql", "credentials"):
+        if getattr(given, setting):
+            raise InvalidOption(setting, "cannot be used with a proxy", remedy="remove it")
+
+    parts = _split_url(given.url)
+    if parts.path.strip("/") or parts.query or len(check_hosts("url", given.url)) != 1:
+        raise InvalidOption("url", "of a proxy must have one host, and no path or query", remedy="remove the rest")
+    try:
+        port = parts.port or _PROXY_PORTS[scheme]
+    except ValueError:
+        raise InvalidOption("url", "has no valid port", allowed="1 to 65535") from None
+
+    password = given.password or unquote(parts.password or "")
+    if password and not parts.username:
+        raise InvalidOption("url", "has no user for the password", remedy=f"write it as {scheme}://USER@HOST:PORT")
+    login = (unquote(parts.username or ""), password)
+    if scheme != "http" and not all(text.isascii() and len(text) <= _MAX_SOCKS_LOGIN_BYTES for text in login):
+        allowed = f"a user and a password of up to {_MAX_SOCKS_LOGIN_BYTES} ASCII characters"
+        raise InvalidOption("url", "has a login that cannot be sent to a SOCKS proxy", allowed=allowed)
+
+    host = normalize_host(parts.hostname or "", http=True)
+    user = f"{parts.username}@" if parts.username else ""
+    url = f"{scheme.removesuffix('h')}://{user}{f'[{host}]' if ':' in host else host}:{port}"
+    info = ConnectionInfo(
+        name=name, tenant=tenant, url=url, plugin="http", granted=True, proxy=True, limited_to=given.nodes
+    )
+    return Connection(info, ConnectionSpec(url=url, password=password or None, nodes=given.nodes, proxy=True))
 
 
 def _check_granted_credentials(connection: Connection) -> None:
@@ -246,6 +299,9 @@ def choose_probe_role(info: ConnectionInfo) -> str:
 
 def build_probe_table(info: ConnectionInfo, schema: str = "") -> PluginTable:
     """Build the smallest table that uses the connection. `schema`: for SQL, if not the default one."""
+    if info.proxy:
+        return {"plugin": "http", "url": PROXY_PROBE_URL, "proxy": info.name}
+
     table: PluginTable = {"connection": info.name, "plugin": info.plugin}
     if not info.plugin:
         table |= {"plugin": "lines", "path": "*"}
@@ -397,6 +453,9 @@ def _describe_route(spec: ConnectionSpec) -> object:
 
     A parameter of a driver may name a host too, and so may a header, or the database of a third party's driver.
     """
+    if spec.proxy:
+        return spec.url
+
     scheme = addresses.get_scheme(spec.url)
     parts = urlsplit(spec.url[len(scheme) + 1 :])
     record = parts.hostname if scheme == "mongodb+srv" else None  # `list_servers` has only its domain
@@ -425,7 +484,7 @@ def _replace_password(spec: ConnectionSpec, password: str) -> ConnectionSpec:
     if store := get_store_option(spec.url):
         removed = dict.fromkeys([_STORE_PASSWORDS.get(store, "account_key"), "sas_token"])
         return replace(spec, password=password, options=_merge_options(spec.options, {store: removed}))
-    if not spec.url.startswith(("http://", "https://")):
+    if spec.proxy or not spec.url.startswith(("http://", "https://")):
         return replace(spec, password=password)
 
     headers = dict(spec.options.get("headers", {}))
@@ -493,6 +552,10 @@ def choose_plugin(table: PluginTable, info: ConnectionInfo, role: str) -> Any:
 
 def bind_table(table: PluginTable, info: ConnectionInfo, plugin: type[Plugin]) -> PluginTable:
     """Return the table with the address that the connection has now. Raises InvalidOption."""
+    if info.proxy:
+        remedy = f'give the source its own address, and write proxy = "{info.name}"'
+        raise InvalidOption("connection", f"names {info.name!r}, which is a proxy", remedy=remedy)
+
     fields = plugin.Options.__struct_encode_fields__
     is_file = info.url.startswith(("duckdb:", "sqlite:")) or get_store_option(info.url)
     option = "path" if is_file or "url" not in fields else "url"
@@ -722,7 +785,7 @@ def iter_credential_forms(value: str) -> Iterator[str]:
 
 def list_api_credentials(connection: Connection) -> list[str]:
     """List the credentials that the server of an HTTP connection may repeat in its responses."""
-    if not connection.spec.url.startswith(("http://", "https://")):
+    if connection.info.proxy or not connection.spec.url.startswith(("http://", "https://")):
         return []
     credentials: list[str] = []
 

@@ -19,7 +19,7 @@ from node.spec.tenant_grants import UPSTREAM
 
 CheckSource = Callable[[TaskSpec, SpecProblems], type[Source] | None]
 """Checks the source of a task with a single endpoint, and returns its class."""
-_SHARED_KEYS = CONNECTION_KEYS | {"plugin", "placement", "auth"}
+_SHARED_KEYS = CONNECTION_KEYS | {"plugin", "placement", "auth", "proxy"}
 _OWN_TASKS = "submit a task for each endpoint"
 
 

@@ -46,6 +46,7 @@ from plugins.shared.options.decoding import (
     list_recipients,
     list_secrets,
 )
+from plugins.traits import get_proxy_name
 
 MAX_CHECKED_FILES = 100
 """Files that a submit checks when a pattern matches many."""
@@ -142,7 +143,7 @@ class PluginChecker:
                 _report_option_problem(coded, pointer, problems)
 
         if not self.at_sites:  # a site checks its own secrets and programs
-            self._check_secrets(plugin, given, options, pointer, problems)
+            self._check_secrets(plugin, table, given, options, pointer, problems)
             self._check_program(get_program_name(table), f"{pointer}/program", problems)
         if "function" in table and get_function_name(table):
             pin_function(table, self.context, pointer, problems, at_sites=self.at_sites)
@@ -256,7 +257,7 @@ class PluginChecker:
         self._check_program(table["program"], f"{pointer}/program", problems)
         given = {key: value for key, value in table.items() if key != "plugin"}
         try:
-            self._check_secrets(plugin, given, decode_options(plugin.Options, given), pointer, problems)
+            self._check_secrets(plugin, table, given, decode_options(plugin.Options, given), pointer, problems)
         except OptionErrors as error:
             for problem in error.problems:
                 _report_option_problem(problem, pointer, problems)
@@ -290,7 +291,13 @@ class PluginChecker:
             return None
 
     def _check_secrets(
-        self, plugin: type[Plugin], given: PluginTable, options: Any, pointer: str, problems: SpecProblems
+        self,
+        plugin: type[Plugin],
+        table: PluginTable,
+        given: PluginTable,
+        options: Any,
+        pointer: str,
+        problems: SpecProblems,
     ) -> None:
         if not any(isinstance(value, dict | list) for value in given.values()):
             return  # secrets are tables, so there are none
@@ -330,6 +337,9 @@ class PluginChecker:
             reason = check_recipients(name, allowed, list_recipients(plugin, options)) if name in used else None
             if reason is not None:
                 problems.add(pointer, reason, allowed=sorted(allowed), remedy=HOST_REMEDY)
+            elif name in used and _sends_plain_text_to_proxy(plugin, table, options):
+                message = f"could read the secret {name!r}, because the source has an http:// address"
+                problems.add(f"{pointer}/proxy", message, remedy="use https://, or remove the proxy")
 
     def _check_program(self, name: str | None, pointer: str, problems: SpecProblems) -> None:
         """Check that a node allows the program `name`. None: the plugin runs no program."""
@@ -455,6 +465,10 @@ class PluginChecker:
                 return
             except OSError:
                 continue  # the run reports it
+
+
+def _sends_plain_text_to_proxy(plugin: type[Plugin], table: PluginTable, options: Any) -> bool:
+    return bool(get_proxy_name(table)) and any(url.lower().startswith("http://") for url in plugin.list_hosts(options))
 
 
 def _check_writable_path(folder: str, path: str, location: str, problems: SpecProblems) -> None:

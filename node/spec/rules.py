@@ -26,6 +26,7 @@ from node.spec.companions import is_companion_name
 from node.spec.effective import deletes_rows
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
+from node.spec.proxies import find_proxied_sources
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone, parse_instant
 from plugins.shared.options.texts import walk_texts
 from plugins.traits import has_browser_encoding, takes_turns_with_key
@@ -88,6 +89,8 @@ def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], probl
         require_upgraded_mesh("a rate_key for a file or a function", "/limits/rate_key", context(), problems)
     if has_browser_encoding(spec.source) and spec.sites is None:
         require_upgraded_mesh("the option encoding of this source", "/source/encoding", context(), problems)
+    for pointer in find_proxied_sources(spec):
+        require_upgraded_mesh("a proxy", f"{pointer}/proxy", context(), problems)
 
 
 def find_recurring_key(spec: TaskSpec) -> str | None:

@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import replace
 from pyroaring import BitMap
 
+from collect_node.plugin.errors import PROXY_FAILED
 from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.closed_keys import MIN_BACKOFF, KeyClosure
 from node.core.scheduling.failure_streaks import MIN_STREAK
@@ -173,6 +174,10 @@ class TargetQueues:
         self._timers: list[tuple[float, int, _Host, Attempt | None]] = []
         self._serials = itertools.count()
 
+        self._has_worked = False
+        self._proxy_outage: _Outage | None = None
+        self._paused_until = -math.inf
+
     @property
     def next_time(self) -> float:
         """When a pause or the delay of a retry ends."""
@@ -191,6 +196,8 @@ class TargetQueues:
                 host.due.append(retry)
             self._list_host(host)
 
+        if now < self._paused_until:
+            return None
         while self._ready or self._unstarted:
             host = self._choose_host()
             if attempt := self._take_check(host, now) or self._take_from_host(host, now):
@@ -264,6 +271,8 @@ class TargetQueues:
     # ---- what has ended
 
     def record_success(self, attempt: Attempt) -> None:
+        self._has_worked = True
+        self._proxy_outage = None
         attempt.host.reference = attempt.index
         attempt.host.is_presumed_up = self._is_retry
         self._record_working_request(attempt.host, attempt.started_at)
@@ -274,6 +283,8 @@ class TargetQueues:
         """Queue another attempt if the failure allows it. Returns whether the target has failed for good."""
         if attempt.refusal is not None:
             is_queued = False
+        elif failure.code == PROXY_FAILED:
+            is_queued = self._record_proxy_failure(attempt, failure, now)
         elif failure.give_up_after is not None:
             is_queued = self._record_request_to_wait(attempt, failure, now)
         elif classify_failure(failure) is None:  # the host has answered, so it is up
@@ -337,6 +348,29 @@ class TargetQueues:
         if failure.code != "http-202":  # that concerns only its own report
             self._pause_host(attempt.host, now + delay)
         self._set_timer(now + delay, attempt.host, attempt)
+        return True
+
+    def _record_proxy_failure(self, attempt: Attempt, failure: FailedReport, now: float) -> bool:
+        """Pause all hosts, for as long as a list with a single host would wait. Returns whether the target waits too.
+
+        The failure costs no attempt, because the request has not reached its server.
+        """
+        if self._proxy_outage is None:
+            self._proxy_outage = _Outage(now)
+        outage = self._proxy_outage
+        waits = self._waits._replace(hosts=1)
+        time_limit = waits.compute_time_limit(failure, has_worked=self._has_worked, may_be_bad_ids=False)
+        time_left = outage.since + time_limit - now
+        if time_left <= 0:
+            return False
+
+        if now >= self._paused_until:  # the requests that were under way together count once
+            outage.failed_probes += 1
+            outage.closure.close(outage.closure.start_probe(now), None, now)
+            self._paused_until = now + min(outage.closure.compute_wait(now), time_left)
+            if outage.failed_probes == MIN_PROBES and self._on_wait is not None:
+                self._on_wait(failure, time_left)
+        self._set_timer(self._paused_until, attempt.host, attempt)
         return True
 
     def _record_host_failure(self, attempt: Attempt, failure: FailedReport, now: float) -> bool:

@@ -42,7 +42,7 @@ async def fetch_through_cache(
     context: PluginContext, request: HttpRequest, send: Callable[[HttpRequest], Awaitable[HttpResponse]]
 ) -> HttpResponse:
     """Return the cached response if it is fresh or the server confirms it. Otherwise return the server's."""
-    key = _build_cache_key(request)
+    key = _build_cache_key(context, request)
     if not (hits := await context.cache.get("answer", [key])):
         return await send(request)
 
@@ -83,9 +83,13 @@ async def store_response(context: PluginContext, response: HttpResponse) -> None
     if ttl:
         headers = [(str(name), value) for name, value in response.headers.items() if (name + value).isprintable()]
         stored = _CachedResponse(context.clock(), str(response.url), headers, response.body, response.charset)
-        await context.cache.put("answer", {_build_cache_key(response.request): msgspec.msgpack.encode(stored)}, ttl=ttl)
+        key = _build_cache_key(context, response.request)
+        await context.cache.put("answer", {key: msgspec.msgpack.encode(stored)}, ttl=ttl)
 
 
-def _build_cache_key(request: HttpRequest) -> str:
-    """Include the credentials, so that a task never gets a response that was meant for other credentials."""
-    return to_json([request.method, str(request.url), dict(request.headers), request.body]).decode()
+def _build_cache_key(context: PluginContext, request: HttpRequest) -> str:
+    """Include the credentials and the proxy, because a server may answer differently for each user and each country."""
+    parts = [request.method, str(request.url), dict(request.headers), request.body]
+    if proxy := getattr(context.options, "proxy", ""):
+        parts.append(proxy)
+    return to_json(parts).decode()

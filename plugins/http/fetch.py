@@ -162,10 +162,14 @@ def translate_http_errors(request: HttpRequest) -> Iterator[None]:
     """Raise the errors of this request as Permanent or Retryable."""
     import aiohttp
 
+    from plugins.http.connector import ProxyTimeout
+
     try:
         yield
     except UnreadableBody as error:
         raise Retryable(f"{request}: the response is {error}", code="unreadable") from None
+    except ProxyTimeout as error:
+        raise Retryable(f"{request}: no answer within {request.timeout:g} s through {error}", code="timeout") from None
     except TimeoutError:
         raise Retryable(f"{request}: no answer within {request.timeout:g} s", code="timeout") from None
     except aiohttp.InvalidURL as error:

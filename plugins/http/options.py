@@ -30,6 +30,7 @@ from plugins.http.template import (
     find_unknown_formats,
     find_unknown_placeholder,
 )
+from plugins.shared.options.proxy import ProxyName
 from plugins.shared.records.formats import check_layouts
 from plugins.shared.text.decoding import EncodingOption, check_encoding_label
 
@@ -150,6 +151,7 @@ class HttpOptions(Endpoint, kw_only=True):
         ),
     ] = []
     auth: Annotated[Auth | None, about("How to sign in.")] = None
+    proxy: ProxyName = ""
     add_fields: Annotated[
         dict[str, Any],
         about("Fields to add to each row.", {"project": "{parent.id}", "read_at": "{now}"}),

@@ -70,7 +70,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
     template_options = frozenset({"url"})
     operational_options = frozenset({
         "response_actions", "auth", "cache", "headers", "max_bytes", "timeout", "parent.headers", "parent.cache",
-        "parent.response_actions",
+        "parent.response_actions", "proxy",
     })  # fmt: skip
     defining_options = frozenset({
         "url", "method", "params", "body", "records", "format", "columns", "next", "has_more", "parent", "add_fields",

@@ -21,6 +21,7 @@ from yarl import URL
 
 from collect_node.platform.machine import is_root_user
 from collect_node.plugin import CollectError, Permanent, Retryable
+from collect_node.plugin.errors import PROXY_FAILED
 from collect_node.plugin.faults import LOCAL_FAULT
 from plugins.shared.options.masking import mask_text
 from plugins.shared.text.guessing import is_decodable
@@ -459,7 +460,7 @@ class _Tab:
         )
 
     def _note_failure(self, url: str, error: CollectError) -> None:
-        if (self._is_own(url) and error.code not in ("robots", "network")) or error.code == "secret":
+        if (self._is_own(url) and error.code not in ("robots", "network")) or error.code in ("secret", PROXY_FAILED):
             self._failure = error
         else:
             self._browser.warn_once(

@@ -293,7 +293,7 @@ class SiteClient:
             try:
                 addresses = await self.context.network.check_host(parsed.raw_host or "", parsed.port or 0)
             except Retryable:
-                if not getattr(self.context.network, "proxy", ""):
+                if not (self.options.proxy or getattr(self.context.network, "proxy", "")):
                     raise
                 addresses = ()  # only the proxy can resolve it
             server.are_public = [ipaddress.ip_address(address).is_global for address in addresses]

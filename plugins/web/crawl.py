@@ -108,7 +108,7 @@ class CrawlSource(Source[CrawlOptions], VisitsSites):
     writes_paths = True
     deterministic = False
     operational_options = frozenset(
-        {"concurrency", "delay", "headers", "max_bytes", "login", "max_lost_pages", "timeout", "user_agent"}
+        {"concurrency", "delay", "headers", "max_bytes", "login", "max_lost_pages", "proxy", "timeout", "user_agent"}
     )
     defining_options = frozenset({
         "urls", "hosts", "follow", "store", "items", "jsonld", "table", "fields", "detail", "types", "key", "streams",

@@ -20,6 +20,7 @@ from urllib.parse import unquote
 import msgspec
 
 from collect_node.plugin import CollectError, Permanent, Record, Rejected, Retryable
+from collect_node.plugin.errors import PROXY_FAILED
 from plugins.files.stores.address import open_store
 from plugins.files.stores.bucket_store import BucketStore
 from plugins.files.stores.store import FileStore, rename_file, translate_disk_errors
@@ -183,7 +184,8 @@ class Downloader:
             return await self._fetch_file(url, file, stored)
         except CollectError as error:
             is_login_error = self._session is not None and error is self._session.failure
-            if is_login_error or (isinstance(error, Retryable) and error.give_up_after is not None):
+            must_wait = isinstance(error, Retryable) and error.give_up_after is not None
+            if is_login_error or must_wait or error.code == PROXY_FAILED:
                 raise
             return error
 

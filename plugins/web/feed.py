@@ -28,6 +28,7 @@ from plugins.http.client import HttpClient
 from plugins.http.fetch import HttpResponse
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.request import HttpRequest, describe_url
+from plugins.shared.options.proxy import ProxyName
 from plugins.shared.records.added_fields import AddedFields, add_fields
 from plugins.shared.text.decoding import EncodingOption, check_encoding_label
 from plugins.shared.text.report import EncodingReport
@@ -48,6 +49,7 @@ class FeedOptions(PluginOptions, kw_only=True):
     params: Annotated[
         dict[str, MaybeSecret], about("Parameters to add to the query.", {"token": {"secret": "API_TOKEN"}})
     ] = {}
+    proxy: ProxyName = ""
     add_fields: AddedFields = {}
     timeout: Annotated[float, about("Seconds for the request.", 60, gt=0)] = 30.0
     max_bytes: Annotated[int, about("The largest feed.", 50_000_000, ge=1, le=MAX_RESPONSE_BYTES)] = 16 << 20
@@ -68,8 +70,8 @@ class FeedSource(Source[FeedOptions]):
     resumes_last_run = True
     limits_own_rate = True
     deterministic = False
-    operational_options = frozenset({"headers", "max_bytes", "timeout"})
     defining_options = frozenset({"url", "params", "add_fields", "stream", "encoding"})
+    operational_options = frozenset({"headers", "max_bytes", "proxy", "timeout"})
 
     async def warm_up(self) -> None:
         import feedparser  # noqa: F401 -- loading it is the purpose

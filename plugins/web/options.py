@@ -23,6 +23,7 @@ from plugins.files.stores.clouds import Azure, Gcs
 from plugins.files.stores.sftp import Sftp
 from plugins.http.options import MAX_RESPONSE_BYTES
 from plugins.http.session import CONNECTIONS_PER_HOST
+from plugins.shared.options.proxy import ProxyName
 from plugins.shared.records.added_fields import AddedFields
 from plugins.shared.text.decoding import EncodingOption, check_encoding_label
 from plugins.web.selectors import AnySelector, FieldSelector, TypeOptions, check_selector, split_attribute
@@ -182,6 +183,7 @@ class CrawlOptions(PluginOptions, kw_only=True):
         dict[str, MaybeSecret],
         about("Headers. Only the servers of `urls` get them.", {"Accept-Language": "de"}),
     ] = {}
+    proxy: ProxyName = ""
     timeout: Annotated[float, about("Seconds for one request.", 60, gt=0)] = 30.0
     max_bytes: Annotated[int, about("The largest page or sitemap.", 52_428_800, ge=1, le=MAX_RESPONSE_BYTES)] = 16 << 20
     ignore_parameters: Annotated[

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 
 from collect_node.plugin import CollectError, Dropped, PluginContext, Record, Rejected, Retryable
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
+from collect_node.plugin.errors import PROXY_FAILED
 from plugins.http.body import UnreadableBody
 from plugins.http.cached import build_conditional_headers
 from plugins.http.redirects import REDIRECT_STATUSES
@@ -125,7 +126,7 @@ class PageFetcher:
         except CollectError as error:
             parts = (self._session, self._browser, self.extractor)
             affects_all_pages = any(part is not None and error is part.failure for part in parts)
-            if affects_all_pages:
+            if affects_all_pages or error.code == PROXY_FAILED:
                 raise
             return Dropped(FORBIDDEN_REASON, example=url) if error.code == "robots" else error
 

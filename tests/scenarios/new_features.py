@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 PREVIOUS_VERSION = "3.3.0"
 PLAIN_TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
 KEYED = {"rate": 5, "rate_key": "shop"}
+PROXY = "office"
 FUNCTION = "rows.py:read"
 LISTED_API = {"plugin": "http", "url": "http://127.0.0.1:9/{target.id}"}
 
@@ -25,6 +26,7 @@ class NewFeature(NamedTuple):
 
 
 NEW_FEATURES = [
+    NewFeature("/source/proxy", {"source": {"plugin": "http", "url": "http://127.0.0.1:9/", "proxy": PROXY}}),
     NewFeature("/limits/rate_key", {"source": {"plugin": "csv", "path": "http://127.0.0.1:9/a.csv"}, "limits": KEYED}),
     NewFeature("/limits/rate_key", {"source": {"plugin": "python", "function": FUNCTION}, "limits": KEYED}),
     NewFeature("/targets", {"source": LISTED_API, "targets": {"values": [{"id": "a"}]}}, allows_edit=False),

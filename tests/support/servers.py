@@ -42,6 +42,7 @@ SERVER_NAMES = frozenset(
         "clickhouse",
         "kafka",
         "mariadb",
+        "microsocks",
         "mongodb",
         "mysql",
         "mysql8",
@@ -53,6 +54,7 @@ SERVER_NAMES = frozenset(
         "redis",
         "s3",
         "sshd",
+        "tinyproxy",
     }
 )
 _quick_test: list[str] = []
@@ -650,4 +652,43 @@ def run_s3(folder: Path) -> Iterator[str]:
 @pytest.fixture(scope="session")
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with run_s3(tmp_path_factory.mktemp("s3")) as url:
+        yield url
+
+
+PROXY_USER = "scraper"
+PROXY_PASSWORD = "Tr0ub4dor-of-the-proxy"
+PROXY_EXIT = "127.0.0.77"
+"""The address from which the proxies connect, so that a server can tell their requests from direct ones."""
+
+
+@contextlib.contextmanager
+def run_proxy(program: str, folder: Path, port: int) -> Iterator[str]:
+    """Run "tinyproxy" or "microsocks" with a password. Yields its URL, which contains the login."""
+    if program == "tinyproxy":
+        config = folder / "tinyproxy.conf"
+        config.write_text(
+            f"Port {port}\nListen 127.0.0.1\nBind {PROXY_EXIT}\nBasicAuth {PROXY_USER} {PROXY_PASSWORD}\n"
+        )
+        scheme = "http"
+        arguments = ["-d", "-c", str(config)]
+    else:
+        scheme = "socks5"
+        arguments = ["-i", "127.0.0.1", "-p", str(port), "-b", PROXY_EXIT, "-u", PROXY_USER, "-P", PROXY_PASSWORD]
+
+    command = [find_program(program), *arguments]
+    with run_server(command, folder, lambda: socket.create_connection(("127.0.0.1", port)).close(), grace=0.1):
+        yield f"{scheme}://{PROXY_USER}:{PROXY_PASSWORD}@127.0.0.1:{port}"
+
+
+@pytest.fixture(scope="session")
+def tinyproxy(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The URL of an HTTP proxy."""
+    with run_proxy("tinyproxy", tmp_path_factory.mktemp("tinyproxy"), reserve_ports(1)) as url:
+        yield url
+
+
+@pytest.fixture(scope="session")
+def microsocks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The URL of a SOCKS5 proxy."""
+    with run_proxy("microsocks", tmp_path_factory.mktemp("microsocks"), reserve_ports(1)) as url:
         yield url

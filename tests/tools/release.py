@@ -33,7 +33,7 @@ from tests.scenarios.backlog import TASKS_PER_SUBMIT, Backlog
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
-from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION
+from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, PREVIOUS_VERSION, PROXY
 from tests.scenarios.versions import build_later_version
 from tests.tools.wheel import SOURCE, run_command
 
@@ -292,6 +292,7 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
             await run_collect(a, line)
 
     await finish_upgrade(pair, b, programs[1])
+    await run_collect(a, f"connections add {PROXY} socks5://127.0.0.1:9")
     for line, _ in commands:
         await run_collect(a, line)
 

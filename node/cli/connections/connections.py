@@ -63,6 +63,7 @@ class Settings:
         str | None,
         Parameter(help="Use the AWS role or the command of [credentials.NAME] in node.toml, not a password."),
     ] = None
+    proxy: Annotated[Flag, Parameter(help="The URL is that of a proxy.")] = False
     header: Annotated[RepeatedOption, Parameter(help='A header for an HTTP API, as "Name: value".')] = ()
     option: Annotated[
         RepeatedOption, Parameter(help="A further option, such as tls=verify, auth.type=oauth2 or s3.region=eu-west-1.")
@@ -145,7 +146,8 @@ def _complete_password(given: ConnectionSpec, spec: ConnectionSpec, *, uses_file
     if spec.password:
         print(f"the password is taken from {sources}", file=sys.stderr)
         return replace(spec, password=None) if uses_file else spec
-    if not sources or "@" not in spec.url:  # the system takes no password, or the URL has no user
+    takes_password = bool(sources) or spec.proxy
+    if not takes_password or "@" not in spec.url:
         return spec
     if not sys.stdin.isatty():
         print_warning("the connection has no password; if it needs one, pass it with --password-stdin")
@@ -191,6 +193,7 @@ def _build_spec(url: str, settings: Settings) -> ConnectionSpec:
         options=_parse_options(settings),
         tls=TlsFiles(**contents) if contents else None,
         ssh=build_ssh_tunnel(settings.ssh, settings.ssh_key, settings.ssh_host_key),
+        proxy=settings.proxy,
     )
 
 
@@ -255,7 +258,7 @@ def _build_row(info: ConnectionInfo) -> dict[str, Any]:
     return {
         "name": info.name,
         "tenant": info.tenant,
-        "url": info.url,
+        "url": f"{info.url} (proxy)" if info.proxy else info.url,
         "ssh": info.ssh,
         "sql steps": "allowed" if info.allow_sql else "no",
         "nodes": " ".join(info.nodes) + (f" (limited to {' '.join(info.limited_to)})" if info.limited_to else ""),

@@ -1,5 +1,6 @@
 """`collect copy`: its options. The other modules are imported only when it runs."""
 
+import json
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -27,6 +28,7 @@ def copy_data(
         RepeatedOption,
         Parameter(name=["-H", "--header"], help="An HTTP header, as 'Name: value' or @FILE. Its value is kept secret."),
     ] = (),
+    proxy: Annotated[Text, Parameter(help="The URL or the name of a proxy for the source.")] = "",
     schema: Annotated[Text, Parameter(help="Copy only this schema of the source. By default all are copied.")] = "",
     query: Annotated[Text, Parameter(help="Copy the result of this SELECT.")] = "",
     where: Annotated[RepeatedOption, Parameter(help="Copy only the rows that meet this SQL condition.")] = (),
@@ -103,6 +105,8 @@ def copy_data(
     from node.cli.copy import summary
     from node.copy.arguments import CopyArguments
 
+    if proxy:
+        settings = (*settings, f"source.proxy={json.dumps(proxy, ensure_ascii=False)}")
     arguments = CopyArguments(
         source=source, sink=sink, tables=table, schema=schema, query=query, sink_table=sink_table, key=key,
         incremental=incremental, source_format=source_format, sink_format=sink_format, settings=settings,

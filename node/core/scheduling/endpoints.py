@@ -25,7 +25,18 @@ FORGET_AFTER = 8 * 86_400.0
 MAX_ENDPOINTS = 32
 """The latest failures that are kept. Each adds about 30 bytes to a message that goes to every peer."""
 
-_ADDRESS_OPTIONS = ("plugin", "connection", "url", "host", "port", "brokers", "endpoint", "function", "program")
+_ADDRESS_OPTIONS = (
+    "plugin",
+    "connection",
+    "url",
+    "host",
+    "port",
+    "brokers",
+    "endpoint",
+    "function",
+    "program",
+    "proxy",
+)
 _SERVER = re.compile(r"[\w+]+://(?:[^/?#]*@)?([^/?#]*)")
 
 

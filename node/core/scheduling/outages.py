@@ -136,6 +136,8 @@ class Outage:
     @property
     def spends_attempts(self) -> bool:
         """Whether the probes use their own attempts: all tasks have failed, and nothing shows the server to be down."""
+        if self.key.side == "proxy":  # no task can be the cause of its failure
+            return False
         return not (self.has_untried_tasks or self.has_failed_check)
 
     @property
@@ -275,7 +277,7 @@ class Outages:
     def _is_sent_once(self, key: ServerKey, task: LiveTask) -> bool:
         """Check whether the server may have acted on a failed request that the user does not want to be repeated."""
         _, attempts = get_retry_policy(self._scheduler, task)
-        return attempts == 1 and not key.login
+        return attempts == 1 and not key.login and key.side != "proxy"
 
     def postpone_failure(self, task: LiveTask, shard: LiveShard, report: FailedReport) -> bool:
         """Postpone a failure that would end the shard, if a health check may yet show that its source is down.
@@ -522,7 +524,7 @@ class Outages:
                 scheduler.backlog.push(part)
 
         if group.pending:
-            return self._hold_for_keys(group, [key for key in keys if key.side == "sink"])
+            return self._hold_for_keys(group, [key for key in keys if key.side != "source"])
         scheduler.backlog.remove(group)
         drop_empty_groups(scheduler, group.slot, group.submission)
         return True

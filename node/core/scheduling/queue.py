@@ -396,7 +396,7 @@ class BulkGroup:
 
         servers = dict.fromkeys(map(self.servers.__getitem__, indices))
         sources = [key._replace(server=server) for server in servers for key in self._keys if key.side == "source"]
-        return sources + [key for key in self._keys if key.side == "sink"]
+        return sources + [key for key in self._keys if key.side != "source"]
 
     def take_server_tasks(self, servers: set[int]) -> list[list[int]]:
         """Remove the pending tasks that read from these of the group's `servers`. Returns the indices for each."""

@@ -2,6 +2,9 @@
 
 A failure belongs to one of them. So a dead host holds back only its own tasks, and a bad credential only the tasks that
 use it, even if they share a `rate_key` with others. See `outages`.
+
+The proxy of a source has a key of its own, so a dead proxy holds its tasks whatever hosts they read. The key of a
+server includes the proxy too, because a server may be reachable through one proxy and not through another.
 """
 
 import enum
@@ -14,13 +17,24 @@ from typing import NamedTuple
 
 import msgspec
 
-from collect_node.plugin.errors import CONNECTION_CODES
+from collect_node.plugin.errors import CONNECTION_CODES, PROXY_FAILED
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.eligibility import find_secret_names
 from node.spec.connections import make_connection_key
+from plugins.traits import get_proxy_name
 
-_UNAVAILABLE_CODES = ("unreachable", "connection", "network", "timeout", "server", "store", "http-408", "http-5")
+_UNAVAILABLE_CODES = (
+    "unreachable",
+    "connection",
+    "network",
+    "timeout",
+    "server",
+    "store",
+    "http-408",
+    "http-5",
+    PROXY_FAILED,
+)
 """Beginnings of the codes with which a retryable error says that a server is down."""
 _LOGIN_CODES = frozenset({"credentials", "access", "secret-command", "sign-in", "http-401", "http-403"})
 _SERVER_ERROR = re.compile(r"HTTP Error 5\d\d|5\d\d Server Error|Server error '5\d\d|ClientResponseError: 5\d\d")
@@ -39,7 +53,7 @@ class ServerError(enum.Enum):
 
 
 class ServerKey(NamedTuple):
-    """`side`: "source" or "sink". `tenant`, `server`: digests of the name and the address.
+    """`side`: "proxy", "source" or "sink". `tenant`, `server`: digests of the name and the address.
 
     `login`: a digest of the names of the credentials, or 0 for the server itself.
     """
@@ -48,6 +62,11 @@ class ServerKey(NamedTuple):
     side: str
     server: int
     login: int = 0
+
+    @property
+    def task_side(self) -> str:
+        """The side of the task that needs this key, as a `Fault` names it."""
+        return "source" if self.side == "proxy" else self.side
 
     def belongs_to(self, tenant: str) -> bool:
         return self.tenant == _hash_names(tenant)
@@ -63,6 +82,8 @@ _decode_source = msgspec.json.Decoder(_SourceOnly).decode
 def derive_server_keys(tenant: str, spec: TaskSpec) -> list[ServerKey]:
     """Return the keys of a task, in the order in which a small task needs them. Several sinks count as one server."""
     keys = []
+    if proxy := get_proxy_name(spec.source):
+        keys.append(ServerKey(_hash_names(tenant), "proxy", _hash_names(proxy)))
     for side in ("source", "sink"):
         key = ServerKey(_hash_names(tenant), side, _hash_names(name_server(spec, side)))
         keys.append(key)
@@ -79,7 +100,7 @@ def hash_login(tenant: str, spec: TaskSpec, side: str) -> int:
 
 def map_source_servers(indices: Sequence[int], specs: Iterable[bytes]) -> "array[int] | None":
     """Return `ServerKey.server` of each task's source, by the task's index. None if all have the same."""
-    addresses = [_find_address(task.source) for task in map(_decode_source, specs)]
+    addresses = [_name_route(task.source) for task in map(_decode_source, specs)]
     if len(set(addresses)) == 1:
         return None
 
@@ -91,11 +112,15 @@ def map_source_servers(indices: Sequence[int], specs: Iterable[bytes]) -> "array
 
 def name_server(spec: TaskSpec, side: str) -> str:
     """Return the connection, host, function or plugin of one side, as users know it. It contains no credential."""
-    return ", ".join(map(_find_address, _list_tables(spec, side)))
+    if side == "proxy":
+        return get_proxy_name(spec.source)
+    return ", ".join(map(_name_route, _list_tables(spec, side)))
 
 
 def list_credentials(tenant: str, spec: TaskSpec, side: str) -> list[str]:
     """Return the names under which the connections and secrets of one side are stored."""
+    if side == "proxy":
+        return [make_connection_key(tenant, get_proxy_name(spec.source))]
     tables = _list_tables(spec, side)
     connections = [make_connection_key(tenant, table["connection"]) for table in tables if "connection" in table]
     return connections + sorted(find_secret_names(tables))
@@ -136,6 +161,8 @@ def find_failed_key(keys: Iterable[ServerKey], report: FailedReport) -> ServerKe
     error = classify_failure(report)
     if error is None or report.fault is None:
         return None
+    if report.code == PROXY_FAILED:
+        return next((key for key in keys if key.side == "proxy"), None)
     is_refused = error is ServerError.REFUSED_LOGIN
     return next((key for key in keys if key.side == report.fault.side and bool(key.login) == is_refused), None)
 
@@ -147,6 +174,12 @@ def is_connection_failure(code: str) -> bool:
 
 def _list_tables(spec: TaskSpec, side: str) -> list[PluginTable]:
     return [spec.source] if side == "source" else list(spec.sink)
+
+
+def _name_route(table: PluginTable) -> str:
+    address = _find_address(table)
+    proxy = get_proxy_name(table)
+    return f"{address} through the proxy {proxy}" if proxy else address
 
 
 def _find_address(table: PluginTable) -> str:

@@ -4,7 +4,7 @@ import errno
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
-from urllib.parse import unquote
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 
@@ -19,8 +19,10 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.host.prepared import PreparedConnection
 from node.problems import Refused
 from node.spec import connections
+from node.spec.proxies import require_usable_proxy
 from node.spec.tenant_grants import UPSTREAM, explain_grant, may_use_connection, may_use_secret
 from plugins.shared.credentials.renewal import Renewable
+from plugins.shared.network.net import TaskProxy
 from plugins.shared.options.decoding import (
     HOST_REMEDY,
     OptionErrors,
@@ -69,6 +71,42 @@ class JobCredentials:
         self.secret_values.update(connections.iter_tunnel_secrets(connection.spec))
         self.used.first_connections.setdefault(table["connection"], connection)
         return connection
+
+    def read_proxy(
+        self, name: str, connection: connections.Connection | None, secrets: Mapping[str, Sequence[str] | None]
+    ) -> TaskProxy:
+        """Return the proxy that a source names, and mask its password in all texts of the job.
+
+        Args:
+            name: The option `proxy`.
+            connection: The connection of the source, if it has one.
+            secrets: The secrets of the source, each with the hosts to which it is bound.
+
+        Raises:
+            Retryable: This node does not have the proxy.
+            Permanent: The source cannot use it.
+
+        """
+        stored = self.read_connection({"connection": name})
+        assert stored is not None
+        try:
+            require_usable_proxy(stored.info, None if connection is None else connection.info)
+        except InvalidOption as error:
+            raise Permanent(f"{error}; {error.remedy}", code="options") from None
+
+        url = urlsplit(stored.spec.url)
+        proxy = TaskProxy(
+            name=name,
+            scheme=url.scheme,
+            host=url.hostname or "",
+            port=url.port or 0,
+            user=unquote(url.username or ""),
+            password=stored.spec.password or "",
+            tls_only_hosts=frozenset(host for hosts in secrets.values() for host in hosts or ()),
+        )
+        if proxy.password:
+            self.secret_values.update((proxy.password, proxy.encode_login()))
+        return proxy
 
     def find_grant(self, connection: connections.Connection | None) -> Grant:
         """Return what a plugin with this connection gets from node.toml or from the caller; see `grants`.

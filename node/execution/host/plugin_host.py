@@ -21,8 +21,9 @@ from node.execution.host.secrets import Secrets
 from node.execution.host.shared_rate import KeyClient
 from node.spec import connections
 from node.spec.tenant_grants import UPSTREAM
+from plugins.http.session import SessionPool
 from plugins.registry import PluginRegistry
-from plugins.shared.network.net import NetworkRules, get_policy
+from plugins.shared.network.net import NetworkRules, TaskProxy, get_policy
 from plugins.shared.network.policy import ProcessPolicy
 
 
@@ -89,6 +90,12 @@ class PluginHost:
         return replace(
             self, programs={}, functions={}, code=CodeStore(), roots=roots, network=network, http=web.get_session
         )
+
+    def ensure_proxy_sessions(self, usual: object, proxy: TaskProxy) -> SessionPool:
+        """Return the HTTP sessions of a source with a proxy. `usual`: its network rules without the proxy."""
+        assert self.sandboxes is not None
+        assert isinstance(usual, NetworkRules)
+        return self.sandboxes.ensure_proxy_sessions(usual, proxy)
 
     def ensure_connection_sandbox(self, connection: connections.Connection) -> Sandbox:
         """Return the network rules and the HTTP sessions of a connection."""

@@ -71,7 +71,7 @@ from plugins.capabilities import DisposableState, DisposesState
 from plugins.http.session import CONNECTIONS_PER_HOST, MAX_CONNECTIONS
 from plugins.shared.options.decoding import decode_options
 from plugins.shared.tables.names import ALL_SCHEMAS
-from plugins.traits import TRAITS, get_traits, is_download
+from plugins.traits import TRAITS, get_proxy_name, get_traits, is_download
 from state.facts import Fields
 
 UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
@@ -590,6 +590,11 @@ class JobPlugins:
     ) -> PluginContext:
         context, connection = access or self._build_access(table)
         options, secrets = self.credentials.resolve_options(plugin_class, table, reserved_keys, connection)
+        if proxy_name := get_proxy_name(table):
+            proxy = self.credentials.read_proxy(proxy_name, connection, secrets)
+            sessions = self._host.ensure_proxy_sessions(context.network, proxy)
+            context = msgspec.structs.replace(context, http=sessions.get_session)
+
         return msgspec.structs.replace(
             self.adopt_context(context, table["plugin"]),
             options=options,

@@ -21,6 +21,7 @@ from plugins.shared.network.net import (
     METADATA_ADDRESS,
     NetworkRules,
     Route,
+    TaskProxy,
     describe_refused_address,
     is_metadata_address,
     require_valid_host,
@@ -177,6 +178,41 @@ class ConnectionRules(NetworkRules):
             )
 
 
+class ProxyRules(NetworkRules):
+    """The rules for the HTTP sessions of a source with a proxy.
+
+    They judge the address of the proxy, and literal addresses in requests. The proxy resolves all other names.
+
+    Args:
+        usual: The rules that the source would have without the proxy, which may be those of its connection.
+        node: The rules of the node.
+        proxy: The proxy.
+
+    """
+
+    def __init__(self, usual: NetworkRules, node: NetworkRules, proxy: TaskProxy) -> None:
+        super().__init__(**usual.arguments)
+        self.task_proxy = proxy
+        self.route = Route(usual.route.host, usual.route.port, tls=usual.route.tls)
+        self._usual = usual
+        self._own = GrantedRules(**node.arguments) if node.arguments["connection_grants"] else usual
+
+    def find_block_reason(self, address: str) -> str | None:
+        return METADATA_ADDRESS if is_metadata_address(address) else self._own.find_block_reason(address)
+
+    def check_address(self, host: str, address: str) -> None:
+        if is_metadata_address(address):
+            raise Permanent(
+                f"{describe_refused_address(host, address)}, which is {METADATA_ADDRESS}; "
+                "no task with a proxy may reach it",
+                code="network",
+            )
+        self._own.check_address(host, address)
+
+    async def check_request(self, url: "URL") -> None:
+        await self._usual.check_request(url)
+
+
 def build_tenant_roots(tenant: str, policy: TenantPolicy, roots: FolderRoots) -> FolderRoots:
     return FolderRoots(list_tenant_folders(tenant, policy, roots.folders), roots.private)
 
@@ -209,6 +245,14 @@ class Sandboxes:
             rules = ConnectionRules(usual, self._network, connection)
             self._sandboxes[key] = Sandbox(self._roots, rules, SessionPool(rules))
         return self._sandboxes[key]
+
+    def ensure_proxy_sessions(self, usual: NetworkRules, proxy: TaskProxy) -> SessionPool:
+        """Return the HTTP sessions that connect only to this proxy. `usual`: see `ProxyRules`."""
+        key = usual, proxy
+        if key not in self._sandboxes:
+            rules = ProxyRules(usual, self._network, proxy)
+            self._sandboxes[key] = Sandbox(self._roots, rules, SessionPool(rules))
+        return self._sandboxes[key].web
 
     async def close(self) -> None:
         for sandbox in self._sandboxes.values():

@@ -247,7 +247,8 @@ class JobRun:
         """Do the work of a job that belongs to no run, or whose kind a feature has added."""
         match self.job.key.kind:
             case "try" if self.job.key.shard in (CONNECTION_TEST, probe.LIST):
-                self._step = f"connection {probe.get_probed_table(self.plugins.facts.spec).get('connection', 'test')}"
+                table = probe.get_probed_table(self.plugins.facts.spec)
+                self._step = f"connection {table.get('connection') or table.get('proxy') or 'test'}"
                 return self._describe_result(await probe.probe_connection(self.plugins))
             case "try" if self.job.key.shard == HEALTH_CHECK:
                 self._step = f"source {self.plugins.facts.source}"

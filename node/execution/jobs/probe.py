@@ -17,7 +17,7 @@ from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import CONNECTION_TEST, Job, JobKey
 from node.execution.host.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
-from node.spec.connections import build_probe_table, choose_probe_role
+from node.spec.connections import PROXY_PROBE_URL, build_probe_table, choose_probe_role
 from plugins.capabilities import require_capability
 from plugins.shared.reading.row_security import HIDDEN_ROWS
 from plugins.traits import TRAITS
@@ -82,6 +82,9 @@ async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     async with limit_probe():
         if facts.spec.sink:
             return ConnectionTest(note=await _probe_sink(plugins))
+        if facts.spec.source.get("url") == PROXY_PROBE_URL:
+            await _sign_in_to_proxy(plugins.prepare_source()[1])
+            return ConnectionTest()
         if traits.is_api and "connection" not in facts.spec.source:  # there is no login to test
             await _reach_web_server(plugins.prepare_source()[1])
             return ConnectionTest()
@@ -207,6 +210,18 @@ async def _reach_web_server(context: PluginContext) -> None:
             return
     except (aiohttp.ClientError, OSError) as error:
         raise Permanent(f"{context.options.url} does not answer", code="connection") from error
+
+
+async def _sign_in_to_proxy(context: PluginContext) -> None:
+    """Send a request for a host that does not exist. Raises CollectError if the proxy is down or refuses the login."""
+    import aiohttp
+
+    try:
+        await _reach_web_server(context)
+    except Permanent as error:
+        has_proxy_answered = isinstance(error.__cause__, aiohttp.ClientConnectionError)
+        if not has_proxy_answered:
+            raise
 
 
 async def _request_base_url(context: PluginContext) -> str:

@@ -110,7 +110,8 @@ class HostWatcher:
         """Check whether the server was down for all. A task that has waited for it often ends on another host."""
         if task.recurring or not self._outage_ends:
             return False
-        keys = (key for key in derive_server_keys(task.tenant, task.effective.spec) if key.side == failure.fault.side)
+        task_keys = derive_server_keys(task.tenant, task.effective.spec)
+        keys = (key for key in task_keys if key.task_side == failure.fault.side)
         return any(failure.at_ms <= self._outage_ends.get(key, 0) for key in keys)
 
     def _check_task(self, task: LiveTask, failures: list[HostFailure]) -> list[Symptom]:

@@ -24,7 +24,7 @@ def find_outage_symptoms(outages: Outages) -> Iterator[Symptom]:
 
         described = describe_outage(outages, outage)
         text = f"{described.summary}{REMEDY_SEPARATOR}{described.remedy}"
-        fault = Fault(code=outage.report.code, side=outage.key.side, remedy_length=len(described.remedy))
+        fault = Fault(code=outage.report.code, side=outage.key.task_side, remedy_length=len(described.remedy))
         example = AlertExample(str(task), text, str(task), fault=fault)
         tasks = outages.count_waiting_tasks(outage).total()
         if _may_be_one_of_many(outages, outage):
@@ -38,7 +38,7 @@ def _may_be_one_of_many(outages: Outages, outage: Outage) -> bool:
 
     All stewards must agree, or the outage would have two alerts. So it does not depend on their other tasks.
     """
-    if outage.key.side == "sink" or "connection" in outage.spec.source:
+    if outage.key.side != "source" or "connection" in outage.spec.source:
         return False
     is_api = bool(outage.spec.limits.rate_key or list_credentials(outage.tenant, outage.spec, "source"))
     return not (is_api and outages.history.get_worked_ms(outage.key))

@@ -133,7 +133,12 @@ class ConnectionRoutes:
         return replace(info, nodes=tuple(sorted(names)))
 
     @put(
-        "/v1/connections/{name}", role="admin", scope="tenant", body=ConnectionSpec, problems=(422, 503), destroys=True
+        "/v1/connections/{name}",
+        role="admin",
+        scope="tenant",
+        body=ConnectionSpec,
+        problems=(409, 422, 503),
+        destroys=True,
     )
     async def add_connection(
         self,
@@ -152,6 +157,7 @@ class ConnectionRoutes:
         """
         key = make_connection_key(owner, name)
         known = self._host.health.list_connections()
+        _protect_proxy(known.get(key), caller)
         with _hide_input():
             spec, _ = await read_typed_body(request, ConnectionSpec)
             spec = replace(spec, nodes=self._distribution.choose_nodes(key, spec.nodes))
@@ -222,6 +228,10 @@ class ConnectionRoutes:
     ) -> ConnectionChange:
         key = make_connection_key(connection.info.tenant, connection.info.name)
         before = self._host.health.list_connections().get(key)
+        outdated = ", ".join(sorted(self._host.health.outdated_nodes))
+        if connection.info.proxy and outdated:
+            raise build_refusal(409, "unsupported", f"a proxy needs this version on all nodes; upgrade {outdated}")
+
         info, warnings = await self._compare_with_last_version(
             connection.info, same_database=same_database, confirmed=confirmed
         )
@@ -258,7 +268,7 @@ class ConnectionRoutes:
         key = make_connection_key(info.tenant, info.name)
         version = self._distribution.catalog.get(key.encode())
         last = None if version is None else version.connection
-        if last is None:
+        if last is None or info.proxy:  # a proxy does not decide which data a task reads
             return info, []
         if same_database or last.place == info.place:
             return replace(info, fingerprint=last.fingerprint, moved_ms=last.moved_ms), []
@@ -280,12 +290,14 @@ class ConnectionRoutes:
         self,
         name: ConnectionName,
         owner: Owner,
+        caller: Caller,
         request: web.Request,
         *,
         force: Annotated[bool, Param("Remove it even if tasks use it.")] = False,
     ) -> ConnectionChange:
         """Remove a connection from all nodes. It is refused while unfinished or scheduled tasks use it."""
         info = await self.get_connection(name, owner)
+        _protect_proxy(info, caller)
         key = make_connection_key(owner, name)
         if (tasks := await self._list_dependent_tasks(key)) and not force:
             raise build_refusal(
@@ -375,6 +387,13 @@ class ConnectionRoutes:
         info = await self.get_connection(name, owner)
         isolated = caller.tenant is not None or (owner != DEFAULT and owner in self._host.quotas.tenants)
         return await self._tester.test_connection(ProbeConnection(info, isolated, streams, schema))
+
+
+def _protect_proxy(stored: ConnectionInfo | None, caller: Caller) -> None:
+    """Raise Refused 403 if the admin of a tenant tries to replace or remove a proxy."""
+    if caller.tenant and stored is not None and stored.proxy:
+        detail = f"{stored.name} is a proxy, which only an admin of the whole mesh can replace or remove"
+        raise build_refusal(403, "tenant", detail)
 
 
 @contextlib.contextmanager

@@ -36,6 +36,7 @@ from collect_node.plugin import (
     Columns,
     Dropped,
     Field,
+    InvalidOption,
     Permanent,
     PluginContext,
     PluginOptions,
@@ -100,6 +101,7 @@ from plugins.files.writing.partitions import (
     parse_partition_path,
 )
 from plugins.shared.options.kinds import STORE_ACCESS
+from plugins.shared.options.proxy import ProxyName
 from plugins.shared.reading.selection import RecordFilter, Sample, build_record_filter, choose_layout, slice_range
 from plugins.shared.records.formats import check_layouts
 
@@ -176,6 +178,7 @@ class FileOptions(PluginOptions, kw_only=True):
         dict[str, MaybeSecret],
         about("Parameters to add to the query, if `path` is a URL.", {"token": {"secret": "FILES_TOKEN"}}),
     ] = {}
+    proxy: ProxyName = ""
     min_age: Annotated[
         Annotated[float, msgspec.Meta(ge=0)] | None,
         about(
@@ -192,6 +195,8 @@ class FileOptions(PluginOptions, kw_only=True):
     def __post_init__(self) -> None:
         check_store(self, "https", "http")
         check_headers(self.headers)
+        if self.proxy and not self.path.startswith(("http://", "https://")):
+            raise InvalidOption("proxy", "can be used only if path is an http or https URL", remedy="remove it")
         check_layouts(self.formats)
         if self.compression == "auto":
             detect_codec_by_suffix(self.path.partition("?")[0] if is_url(self.path) else self.path)
@@ -451,7 +456,7 @@ class PartitionReader(SegmentReader):
 class FileSource(Source[FileOptionsT]):
     """Everything a file source needs except the format. Subclasses set `Reader` and implement `_find_split_points`."""
 
-    operational_options = STORE_ACCESS | {"headers", "min_age"}
+    operational_options = STORE_ACCESS | {"headers", "min_age", "proxy"}
     defining_options = frozenset({
         "path", "compression", "member", "file_field", "hive_partitioning", "formats", "stream", "params", "s3",
         "azure", "gcs", "sftp",

@@ -9,6 +9,7 @@ other spellings of an address cannot bypass them. The rules are checked in this 
 """
 
 import asyncio
+import base64
 import contextlib
 import functools
 import ipaddress
@@ -125,6 +126,32 @@ class Route(NamedTuple):
 DIRECT = Route()
 
 
+class TaskProxy(msgspec.Struct, frozen=True, kw_only=True):
+    """The proxy that a source names with its option `proxy`.
+
+    Attributes:
+        name: The name of its connection.
+        scheme: "http" or "socks5".
+        tls_only_hosts: The hosts to which the secrets of the source are bound. The proxy must not read their requests.
+
+    """
+
+    name: str
+    scheme: str
+    host: str
+    port: int
+    user: str = ""
+    password: str = ""
+    tls_only_hosts: frozenset[str] = frozenset()
+
+    def __repr__(self) -> str:
+        return f"the proxy {self.name} ({self.host}:{self.port})"
+
+    def encode_login(self) -> str:
+        """Return the user and the password as the header Proxy-Authorization has them."""
+        return base64.b64encode(f"{self.user}:{self.password}".encode()).decode()
+
+
 def describe_refused_address(host: str, address: str) -> str:
     return f"cannot use the address {address}" if host == address else f"host {host!r} has the address {address}"
 
@@ -135,11 +162,12 @@ class NetworkRules:
     `allow`, `deny`: CIDR networks. `proxy`: the URL of an HTTP proxy; "" for none. `no_proxy`: domains that are reached
     without it. `ca_file`: certificates to trust besides those of the system. `max_download`: see
     `PluginContext`. `arguments`: recreates these rules in another process. `route`: set in the rules of a connection.
-    `connection_grants`: see `NetworkConfig`.
+    `task_proxy`: set in the rules of a source with the option `proxy`. `connection_grants`: see `NetworkConfig`.
     `policy`: that of the process. It is a dict if `arguments` was sent from another one.
     """
 
     route = DIRECT
+    task_proxy: TaskProxy | None = None
 
     def __init__(
         self,

@@ -2,6 +2,7 @@
 
     decoding          decodes a plugin's options, reports all errors at once, and resolves secrets
     kinds             the options whose change never makes a task start over
+    proxy             the option `proxy` of the sources that read from a web server
     reference         describes options for `collect plugins show` and for the documentation
     credential_names  decides which names of options, headers and settings hold a credential
     texts             finds the strings in nested options

@@ -19,7 +19,9 @@ MANUAL = LOAD | {"schedule": "manual"}
 
 
 def check_task(task: dict[str, Any], **context: Any) -> CheckedSpec:
-    checker = SpecChecker(REGISTRY, make_spec_context(connections={"dwh@default": DWH}, **context))
+    proxy = ConnectionInfo(name="office", url="socks5://127.0.0.1:9", plugin="http", proxy=True)
+    connections = {"dwh@default": DWH, "office@default": proxy}
+    checker = SpecChecker(REGISTRY, make_spec_context(connections=connections, **context))
     return checker.check_line(json.dumps(task).encode())
 
 

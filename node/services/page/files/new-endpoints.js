@@ -127,7 +127,7 @@ function drawGallery(wizard, role, title, choose) {
   const saved = wizard.connections.flatMap((connection) => {
     const entry = entries.find(({ kinds, isLocal }) => !isLocal && kinds.includes(findKind(connection.url)));
     const text = connection.url.replace(/^[^/]*\/\/([^@/]*@)?/, '');
-    return entry ? [{ entry, connection, group: 'Saved connections', title: connection.name, text }] : [];
+    return entry && !connection.proxy ? [{ entry, connection, group: 'Saved connections', title: connection.name, text }] : [];
   });
   const cards = [...saved.slice(0, SHOWN_CONNECTIONS), ...entries.map((entry) => ({ ...entry, entry }))];
   const groups = h('div.stack');
@@ -215,7 +215,7 @@ function drawConnectionChoice(wizard, endpoint) {
   const { entry } = endpoint;
   const { properties } = entry.info.options;
   const kinds = entry.kinds.filter((kind) => !entry.isLocal || (kind === 'http' ? 'headers' : kind) in properties);
-  const saved = wizard.connections.filter(({ url }) => kinds.includes(findKind(url)));
+  const saved = wizard.connections.filter(({ url, proxy }) => !proxy && kinds.includes(findKind(url)));
   const choices = [
     ...(entry.isLocal ? [['none', 'A folder on the nodes']] : []),
     ...saved.map(({ name, url }) => [`saved ${name}`, `${name} (${url})`]),

@@ -27,7 +27,7 @@ from node.services.tasks.storage.companions import update_companions
 from node.services.tasks.storage.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.storage.store import TaskStore, require_disks
 from node.spec.check import CheckedSpec
-from node.spec.connections import has_moved, list_connection_keys
+from node.spec.connections import has_moved, make_connection_key
 from node.spec.problems import InvalidSpec
 from sharding.ids import parse_task_id
 from state import facts as model
@@ -271,7 +271,7 @@ class HistoryTransfer:
 
         connections = self._host.health.list_connections()
         tables = [table for table in (spec.source, *spec.sink) if "connection" in table]
-        infos = [connections.get(key) for key in list_connection_keys(spec)]
+        infos = [connections.get(make_connection_key(spec.tenant, table["connection"])) for table in tables]
         if any(info is None or has_moved(table, info) for table, info in zip(tables, infos, strict=True)):
             self._add_command(history, [0], AbandonRun(request.run))
             self._add_command(history, [0], StartRun(_name_next_run(task, "run", request)))

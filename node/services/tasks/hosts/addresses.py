@@ -22,6 +22,7 @@ from node.spec.check import CheckedSpec
 from node.spec.connections import make_connection_key
 from node.spec.hosts import find_host
 from plugins.files.stores.schemes import get_store_option
+from plugins.traits import get_proxy_name
 
 RESOLVE_TIMEOUT = 0.5
 """Seconds for which a request waits for the addresses of a host."""
@@ -101,7 +102,7 @@ class AddressChecks:
         tenant = spec.tenant if spec.isolated else ""
         destinations = []
         for role, table in list_plugin_tables(spec):
-            if role == "transform":
+            if role == "transform" or get_proxy_name(table):  # a proxy may reach what the nodes cannot
                 continue
             if "connection" in table:
                 key = make_connection_key(spec.tenant, table["connection"])

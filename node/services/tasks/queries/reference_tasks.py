@@ -92,7 +92,7 @@ def _add_success(reader: TaskReader, wanted: FindReferenceTasks, successes: Succ
     spec = reader.effective.current
     if spec.targets is not None or spec.sites is not None:
         return
-    source_key = derive_server_keys(wanted.tenant, spec)[0]
+    source_key = next(key for key in derive_server_keys(wanted.tenant, spec) if key.side == "source")
     workload = identify_workload(reader.submission, spec)
     if (source_key.server, workload.login) != (wanted.server, wanted.login):
         return
