@@ -40,7 +40,7 @@ def resolve_proxies(task: PluginTable) -> list[Connection]:
 
 
 def _build_proxy(url: str) -> Connection:
-    """Build a connection that is named after the host and the port of the URL, such as `proxy-example-org-3128`."""
+    """Build a connection that is named after the host and the port of the URL, such as `example-org-3128`."""
     if "://" not in url:
         raise UsageError("proxy: write a URL, such as http://user:password@host:3128 or socks5://host:1080")
     spec = check_local_connection("proxy", ConnectionSpec(url=url, proxy=True)).spec

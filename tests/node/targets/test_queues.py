@@ -25,7 +25,7 @@ def fail_with(code: str, *, retryable: bool = True, after: float | None = None) 
         token=(0, "", 0),
         code=code,
         error=code,
-        fault=Fault(code=code, may_be_local=code == "connection"),
+        fault=Fault(code=code, may_be_local=code in ("connection", "proxy")),
         retryable=retryable,
         after=after,
         give_up_after=None if after is None else 600.0,
@@ -173,3 +173,15 @@ def test_a_request_to_wait_pauses_the_host_and_spends_no_attempt() -> None:
     throttled = fail_with("http-429", after=10.0)
     reading = read_all(create_queues(20, attempts=1), lambda _, now: throttled if now < 45 else None)
     assert (reading.failed, reading.requests.total()) == (set(), 25)
+
+
+def test_a_list_of_many_hosts_waits_for_its_proxy() -> None:
+    dead_proxy = fail_with("proxy")
+    reading = read_all(create_queues(*[1] * 50), lambda _, now: dead_proxy if 0.1 < now < 300 else None)
+    assert not reading.failed
+    assert reading.requests.total() < 100
+
+
+def test_a_list_gives_up_a_proxy_that_stays_down() -> None:
+    dead_proxy = fail_with("proxy")
+    assert len(read_all(create_queues(*[1] * 50), lambda *_: dead_proxy).failed) == 50

@@ -261,7 +261,8 @@ async def test_a_dead_proxy_holds_only_its_own_tasks(owner: AsyncClient, microso
         sites = [stack.enter_context(run_site()) for _ in range(40)]
         retry = {"attempts": 8}
         tasks = [{"source": source | {"url": f"{each.url}/items"}, "sink": DISCARD, "retry": retry} for each in sites]
-        ids = [(await owner.submit_task(task)).id for task in tasks]
+        await owner.submit_bulk(b"\n".join(map(msgspec.json.encode, tasks[10:])), batch=dead)
+        ids = [(await owner.submit_task(task)).id for task in tasks[:10]]
         hosts = [{"id": str(each.server_port), "url": f"{each.url}/items"} for each in sites]
         listed = {"source": source | {"url": "{target.url}"}, "targets": {"values": hosts, "one_result": True}}
         ids.append((await owner.submit_task(listed | {"sink": DISCARD, "retry": retry})).id)
@@ -275,12 +276,15 @@ async def test_a_dead_proxy_holds_only_its_own_tasks(owner: AsyncClient, microso
         async def have_ended() -> bool:
             return all(task.state in ("succeeded", "failed", "partial") for task in await fetch_tasks())
 
+        async def is_read_twice() -> bool:
+            return all(len(each.requests) >= 2 for each in sites)
+
         await wait_until(is_held, "the outage of the proxy")
         assert (await run_once(owner, source | {"proxy": working})).state == "succeeded"
         stack.enter_context(run_proxy("microsocks", Path(), port))
         await wait_until(have_ended, "the end of all tasks")
+        await wait_until(is_read_twice, "a request from the task and from the list at each host")
 
     assert {task.state for task in await fetch_tasks()} == {"succeeded"}
     for each in sites:
         each.assert_proxied("/items")
-        assert len(each.requests) >= 2
