@@ -229,12 +229,15 @@ def _find_owner(call: CopyCall, stream: InspectedStream) -> Literal[Owner.NOBODY
 def _describe_content(call: CopyCall, stream: InspectedStream, *, has_generation_conflict: bool) -> TableContent:
     sinks = stream.sinks
     published = [sink.content.history.generation for sink in sinks if sink.content.history.run]
+    # A webhook or a queue always looks empty, which does not mean that it has lost the rows. A spool is printed and
+    # then deleted.
+    passes_rows_on = all(sink.is_opaque for sink in sinks) or call.job.spool is not None
     return TableContent(
         published_generation=max(published, default=None),
         has_rows=any(sink.content.has_records for sink in sinks),
         is_replaced=all(sink.mode == "replace" for sink in sinks),
         is_expendable=all(is_expendable(call.job, sink) for sink in sinks),
-        is_consumed=call.job.task.spec.expect.consumed or call.job.spool is not None,  # a spool is printed and deleted
+        is_consumed=call.job.task.spec.expect.consumed or passes_rows_on,
         ends_at_start=_ends_at_start(call, stream),
         has_failed_refresh=any(sink.has_failed_refresh for sink in sinks),
         has_generation_conflict=has_generation_conflict,

@@ -68,6 +68,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     `has_other_filter`, `has_other_transforms`: those of the identity differ from those of this task.
     `has_cursor`: the job can continue there, from a bookmark or from its state folder. The command sets it.
     `has_failed_refresh`: see the function of that name.
+    `is_opaque`: the sink cannot tell what it holds, as a webhook or a queue cannot. `content` is then empty.
     `log`: for a change stream, with `InspectJob.bookmarks`. Only the first stream has it.
     """
 
@@ -83,6 +84,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
     has_other_transforms: bool = False
     has_cursor: bool = False
     has_failed_refresh: bool = False
+    is_opaque: bool = False
     log: SavedLog | None = None
 
     @property
@@ -431,6 +433,7 @@ class TaskInspector:
                 with contextlib.suppress(Permanent):  # the user may lack the right to read
                     content = replace(content, records=await sink.count_copy(CopyContext(task=task)))
             inspected = describe_sink_content(plugins.facts, index, content, is_edited=is_edited)
+            inspected.is_opaque = not isinstance(sink, Verifiable)
             if self._change is not None:
                 await self._change.apply(sink, inspected, task)
         return inspected
