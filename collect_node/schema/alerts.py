@@ -129,8 +129,12 @@ class AlertSetup(msgspec.Struct, kw_only=True):
 
 
 class ReceiverTest(msgspec.Struct, kw_only=True):
-    """The result of a test message that `node` sent. `error` is null if the receiver accepted it."""
+    """The result of a test message that `node` sent. `error` is null if the receiver accepted it.
+
+    `answer` is then the beginning of its response.
+    """
 
     receiver: str
     node: str
     error: str | None
+    answer: str = ""

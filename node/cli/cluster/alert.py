@@ -194,6 +194,8 @@ def try_receiver(receiver: str, /, *, endpoint: Endpoint = DEFAULT_ENDPOINT) -> 
     if result.error:
         raise CommandError(sanitize_text(f"node {result.node} could not send to {receiver}: {result.error}"))
     print(sanitize_text(f"{receiver} took a test message from node {result.node}"))
+    if result.answer:
+        print(sanitize_text(f"It answered: {result.answer}"))
 
 
 def _build_alert_row(alert: AlertStatus) -> dict[str, Any]:

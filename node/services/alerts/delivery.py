@@ -6,8 +6,11 @@ Only mesh admins configure receivers, so receivers may be in private networks, w
 
 import asyncio
 import base64
+import contextlib
 import importlib.util
+import json
 import os
+import re
 import ssl
 import sys
 from datetime import UTC, datetime
@@ -21,11 +24,18 @@ from node.execution.host.secrets import Secrets, mask_secrets
 from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
 from plugins.http.connector import open_session
+from plugins.shared.network.apprise_process import MAX_ANSWER_BYTES
 from plugins.shared.network.net import NetworkRules, explain_connection_error
+from plugins.shared.network.refusals import is_refusal
 from plugins.shared.options import decoding as option_decoding
 
 TIMEOUT = 15.0
 """Seconds. `collect alert test` must have its answer before the client gives up."""
+BODY_TIMEOUT = 5.0
+"""Seconds to wait for the body of a response whose status has arrived."""
+MAX_ANSWER_CHARS = 200
+"""Characters of a receiver's answer that are shown."""
+_URL_TOKEN = re.compile(r"[\w-]{8,}")
 PRIVATE_NETWORKS = (
     "10.0.0.0/8",
     "100.64.0.0/10",
@@ -52,19 +62,29 @@ class AlertSender:
         self._secrets = secrets
         self._rules = NetworkRules(**rules.arguments | {"allow": [*rules.allow, *PRIVATE_NETWORKS]})
 
-    async def deliver_message(self, receiver: Receiver, message: AlertMessage) -> None:
-        """Send the message. Raises DeliveryError."""
+    async def deliver_message(self, receiver: Receiver, message: AlertMessage) -> str:
+        """Send the message, and return the beginning of the receiver's answer without secrets.
+
+        Raises:
+            DeliveryError: If the message could not be sent, or the receiver has refused it.
+
+        """
         url = password = ""
         try:
             url, password = self._read_credentials(receiver)
             async with asyncio.timeout(TIMEOUT):
-                await self._dispatch_message(receiver, message, url=url, password=password)
+                body = await self._dispatch_message(receiver, message, url=url, password=password)
         except TimeoutError:
             raise DeliveryError(f"no answer within {TIMEOUT:g} s", uncertain=True) from None
         except (CollectError, aiohttp.ClientError, OSError, ValueError) as error:
             reason = mask_secrets(str(explain_connection_error(receiver.kind, error)), filter(None, (url, password)))
             unsent = (CollectError, aiohttp.ClientConnectorError, ConnectionRefusedError, ValueError)
             raise DeliveryError(reason, uncertain=not isinstance(error, unsent)) from None
+
+        answer = _build_excerpt(body, _list_secrets(receiver, url, password))
+        if _is_refused(body):
+            raise DeliveryError(f"the receiver has refused the message: {answer}")
+        return answer
 
     def _read_credentials(self, receiver: Receiver) -> tuple[str, str]:
         """Return the URL and the password. A secret that is bound to hosts goes to no other host."""
@@ -75,22 +95,23 @@ class AlertSender:
                 raise DeliveryError(refusal)
         return url, secrets[receiver.password["secret"]][0] if isinstance(receiver.password, dict) else ""
 
-    async def _dispatch_message(self, receiver: Receiver, message: AlertMessage, *, url: str, password: str) -> None:
+    async def _dispatch_message(self, receiver: Receiver, message: AlertMessage, *, url: str, password: str) -> bytes:
+        """Send the message in the way of its receiver, and return the body of the answer, if there is one."""
         if receiver.kind == "apprise":
-            await _send_with_apprise(url, message, self._rules)
-            return
+            return await _send_with_apprise(url, message, self._rules)
+
         address = receiver.parse_url(url)
         headers = _build_headers(receiver.user, password)
         if receiver.kind == "email":
             await self._rules.check_host(address.host or "", address.port or 25)
             await asyncio.to_thread(self._send_email, receiver, message, url=address, password=password)
-        elif receiver.kind == "alertmanager":
+            return b""
+        if receiver.kind == "alertmanager":
             endpoint = address if address.path.endswith("api/v2/alerts") else address / "api/v2/alerts"
-            await self._send_http(endpoint, headers, message.to_alertmanager(datetime.now(UTC)))
-        else:
-            await self._send_http(address, headers, message.to_webhook() if receiver.kind == "webhook" else None)
+            return await self._send_http(endpoint, headers, message.to_alertmanager(datetime.now(UTC)))
+        return await self._send_http(address, headers, message.to_webhook() if receiver.kind == "webhook" else None)
 
-    async def _send_http(self, url: URL, headers: dict[str, str], body: object) -> None:
+    async def _send_http(self, url: URL, headers: dict[str, str], body: object) -> bytes:
         method, data = ("GET", None) if body is None else ("POST", msgspec.json.encode(body))
         async with (
             open_session(self._rules, 1) as http,
@@ -98,6 +119,9 @@ class AlertSender:
         ):
             if answer.status >= 300:
                 raise DeliveryError(f"{url.host} answered with the status {answer.status}; check url and password")
+            if body is None:  # a heartbeat has no message that could be refused
+                return b""
+            return await _read_answer(answer)
 
     def _send_email(self, receiver: Receiver, message: AlertMessage, *, url: URL, password: str) -> None:
         """Send the mail. With a password, the server must offer TLS."""
@@ -130,13 +154,46 @@ class AlertSender:
             server.send_message(mail)
 
 
+async def _read_answer(response: aiohttp.ClientResponse) -> bytes:
+    """Return the beginning of the body. If it breaks off, the successful status still counts."""
+    body = b""
+    with contextlib.suppress(aiohttp.ClientError, TimeoutError):
+        async with asyncio.timeout(BODY_TIMEOUT):
+            while block := await response.content.read(MAX_ANSWER_BYTES - len(body)):
+                body += block
+    return body
+
+
+def _is_refused(body: bytes) -> bool:
+    try:
+        # The rule needs only ASCII, so a message in an encoding such as GBK must not hide the refusal.
+        return is_refusal(json.loads(body.decode("utf-8-sig", "replace"), strict=False))
+    except (ValueError, RecursionError):
+        return False
+
+
+def _list_secrets(receiver: Receiver, url: str, password: str) -> list[str]:
+    """List the credentials that an answer may quote. A secret URL may have its token in any part."""
+    secrets = []
+    if password:
+        secrets += [password, _build_headers(receiver.user, password)["Authorization"].partition(" ")[2]]
+    if not isinstance(receiver.url, str):
+        secrets += [url, *_URL_TOKEN.findall(url)]
+    return secrets
+
+
+def _build_excerpt(body: bytes, secrets: list[str]) -> str:
+    text = mask_secrets(body.decode(errors="replace"), secrets)
+    return " ".join(text.split())[:MAX_ANSWER_CHARS]
+
+
 def _build_headers(user: str | None, password: str) -> dict[str, str]:
     basic = base64.b64encode(f"{user}:{password}".encode()).decode()
     authorization = f"Basic {basic}" if user else f"Bearer {password}"
     return {"Content-Type": "application/json"} | ({"Authorization": authorization} if password else {})
 
 
-async def _send_with_apprise(url: str, message: AlertMessage, rules: NetworkRules) -> None:
+async def _send_with_apprise(url: str, message: AlertMessage, rules: NetworkRules) -> bytes:
     if importlib.util.find_spec("apprise") is None:
         raise DeliveryError("Apprise is not installed; run `pip install '.[notify]'` in the clone on every host")
     kind = "success" if message.alert.state == "resolved" else "failure"
@@ -151,10 +208,11 @@ async def _send_with_apprise(url: str, message: AlertMessage, rules: NetworkRule
     command = (sys.executable, "-P", "-m", "collect_node.launcher", "plugins.shared.network.apprise_process")
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=devnull, env=environment)
     try:
-        refusal, _ = await process.communicate(payload)
+        output, _ = await process.communicate(payload)
     finally:
         if process.returncode is None:
             process.kill()
     if process.returncode:
-        reason = refusal.decode(errors="replace") or "`apprise -vv -b test URL` tells why"
+        reason = output.decode(errors="replace") or "`apprise -vv -b test URL` tells why"
         raise DeliveryError(f"Apprise could not send it: {reason}")
+    return output

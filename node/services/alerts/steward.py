@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from datetime import UTC, datetime
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from collect_node.schema.alerts import Alert, AlertExample, AlertGroup, AlertSetup, AlertStatus, ReceiverTest
@@ -38,10 +39,20 @@ class ListAlertGroups(Call[list[AlertGroup] | None], name="alert-findings"):
     """The alert steward -> all nodes: list the groups of the last scan. The answer is None before the first scan."""
 
 
-class SendTestAlert(Call[str | None], name="alert-test"):
-    """Any node -> the alert steward: send a test message to the receiver `name`. The answer is the error, if any."""
+class Accepted(Struct):
+    """A receiver has accepted a message. `answer` is the beginning of its response, and may be empty."""
+
+    answer: str
+
+
+class SendTestAlert(Call[Accepted | str | None], name="alert-test"):
+    """Any node -> the alert steward: send a test message to the receiver `name`. A text in the answer is the error.
+
+    After a success, the answer is `Accepted`, or None if the caller or the steward does not know `wants_answer` yet.
+    """
 
     name: str
+    wants_answer: bool = False
 
 
 class AlertSteward:
@@ -170,9 +181,10 @@ class AlertSteward:
         if self._store.deliveries.get(key) != begun:  # this node stops, or another has taken over
             return
         ended = replace(begun, outcome="sent", failures=0, error=None)
-        if error := await self._try_deliver_alert(receiver_name, receiver, alert, repeat=begun.uncertain):
-            unsure = begun.uncertain or error.uncertain
-            ended = replace(begun, outcome="failed", failures=begun.failures + 1, uncertain=unsure, error=str(error))
+        result = await self._try_deliver_alert(receiver_name, receiver, alert, repeat=begun.uncertain)
+        if isinstance(result, DeliveryError):
+            unsure = begun.uncertain or result.uncertain
+            ended = replace(begun, outcome="failed", failures=begun.failures + 1, uncertain=unsure, error=str(result))
         with contextlib.suppress(Refused):
             await self._store.deliveries.put({key: ended})
 
@@ -183,10 +195,10 @@ class AlertSteward:
 
     async def _try_deliver_alert(
         self, receiver_name: str, receiver: Receiver, alert: Alert, *, repeat: bool = False
-    ) -> DeliveryError | None:
+    ) -> Accepted | DeliveryError:
         page = self._settings.get(LINK) or self._host.health.build_gossip_meta().http
         try:
-            await self._sender.deliver_message(
+            answer = await self._sender.deliver_message(
                 receiver, AlertMessage(alert, receiver_name, self._host.mesh_id, page, repeat)
             )
         except DeliveryError as error:
@@ -194,7 +206,7 @@ class AlertSteward:
             self._failing[receiver_name] = receiver, str(error)
             return error
         self._failing.pop(receiver_name, None)
-        return None
+        return Accepted(answer)
 
     # ---- for operators
 
@@ -210,21 +222,28 @@ class AlertSteward:
     @post("/v1/alerts/receivers/{name}/test", role="operator", problems=(404,), destroys=False)
     async def test_receiver(self, name: str) -> ReceiverTest:
         """Send a test message to a receiver."""
+        call = SendTestAlert(name, wants_answer=True)
         try:
-            error = await self._host.rpc.call_node(self.elect_node(), SendTestAlert(name), timeout=TIMEOUT + 2)
+            result = await self._host.rpc.call_node(self.elect_node(), call, timeout=TIMEOUT + 2)
         except NoAnswer as silence:
-            error = str(silence)
-        return ReceiverTest(receiver=name, node=(await self.read_alert_setup()).steward, error=error)
+            result = str(silence)
+
+        node = (await self.read_alert_setup()).steward
+        if isinstance(result, Accepted):
+            return ReceiverTest(receiver=name, node=node, error=None, answer=result.answer)
+        return ReceiverTest(receiver=name, node=node, error=result)
 
     @handles
-    async def _send_test_alert(self, call: SendTestAlert) -> str | None:
+    async def _send_test_alert(self, call: SendTestAlert) -> Accepted | str | None:
         self._settings.refresh()
         name = call.name
         receivers = self._settings.get_all_values(RECEIVERS)
         if name not in receivers:
             raise build_not_found(f"there is no receiver {name!r}; there are: {', '.join(receivers) or 'none'}")
-        error = await self._try_deliver_alert(name, receivers[name], _build_test_alert())
-        return None if error is None else str(error)
+        result = await self._try_deliver_alert(name, receivers[name], _build_test_alert())
+        if isinstance(result, DeliveryError):
+            return str(result)
+        return result if call.wants_answer else None
 
 
 def _concern_to_symptom(concern: Concern) -> Symptom:

@@ -1,9 +1,11 @@
 """Sends one alert with Apprise, in a process of its own, because Apprise takes 37 MB.
 
 Standard input has the URL, the message and the arguments of `NetworkRules` as JSON, where other users cannot see them.
-Standard output gets what Apprise was not allowed to do, if the message was not sent.
+Standard output gets the service's answer if Apprise reports success. Otherwise it gets what Apprise was not allowed
+to do.
 """
 
+import importlib
 import json
 import mimetypes
 import os
@@ -18,6 +20,8 @@ from plugins.shared.network.net import NetworkRules
 
 LOCAL_SERVICES = frozenset({"blink1", "dbus", "glib", "gnome", "macosx", "syslog", "windows"})
 """The modules of Apprise that notify the host itself. Most do so in C libraries, which no audit hook sees."""
+MAX_ANSWER_BYTES = 1 << 16
+"""The part of a receiver's answer that is examined."""
 _PROGRAM_EVENTS = frozenset({"subprocess.Popen", "os.exec", "os.posix_spawn", "os.spawn", "os.system"})
 
 
@@ -60,11 +64,30 @@ class _Confinement:
         raise PermissionError(reason)
 
 
+def _record_answers() -> list[bytes]:
+    """Return a list that receives the body of each HTTP response from now on.
+
+    For most services, Apprise looks only at the status, and it offers no way to get the response.
+    """
+    session = importlib.import_module("requests").Session
+    send = session.send
+    answers: list[bytes] = []
+
+    def send_and_record(*arguments: Any, **options: Any) -> Any:
+        response = send(*arguments, **options)
+        answers.append(response.content[:MAX_ANSWER_BYTES] if response.ok else b"")
+        return response
+
+    session.send = send_and_record
+    return answers
+
+
 def main() -> int:
     """Return 0 if the message was sent."""
     import apprise
 
     url, message, arguments = json.load(sys.stdin)
+    answers = _record_answers()
     confinement = _Confinement(NetworkRules(**arguments))
     sys.addaudithook(confinement.check_event)
     services = apprise.Apprise(url)
@@ -72,6 +95,8 @@ def main() -> int:
         sys.stdout.write("it may not notify the host of the node; choose a service in the network")
         return 1
     if services.notify(**message):
+        if answers:  # the earlier ones may belong to a login
+            sys.stdout.buffer.write(answers[-1])
         return 0
     sys.stdout.write(confinement.refusal)
     return 1

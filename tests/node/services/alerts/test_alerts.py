@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, Literal
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
@@ -197,6 +199,26 @@ async def test_heartbeat_and_alertmanager_receivers_work_and_obey_secrets(
     await inbox.wait_for_message(path="/ping")
     monkeypatch.setenv("COLLECT_SECRET_KEY__HOSTS", "example.org")
     assert await run_cli("alert test am") == 1
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("kind", ["webhook", pytest.param("apprise", marks=pytest.mark.slow)])
+async def test_a_refusal_with_status_200_fails_and_the_answer_is_shown(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], kind: str
+) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.json_response({"errcode": code, "errmsg": f"about {request.path}"})
+
+    monkeypatch.setattr("node.services.alerts.delivery.TIMEOUT", 120)
+    async with RawTestServer(answer) as server:
+        scheme = "http" if kind == "webhook" else "json"
+        monkeypatch.setenv("COLLECT_SECRET_ROBOT", f"{scheme}://127.0.0.1:{server.port}/canary-token")
+        await configure_alerts(client, {"receivers.robot": {"kind": kind, "url": {"secret": "ROBOT"}}})
+        for code in (300001, 0):
+            assert await run_cli("alert test robot") == (1 if code else 0)
+            printed = "".join(capsys.readouterr())
+            assert f'"errcode": {code}' in printed
+            assert "canary" not in printed
 
 
 @pytest.mark.costly
