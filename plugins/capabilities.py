@@ -528,6 +528,10 @@ class ChoosesOptions(Capability):
         """List the forms of a task's source that lack some of the options which could have been chosen."""
 
 
+class DefaultsToUtc(Capability):
+    """The source has the option `timezone`. Stating "UTC" there gives the same rows as leaving it out."""
+
+
 class HandlesFutureTimes(Capability):
     """The source itself keeps a cursor value in the future from hiding later rows.
 

@@ -20,6 +20,7 @@ _PATTERNS = {
     "timestamp": re.compile(rf"{_INSTANT}(?:Z|[+-]\d\d(?::?\d\d)?)", re.ASCII),
 }
 INSTANT_KINDS = tuple(_PATTERNS)
+_TRAILING_OFFSET = re.compile(r".*\d:\d\d(?:[.,]\d+)? ?([+-]\d\d(?::?\d\d)?) *")
 
 
 def infer_time_type(values: Collection[Any]) -> Type | None:
@@ -39,6 +40,12 @@ def parse_times(values: Sequence[Any], kind: str) -> list[Any] | None:
         return [None if text is None else parse(text) for text in values]
     except (TypeError, ValueError, OverflowError):  # not a text, a day such as February 30, or after the year 9999
         return None
+
+
+def find_offset(value: Any) -> str:
+    """Return the offset with which a time is written, such as "+08:00". Returns "" for UTC and for any other value."""
+    match = _TRAILING_OFFSET.fullmatch(value) if isinstance(value, str) else None
+    return match[1] if match and match[1].strip("+-:0") else ""
 
 
 def has_zone(value: Any) -> bool:

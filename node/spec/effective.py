@@ -12,6 +12,7 @@ from collect_node.plugin import Plugin, Source, ordering
 from collect_node.plugin.nesting import check_json_depth
 from collect_node.plugin.spelling import spell_like
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node.plugin.time_zones import UTC, normalize_zone
 from collect_node.schema.spec import (
     NO_SINKS,
     NO_SOURCE,
@@ -23,7 +24,7 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from node.extensions import load_extension
-from plugins.capabilities import BUFFER_SINK
+from plugins.capabilities import BUFFER_SINK, DefaultsToUtc
 from plugins.registry import PluginRegistry
 from plugins.traits import get_traits
 from state.coverage import Interval, find_gaps
@@ -241,6 +242,8 @@ def drop_operational_options(plugin: type[Plugin] | None, table: PluginTable) ->
         return table
     if isinstance(url := table.get("url"), str):
         table = {**table, "url": _drop_login_settings(url, plugin.operational_options)}
+    if issubclass(plugin, DefaultsToUtc) and normalize_zone(str(table.get("timezone"))) == UTC:
+        table = {name: value for name, value in table.items() if name != "timezone"}
     return _drop_keys(table, plugin.operational_options, "")
 
 

@@ -11,6 +11,7 @@ import msgspec
 
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.spelling import has_time_of_day
+from collect_node.plugin.text_times import find_offset
 from collect_node.plugin.time_zones import ZONE_FORMS, load_zone
 from collect_node.schema.spec import (
     MANUAL,
@@ -28,8 +29,9 @@ from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
 from node.spec.proxies import find_proxied_sources
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone, parse_instant
+from node.spec.stream_sources import list_stream_options
 from plugins.shared.options.texts import walk_texts
-from plugins.traits import has_browser_encoding, takes_turns_with_key
+from plugins.traits import get_traits, has_browser_encoding, takes_turns_with_key
 
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
@@ -91,6 +93,15 @@ def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], probl
         require_upgraded_mesh("the option encoding of this source", "/source/encoding", context(), problems)
     for pointer in find_proxied_sources(spec):
         require_upgraded_mesh("a proxy", f"{pointer}/proxy", context(), problems)
+
+    states_zone = any("timezone" in options for options in (spec.source, *list_stream_options(spec)))
+    if states_zone and spec.sites is None and get_traits(spec.source).is_api:
+        require_upgraded_mesh("the time zone of an API", "/source/timezone", context(), problems)
+    list_source = spec.targets.source if spec.targets else None
+    if list_source and "timezone" in list_source and get_traits(list_source).is_api:
+        require_upgraded_mesh("the time zone of an API", "/targets/source/timezone", context(), problems)
+    if any(get_traits(sink).is_api and "response_actions" in sink for sink in spec.sink):
+        require_upgraded_mesh("response_actions of a sink", "/sink", context(), problems)
 
 
 def find_recurring_key(spec: TaskSpec) -> str | None:
@@ -269,6 +280,8 @@ def _check_range(section: RangeSpec, source: PluginTable, problems: SpecProblems
     _check_bound("/range/to", section.to, problems)
     if problems.has_error_at("/range"):
         return
+    section.from_ = localize_bound(section.from_, source)
+    section.to = localize_bound(section.to, source)
 
     ends = _parse_value_or_report(
         lambda to: ordering.parse_bounds(section.from_, to), section.to, "/range/to", problems
@@ -285,20 +298,44 @@ def _check_range(section: RangeSpec, source: PluginTable, problems: SpecProblems
             problems,
         )
 
-    section.from_ = _normalize_bound(section.from_, source)
-    section.to = _normalize_bound(section.to, source)
+    section.from_ = _normalize_range_bound(section.from_, source)
+    section.to = _normalize_range_bound(section.to, source)
+
+
+def _normalize_range_bound(value: Any, source: PluginTable) -> Any:
+    """Keep an offset other than UTC for an API, because its run warns if a format leaves that offset out."""
+    if get_traits(source).is_api and find_offset(value):
+        return value
+    return _normalize_bound(value, source)
 
 
 def _check_incremental(section: IncrementalSpec, source: PluginTable, problems: SpecProblems) -> None:
     if section.start is not None:
         _check_bound("/incremental/start", section.start, problems)
-        section.start = _normalize_bound(section.start, source)
+        section.start = _normalize_bound(localize_bound(section.start, source), source)
 
 
 def _normalize_bound(value: Any, source: PluginTable) -> Any:
     """Return a bound in its canonical form. A timestamp that goes to an API as it is keeps the user's spelling."""
-    is_sent = any("{since}" in text or "{until}" in text for _, text in walk_texts(source))
-    return value if is_sent and has_time_of_day(value) else ordering.to_canonical(value)
+    return value if _is_sent_as_written(value, source) else ordering.to_canonical(value)
+
+
+def localize_bound(value: Any, source: PluginTable) -> Any:
+    """Add the offset of the API's `timezone` to a date or a time without a zone, unless the API gets it as written."""
+    name = source.get("timezone")
+    if not (get_traits(source).is_api and isinstance(name, str)) or _is_sent_as_written(value, source):
+        return value
+
+    from plugins.http.time_zone import ApiZone
+
+    try:
+        return ApiZone(name).to_instant(value)
+    except Permanent:  # the check of the source's options reports the unknown zone
+        return value
+
+
+def _is_sent_as_written(bound: Any, source: PluginTable) -> bool:
+    return has_time_of_day(bound) and any("{since}" in text or "{until}" in text for _, text in walk_texts(source))
 
 
 def _check_bound(pointer: str, value: Any, problems: SpecProblems) -> None:

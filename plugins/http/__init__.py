@@ -33,6 +33,7 @@ Below them:
     empty_pages decides whether a response without rows is an error or an expired login
     graphql     recognises the errors that GraphQL reports beside its data
     selection   leaves out records that the run did not ask for
+    time_zone   converts bounds and cursors to the API's local time
     cached      keeps responses, and asks only whether they have changed
     echo        masks the credentials that a server repeats in its response
     urls        builds URLs without changing their spelling

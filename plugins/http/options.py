@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from yarl import URL
 
-from collect_node.plugin import PluginOptions
+from collect_node.plugin import Permanent, PluginOptions
 from collect_node.plugin.options import (
     AnySecret,
     InvalidOption,
@@ -20,6 +20,7 @@ from collect_node.plugin.options import (
     report_ignored,
 )
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
+from collect_node.plugin.time_zones import ZONE_FORMS, load_zone
 from plugins.http.answer import ResponseRule, check_selector
 from plugins.http.body import BodyFormat
 from plugins.http.sign_in import Auth
@@ -29,6 +30,7 @@ from plugins.http.template import (
     find_placeholders,
     find_unknown_formats,
     find_unknown_placeholder,
+    list_local_formats,
 )
 from plugins.shared.options.proxy import ProxyName
 from plugins.shared.records.formats import check_layouts
@@ -173,6 +175,10 @@ class HttpOptions(Endpoint, kw_only=True):
         ),
     ] = None
     encoding: EncodingOption = ""
+    timezone: Annotated[
+        str | None,
+        about("The API's [time zone](#time-zones), as a name or an offset. By default UTC.", "Asia/Shanghai"),
+    ] = None
     stream: Annotated[str, about("A label for the rows.", "issues")] = ""
     timeout: Annotated[float, about("Seconds for one request, without its wait for a free connection.", 60)] = 30.0
     max_bytes: Annotated[int, about("The maximum size of a response, unpacked.", 1_000_000)] = 16 << 20
@@ -185,6 +191,11 @@ class HttpOptions(Endpoint, kw_only=True):
             )
         check_layouts(self.formats)
         check_encoding_label(self.encoding)
+        if self.timezone is not None:
+            try:
+                load_zone(self.timezone)
+            except Permanent:
+                raise InvalidOption("timezone", "is not a time zone", allowed=ZONE_FORMS) from None
         if self.timeout <= 0:
             raise InvalidOption("timeout", "is not positive", allowed="seconds, more than 0")
         if not 0 < self.max_bytes <= MAX_RESPONSE_BYTES:
@@ -214,9 +225,7 @@ class HttpOptions(Endpoint, kw_only=True):
         """Yield the options of an endpoint that have no effect. `depth`: how many parents it has."""
         if endpoint.has_more and endpoint.next == "":
             yield report_ignored("has_more", 'with next = "", which reads one page', "remove next")
-        for index, rule in enumerate(endpoint.response_actions):
-            if rule.retry_after is not None and rule.action not in ("wait", "retry"):
-                yield report_ignored(f"response_actions/{index}/retry_after", f'with action = "{rule.action}"')
+        yield from find_ignored_delays(endpoint.response_actions)
 
         for field in ("url", "params", "headers", "body", "add_fields"):
             template = getattr(endpoint, field, None)
@@ -250,6 +259,11 @@ class HttpOptions(Endpoint, kw_only=True):
         return [*(self.parent if isinstance(self.parent, list) else [self.parent]), self]
 
     @property
+    def local_formats(self) -> list[tuple[str, str]]:
+        """The placeholders in all requests that are sent as a time without a zone, each with its format."""
+        return list_local_formats([[part.url, part.params, part.headers, part.body] for part in self.endpoints])
+
+    @property
     def all_placeholders(self) -> set[str]:
         """The placeholders in all requests."""
         return {name for endpoint in self.endpoints for name in endpoint.placeholders}
@@ -261,6 +275,13 @@ def report_ignored_placeholder(field: str, name: str, reason: str) -> OptionProb
         message=f"{{{name}}} has no effect here: {reason}",
         remedy="remove it, or write a fixed value",
     )
+
+
+def find_ignored_delays(rules: list[ResponseRule]) -> Iterator[OptionProblem]:
+    """Yield a problem for each rule that has `retry_after`, although it does not repeat the request."""
+    for index, rule in enumerate(rules):
+        if rule.retry_after is not None and rule.action not in ("wait", "retry"):
+            yield report_ignored(f"response_actions/{index}/retry_after", f'with action = "{rule.action}"')
 
 
 def find_ignored_formats(field: str, template: Any) -> Iterator[OptionProblem]:

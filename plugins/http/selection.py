@@ -13,15 +13,24 @@ The same goes for records whose time lies ahead of the API's clock, even in a ru
 
 import functools
 import itertools
+import re
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from typing import Any
+
+from msgspec.structs import replace
 
 from collect_node.plugin import Batch, CollectContext, Dropped, Record, ordering
 from collect_node.plugin.faults import CHANGED_LATER
 from collect_node.plugin.ordering import get_column
 from collect_node.plugin.spelling import spell_like
+from collect_node.plugin.text_times import find_offset
+from plugins.http.template import has_hour
+from plugins.http.time_zone import ApiZone
 from plugins.shared.reading import future, selection
+from plugins.shared.records.formats import EPOCHS
+
+_UNIX_TIME = re.compile(r"\d{9,}(\.\d+)?")
 
 
 class TimeFilter:
@@ -31,11 +40,25 @@ class TimeFilter:
     bounds. Then records without the field are kept, because the API has selected them. They are also kept if
     every sink has a key. `layout`: the format of the field; "": not known yet, or the standard form.
     `has_future_records`: some were left out until their time comes.
+
+    Attributes:
+        offset: An offset other than UTC with which the API or the task has written a time; "" if none was seen.
+        fetched: The number of records that the API has sent for a range.
+        outside: How many of these lie outside the range.
+
     """
 
     def __init__(
-        self, context: CollectContext, layouts: Mapping[str, str], *, server_filters: bool, layout: str
+        self,
+        context: CollectContext,
+        layouts: Mapping[str, str],
+        zone: ApiZone,
+        *,
+        server_filters: bool,
+        layout: str,
+        local_formats: Sequence[tuple[str, str]],
     ) -> None:
+        """`local_formats` are those of `HttpOptions.local_formats`."""
         request = context.request
         self.field = ""
         self.since = None
@@ -49,7 +72,14 @@ class TimeFilter:
             self.since, self.until = context.shard.covers or (request.range.from_, request.range.to)
         self.layout = layouts.get(self.field, layout)
         self.has_future_records = False
+        self.offset = find_offset(self.since) or find_offset(self.until)
+        self.fetched = 0
+        self.outside = 0
         self._context = context
+        self._zone = zone
+        self._has_local_formats = bool(local_formats)
+        self._sends_end_date = any(name == "until" and not has_hour(form) for name, form in local_formats)
+        self._has_local_times = False
         self._server_filters = server_filters
         self._filter: selection.RecordFilter | None = None
         self._highest = ordering.MaxValue()
@@ -66,31 +96,69 @@ class TimeFilter:
     def respell_start(self, records: Sequence[Record]) -> str | None:
         """Return a start date in the spelling of these records, or None if the API may keep getting it as it is.
 
-        A date in `incremental.start` arrives here as midnight in UTC. An API that writes `2024-01-31 10:00:00` may
-        compare that as text or shift it to its local time, and then leaves out rows of the first day.
+        A date in `incremental.start` arrives here as midnight with a zone. An API that writes `2024-01-31 10:00:00`
+        may compare that as text or shift it to its local time, and then leaves out rows of the first day.
         """
-        is_date = isinstance(self.since, str) and self.since.endswith("T00:00:00Z")
+        local_start = self._zone.to_local_time(self.since)
+        midnight = "T00:00:00Z" if self._zone.is_utc else "T00:00:00"
+        is_date = isinstance(local_start, str) and local_start.endswith(midnight) and future.has_zone(self.since)
         if not is_date or self.layout:
             return None
 
         example = next(filter(None, get_column(records, self.field)), None)
         if not isinstance(example, str) or ("T" in example and future.has_zone(example)):
             return None
-        start = spell_like(self.since, example)
+        start = spell_like(self.since if future.has_zone(example) else local_start, example)
         return None if start == self.since else start
 
     def filter_batch(self, batch: Batch) -> None:
         """Leave out the records of a batch that the run did not ask for."""
-        if not self.field or not batch.records:
+        if not batch.records:
+            return
+        times = get_column(batch.records, self.field) if self.field else list(batch.records[0].values())
+        self._note_offset(times)
+        if not self.field:
             return
         if self._filter is None:
             self._filter = self._build_filter(list(batch.records))
 
-        batch.max_cursor = self._filter.find_max_cursor(batch.records)
+        batch.max_cursor = self._find_max_cursor(batch.records)
         if self.is_open_ended and not self._server_filters:
             values = get_column(batch.records, self.field) if batch.max_cursor is None else [batch.max_cursor]
             self._highest = self._highest.include_values(values)
         batch.records, batch.dropped = self._filter.filter_records(list(batch.records))
+        if self._server_filters and not self.is_open_ended:
+            self._count_outside(times, kept=len(batch.records))
+
+    def _note_offset(self, values: Sequence[Any]) -> None:
+        if self._has_local_formats and not self.offset:
+            self.offset = next(filter(None, map(find_offset, values)), "")
+
+    def _count_outside(self, values: Sequence[Any], *, kept: int) -> None:
+        """Count the values of a page that lie outside the range. `kept`: the number of its records that remain."""
+        assert self._filter is not None
+        self.fetched += kept
+        if kept == len(values):
+            return
+
+        low, high = ordering.parse_bounds(self._convert_bound(self.since), self._convert_bound(self.until))
+        # Many APIs include the last day of a period. Its records belong to the next slice, and are no sign of a fault.
+        if self._sends_end_date and high[0] == ordering.INSTANT:
+            high = (high[0], high[1] + 86_400 * 10**9)
+        keys = [key for key in map(self._filter.layout.read, values) if key is not None and key[0] == low[0]]
+        outside = sum(not low <= key < high for key in keys)
+        self.fetched += outside
+        self.outside += outside
+
+    def _find_max_cursor(self, records: Sequence[Record]) -> Any:
+        """Return the highest value of the field, or None if the node can take it from the records."""
+        assert self._filter is not None
+        highest = self._filter.find_max_cursor(records)
+        return self._zone.mark_as_local(highest) if self._has_local_times else highest
+
+    def _convert_bound(self, bound: Any) -> Any:
+        """Return a time in the form in which it can be compared with those of the records: local, or an instant."""
+        return self._zone.to_local_time(bound) if self._has_local_times else self._zone.to_instant(bound)
 
     def cap_cursor(self, batch: Batch, began: str | None, now: float) -> None:
         """Keep the records that changed since the run `began` from moving the cursor. Call it after `filter_batch`.
@@ -105,6 +173,7 @@ class TimeFilter:
         if began is None:
             recent = [self._is_ahead(value, now) for value in values]
         else:
+            began = self._convert_bound(began)
             is_after_begin = ordering.build_cursor_filter(began, inclusive=True, read=self._filter.layout.read)
             recent = [is_after_begin(value) or future.is_unix_time_ahead(value, now) for value in values]
         if not any(recent):
@@ -116,7 +185,7 @@ class TimeFilter:
             return
 
         older = [record for record, is_recent in zip(batch.records, recent, strict=True) if not is_recent]
-        highest = self._filter.find_max_cursor(older)
+        highest = self._find_max_cursor(older)
         if not highest:  # prefer the API's own spelling of a time
             highest = ordering.MaxValue().include_values(get_column(older, self.field)).best
         if not highest and since.value is None:  # a first run must leave a cursor
@@ -135,7 +204,7 @@ class TimeFilter:
             return
 
         batch.records = [record for record, is_later in zip(batch.records, later, strict=True) if not is_later]
-        batch.max_cursor = self._filter.find_max_cursor(batch.records)
+        batch.max_cursor = self._find_max_cursor(batch.records)
         batch.dropped = [*batch.dropped, Dropped(CHANGED_LATER, sum(later), expected=True)]
         if any(self._is_ahead(value, now + future.MAX_CLOCK_SKEW) for value in itertools.compress(values, later)):
             self.has_future_records = True
@@ -145,14 +214,37 @@ class TimeFilter:
         return future.is_ahead(value, now, self._filter.layout.read) or future.is_unix_time_ahead(value, now)
 
     def _build_filter(self, records: list[Record]) -> selection.RecordFilter:
+        example = next(filter(None, get_column(records, self.field)), None)
+        is_unix_time = self.layout in EPOCHS or _UNIX_TIME.fullmatch(str(example)) is not None
+        has_zone = ":" in str(example) and future.has_zone(example)
+        self._has_local_times = example is not None and not (is_unix_time or has_zone)
+
         layouts = {self.field: self.layout} if self.layout else {}
-        record_filter = selection.build_record_filter(self._context, lambda field: get_column(records, field), layouts)
+        context = self._convert_context()
+        record_filter = selection.build_record_filter(context, lambda field: get_column(records, field), layouts)
         assert record_filter is not None
         self.layout = record_filter.layout.name
         since = self._context.request.since
         if self._server_filters or (since is not None and since.keyed):
             record_filter.keep_missing_values()
         return record_filter
+
+    def _convert_context(self) -> CollectContext:
+        """Return the context of the shard with bounds that can be compared with the times of the records."""
+        context = self._context
+        request = context.request
+        if self._zone.is_utc:
+            return context
+        if request.since is not None:
+            since = replace(request.since, value=self._convert_bound(self.since))
+            return replace(context, request=replace(request, since=since))
+
+        assert request.range is not None
+        whole = replace(
+            request.range, from_=self._convert_bound(request.range.from_), to=self._convert_bound(request.range.to)
+        )
+        covers = (self._convert_bound(self.since), self._convert_bound(self.until))
+        return replace(context, request=replace(request, range=whole), shard=replace(context.shard, covers=covers))
 
 
 def format_timestamp(seconds: float) -> str:

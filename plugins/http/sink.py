@@ -38,14 +38,21 @@ from collect_node.plugin.options import (
     about,
     check_headers,
 )
-from plugins.http.answer import classify_response
+from plugins.http.answer import ResponseRule, classify_response, find_matching_rule
 from plugins.http.client import HttpClient
-from plugins.http.options import check_url_template, find_ignored_formats, report_ignored_placeholder
+from plugins.http.fetch import HttpResponse
+from plugins.http.options import (
+    check_url_template,
+    find_ignored_delays,
+    find_ignored_formats,
+    report_ignored_placeholder,
+)
 from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
 from plugins.http.sign_in import Auth
 from plugins.http.template import find_misspelling, find_placeholders, render_template
 from plugins.http.urls import add_params, parse_url
+from plugins.shared.network.refusals import is_refusal
 
 REJECTION_STATUSES = frozenset({400, 422})
 """Statuses that refuse a record. If a request has several records, the refused one is unknown."""
@@ -68,6 +75,13 @@ class WebhookOptions(PluginOptions, kw_only=True):
         ),
     ] = "{records}"
     secret: Annotated[Secret | None, about("Signs each request, so that the receiver knows the sender.")] = None
+    response_actions: Annotated[
+        list[ResponseRule],
+        about(
+            "Rules for responses that the defaults would misread. `accept` and `ignore` mean delivered.",
+            [{"when": "code != `0`", "action": "fail"}],
+        ),
+    ] = []
     timeout: Annotated[float, about("Seconds for one request.", 60)] = 30.0
 
     def __post_init__(self) -> None:
@@ -83,6 +97,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
     def find_ignored(self, usage: PluginUsage) -> Iterator[OptionProblem]:
         if self.auth is not None:
             yield from self.auth.find_ignored(usage)
+        yield from find_ignored_delays(self.response_actions)
         for field in ("url", "headers", "body"):
             for name in find_placeholders(getattr(self, field)):
                 if field != "body" or not name.startswith("record"):
@@ -95,7 +110,7 @@ class WebhookOptions(PluginOptions, kw_only=True):
 class WebhookSink(AppendSink[WebhookOptions]):
     """Posts the rows to a URL, signed and in batches. The receiver may get some of them again after a failure."""
 
-    operational_options = frozenset({"headers", "auth", "batch_size", "secret", "timeout"})
+    operational_options = frozenset({"headers", "auth", "batch_size", "secret", "response_actions", "timeout"})
     defining_options = frozenset({"url", "params", "body"})
     modes = frozenset({"append", "upsert"})
     template_options = frozenset({"url"})
@@ -135,14 +150,30 @@ class WebhookSink(AppendSink[WebhookOptions]):
                 | ({} if credentials is None else dict(credentials.headers)),
                 body=body,
                 timeout=options.timeout,
-            )
+            ),
+            self._check_response,
         )
 
-        if response.status in REJECTION_STATUSES and len(records) == 1:
+        has_rule = find_matching_rule(response, options.response_actions) is not None
+        if response.status in REJECTION_STATUSES and len(records) == 1 and not has_rule:
             reason = response.summary.removeprefix(f"{response.request}: ") if self.context.scope else response.summary
             raise RecordError(records[0], reason, code=f"http-{response.status}")
-        classify_response(response, (), self.context.clock())
+        self._check_response(response)
         self._sent |= set(map(id, records))
+
+    def _check_response(self, response: HttpResponse) -> None:
+        """Raise the error that a response means, unless the receiver has accepted the rows."""
+        rules = self.options.response_actions
+        classify_response(response, rules, self.context.clock())
+
+        # The error is permanent, because the receiver may have taken some of the rows, and a retry would repeat them.
+        if find_matching_rule(response, rules) is None and is_refusal(response.document):
+            raise Permanent(
+                f"the receiver has refused the rows: {response.summary}",
+                code="refused",
+                remedy="correct the cause and run the task again, or add a rule to response_actions of the sink with "
+                'the action "retry" or "accept"',
+            )
 
     def _sign_request(self, body: str) -> dict[str, str]:
         """Return the headers with the idempotency key and the signature of a request."""

@@ -32,12 +32,12 @@ from collect_node.plugin import (
 from collect_node.plugin.evolution import transpose_records
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.hosts import find_addresses
-from collect_node.plugin.ordering import INSTANT, NUMBER, split_range, to_sort_key, unwrap_cursor
-from collect_node.plugin.remedies import Rerun
-from collect_node.plugin.spelling import has_time_of_day, spell_exactly_like, spell_like
+from collect_node.plugin.ordering import INSTANT, NUMBER, to_sort_key, unwrap_cursor
+from collect_node.plugin.remedies import Rerun, SetOption
+from collect_node.plugin.spelling import has_time_of_day, spell_like
 from collect_node.plugin.types import Field
 from collect_node.plugin.values import infer_type
-from plugins.capabilities import ChecksFirstRequest, ChoosesOptions, HandlesFutureTimes, ReadsParents
+from plugins.capabilities import ChecksFirstRequest, ChoosesOptions, DefaultsToUtc, HandlesFutureTimes, ReadsParents
 from plugins.http.choices import list_open_forms
 from plugins.http.client import HttpClient
 from plugins.http.endpoint import EndpointReader
@@ -45,9 +45,9 @@ from plugins.http.levels import NestedEndpoints, omit_keys
 from plugins.http.options import HttpOptions, parse_origin
 from plugins.http.paging import PageState
 from plugins.http.selection import TimeFilter, format_timestamp
-from plugins.http.template import TemplateValues, find_placeholders, render_template
+from plugins.http.template import TIME_ZONE, TemplateValues, find_placeholders, has_hour, render_template
+from plugins.http.time_zone import ApiZone, is_local_time
 from plugins.shared.reading.future import MAX_CLOCK_SKEW, MAX_UTC_OFFSET, has_zone, is_ahead, is_unix_time_ahead
-from plugins.shared.reading.selection import slice_range
 
 DONE: PageState = {"done": True}
 
@@ -61,7 +61,9 @@ class TimeWindow(NamedTuple):
     after: PageState
 
 
-class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutureTimes, ChecksFirstRequest):
+class HttpSource(
+    Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutureTimes, ChecksFirstRequest, DefaultsToUtc
+):
     """Rows of a REST API, page by page."""
 
     modes = frozenset({"full", "incremental", "range"})
@@ -74,7 +76,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
     })  # fmt: skip
     defining_options = frozenset({
         "url", "method", "params", "body", "records", "format", "columns", "next", "has_more", "parent", "add_fields",
-        "formats", "window", "stream", "encoding",
+        "formats", "window", "timezone", "stream", "encoding",
     })  # fmt: skip
 
     @staticmethod
@@ -99,6 +101,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         self._choices = [level.choices for level in levels]
         self._encodings = [level.encodings for level in levels]
         self._has_unread_pages = False
+        self._zone = ApiZone(self.options.timezone)
+        self._local_formats = self.options.local_formats
 
     @property
     def chosen_options(self) -> dict[str, Any]:
@@ -133,7 +137,10 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
     async def check_first_request(self, context: CollectContext) -> None:
         now = format_timestamp(self.context.clock())
         if window := next(self._list_windows(self._build_time_filter(context), now, {}), None):
-            await self._levels.check_first_request({"now": now, "since": window.since, "until": window.until})
+            await self._levels.check_first_request(self._build_values(now, window.since, window.until))
+
+    def _build_values(self, now: str, since: Any = None, until: Any = None) -> TemplateValues:
+        return {"now": now, "since": since, "until": until, TIME_ZONE: self._zone}
 
     async def discover(self) -> list[Stream]:
         records = await self._sample_records()
@@ -147,7 +154,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
 
     async def _sample_records(self) -> list[Record]:
         """Return the first records of the source. `{since}` and `{until}` have no value."""
-        values = {"now": format_timestamp(self.context.clock())}
+        values = self._build_values(format_timestamp(self.context.clock()))
         async with contextlib.aclosing(self._levels.iter_pages({}, values)) as page_steps:
             async for step in page_steps:
                 if step.page.records or step.after is None:
@@ -158,10 +165,12 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         """Plan one shard. A range run has one for each part of the range, so that finished parts are recorded."""
         if request.range is None:
             return [ShardPlan(key="0", affinity=self._host)]
-        missing = request.ranges or [(request.range.from_, request.range.to)]
-        parts = missing if request.range.step is None else slice_range(request)
+
         # The bounds keep the user's spelling, because the API may not accept another.
-        parts = [_spell_bounds(part, request.range.from_) for part in parts]
+        example = request.range.from_
+        parts = [self._spell_bounds(gap, example) for gap in request.ranges or [(example, request.range.to)]]
+        if (step := request.range.step) is not None:
+            parts = [piece for gap in parts for piece in self._split_period(gap, step, example, option="range")]
         return [ShardPlan(key=f"{index:04d}", affinity=self._host, covers=part) for index, part in enumerate(parts)]
 
     async def collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
@@ -201,6 +210,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         self._warn_of_times(selection)
         for report in self._encodings:
             await report.remember_guesses(context)
+        self._warn_of_zone(selection)
 
     def _build_run_state(self, selection: TimeFilter, began: str) -> PageState:
         """Return what a run that resumes must keep: its bound, the layout of its times, and its choices."""
@@ -215,7 +225,14 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
 
     def _build_time_filter(self, context: CollectContext, *, layout: str = "") -> TimeFilter:
         server_filters = not self._placeholders.isdisjoint({"since", "until"})
-        return TimeFilter(context, self.options.formats, server_filters=server_filters, layout=layout)
+        return TimeFilter(
+            context,
+            self.options.formats,
+            self._zone,
+            server_filters=server_filters,
+            layout=layout,
+            local_formats=self._local_formats,
+        )
 
     def _warn_of_cursor_ahead(self, since: Since | None, selection: TimeFilter) -> None:
         """Warn of a cursor in the future. No run moves it there, but a stored one may be."""
@@ -248,6 +265,22 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
                 "{since:%Y-%m-%dT%H:%M:%SZ} or {since:epoch}"
             )
 
+    def _warn_of_zone(self, selection: TimeFilter) -> None:
+        """Warn if the API may understand the times in the requests differently than they are meant."""
+        if self.options.timezone is None and self._local_formats and selection.offset:
+            name, form = self._local_formats[0]
+            self.context.warn(
+                f"{{{name}:{form}}} is sent in UTC, but the API or the task has times with the offset "
+                f"{selection.offset}, so rows may be missing; name the API's time zone, for example: "
+                f'{SetOption("source.timezone", "Asia/Shanghai")}. If it expects UTC, state "UTC"'
+            )
+        if "since" in self._placeholders and 2 * selection.outside > selection.fetched:
+            self.context.warn(
+                f"most rows that the API has sent for {{since}} were dropped, because their {selection.field!r} is "
+                "outside the requested period, so others may be missing; check the name and the format of the "
+                "parameter, whether the API also needs {until}, and the option timezone"
+            )
+
     def _sends_unformatted(self, placeholder: str) -> bool:
         return any(endpoint.placeholders.get(placeholder, "") is None for endpoint in self.options.endpoints)
 
@@ -276,7 +309,7 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
         for window in self._list_windows(selection, now, position):
             inner = omit_keys(position, "from", "until")
             position = {}  # the following windows begin at their first page
-            values = {"now": now, "since": window.since, "until": window.until}
+            values = self._build_values(now, window.since, window.until)
             async with contextlib.aclosing(self._levels.iter_pages(inner, values)) as page_steps:
                 async for page, page_values, _, after in page_steps:
                     end = window.after if after is None else {**after, **window.shared_state}
@@ -298,6 +331,8 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
     def _list_windows(self, selection: TimeFilter, now: str, position: PageState) -> Iterator[TimeWindow]:
         """Yield the time to collect, in parts that one request may ask for."""
         since = position.get("from", unwrap_cursor(selection.since))
+        if selection.is_open_ended and "from" not in position:
+            since = self._widen_bound("since", since)
         until = selection.until
         length = self.options.window
         needs_end = length is not None or "until" in self._placeholders
@@ -305,34 +340,46 @@ class HttpSource(Source[HttpOptions], ChoosesOptions, ReadsParents, HandlesFutur
             until = _format_now_as_cursor(since, now, self.context.clock())
             if self._sends_unformatted("until"):
                 until = _spell_end_of_run(until, since, self.context.clock())
-            until = position.get("until", until)  # a resumed run keeps its end
+            elif is_local_time(since):
+                until = self._zone.to_local_time(until)
+            until = position.get("until", self._widen_bound("until", until))  # a resumed run keeps its end
         elif length is None:
             shared_state = {"from": since} if "from" in position else {}
             yield TimeWindow(since, until, shared_state, DONE)
             return
 
-        cuts = [(since, until)] if length is None else _split_window(since, until, length)
+        cuts = [(since, until)] if length is None else self._split_window(since, until, length)
         for low, high in cuts:
             after = DONE if high == cuts[-1][1] else {"from": high, "until": until}
             yield TimeWindow(low, high, {"from": low, "until": until}, after)
 
+    def _widen_bound(self, placeholder: str, value: Any) -> Any:
+        """Let an incremental run ask for more if its bound would be sent as a local time that occurs twice."""
+        if any(name == placeholder and has_hour(form) for name, form in self._local_formats):
+            return self._zone.leave_repeated_hour(value, -1 if placeholder == "since" else 1)
+        return value
 
-def _split_window(since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
-    if since is None:
-        raise Permanent("the option window needs a time to begin at: set start in [incremental]", code="window")
-    low = to_sort_key(since)
-    high = to_sort_key(until)
-    if low is not None and high is not None and low >= high:
-        return []
-    try:
-        cuts = split_range(since, until, length)
-    except ValueError as error:
-        raise Permanent(f"window: {error}", code="window") from None
-    return [_spell_bounds(cut, since) for cut in cuts]
+    def _split_window(self, since: Any, until: Any, length: str | float) -> list[tuple[Any, Any]]:
+        if since is None:
+            raise Permanent("the option window needs a time to begin at: set start in [incremental]", code="window")
+        low = to_sort_key(since)
+        high = to_sort_key(until)
+        if low is not None and high is not None and low >= high:
+            return []
+        return self._split_period((since, until), length, since, option="window")
 
+    def _split_period(
+        self, bounds: tuple[Any, Any], step: str | float, example: Any, *, option: str
+    ) -> list[tuple[Any, Any]]:
+        """Cut a period into parts whose bounds are written like `example`. An error names the `option`."""
+        try:
+            parts = self._zone.split_period(*bounds, step)
+        except ValueError as error:
+            raise Permanent(f"{option}: {error}", code=option) from None
+        return [self._spell_bounds(part, example) for part in parts]
 
-def _spell_bounds(bounds: tuple[Any, Any], example: Any) -> tuple[Any, Any]:
-    return spell_exactly_like(bounds[0], example), spell_exactly_like(bounds[1], example)
+    def _spell_bounds(self, bounds: tuple[Any, Any], example: Any) -> tuple[Any, Any]:
+        return self._zone.spell_bound(bounds[0], example), self._zone.spell_bound(bounds[1], example)
 
 
 def _spell_end_of_run(until: Any, since: Any, clock: float) -> Any:

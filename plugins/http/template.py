@@ -17,6 +17,7 @@ from urllib.parse import quote
 from collect_node.plugin import Permanent, ordering
 from collect_node.plugin.exact_json import to_text
 from collect_node.plugin.times import EPOCH
+from plugins.http.time_zone import ApiZone
 from plugins.http.urls import SAFE_IN_SEGMENT
 from plugins.shared.options.decoding import find_nearest_name
 from plugins.shared.records.formats import EPOCHS, compile_layout
@@ -25,12 +26,15 @@ PLACEHOLDER_NAMES = ("cursor", "now", "offset", "page", "parent", "record", "rec
 PAGING_PLACEHOLDERS = ("page", "offset", "cursor")
 TemplateValues = Mapping[str, Any]
 """Placeholder -> value. None: it has no value in this request."""
+TIME_ZONE = "time zone"
+"""The key in `TemplateValues` for the `ApiZone` in which times are formatted. Without it they are in UTC."""
 
 _PLACEHOLDER = re.compile(
     r"\{((?:parent|record)(?:\.[^{}:]+)?|cursor|now|offset|page|records|since|token|until|utf8\.(?:[0-9a-f]{2})*)"
     r"(?::([^{}]+))?\}"
 )
 _LOOKS_LIKE_PLACEHOLDER = re.compile(r"\{([A-Za-z_][\w.]*)(?::[^{}]*)?\}")
+_UTC_FORMAT = re.compile(r"^epoch|Z|UTC|GMT|%s|\+00:?00")
 _URL_PLACEHOLDER = re.compile(r"(=\w*\{[\w\s,]*\{[^&]*)|\{[^{}]*\}")
 """The group is a parameter with braces of its own, such as a GraphQL query."""
 
@@ -64,6 +68,21 @@ def escape_text(text: str) -> str:
 def is_time_format(form: str) -> bool:
     """Check for a time format. A percent sign before a digit, as in the cursor `abc%3D`, is not a directive."""
     return form in ("epoch", "epoch_ms") or re.search(r"%\D", form) is not None
+
+
+def list_local_formats(template: Any) -> list[tuple[str, str]]:
+    """List the placeholders whose format writes a time without naming its zone, each with that format."""
+    return [
+        (name, form)
+        for text in _list_braced_texts(template)
+        for name, form in _PLACEHOLDER.findall(text)
+        if is_time_format(form) and not _UTC_FORMAT.search(form) and "%z" not in form
+    ]
+
+
+def has_hour(form: str) -> bool:
+    """Check whether a time format includes the time of day, rather than only a date."""
+    return re.search(r"%-?[HIklTRXcr]", form) is not None
 
 
 def find_unknown_formats(template: Any) -> Iterator[str]:
@@ -176,11 +195,12 @@ def _format_value(match: re.Match[str], values: TemplateValues) -> Any:
         return first if value is None else value
     if value is None or form is None or name in ("page", "offset"):  # there the format is the first number
         return value
-    return _format_time(value, form, placeholder=match[0])
+    return _format_time(value, form, values.get(TIME_ZONE) or ApiZone(None), placeholder=match[0])
 
 
-def _format_time(value: Any, form: str, *, placeholder: str) -> int | str:
-    key = ordering.to_sort_key(value)
+def _format_time(value: Any, form: str, zone: ApiZone, *, placeholder: str) -> int | str:
+    is_in_utc = _UTC_FORMAT.search(form) is not None
+    key = ordering.to_sort_key(zone.to_instant(value) if is_in_utc else value)
     if key is not None and key[0] == ordering.NUMBER:  # seconds or milliseconds since 1970
         key = next(filter(None, (compile_layout(unit).read(value) for unit in EPOCHS)), None)
     if key is None or key[0] != ordering.INSTANT:
@@ -189,4 +209,9 @@ def _format_time(value: Any, form: str, *, placeholder: str) -> int | str:
     nanoseconds: int = key[1]
     if form in ("epoch", "epoch_ms"):
         return nanoseconds // (10**9 if form == "epoch" else 10**6)
-    return (EPOCH + timedelta(microseconds=nanoseconds // 1000)).strftime(form)
+
+    moment = EPOCH + timedelta(microseconds=nanoseconds // 1000)
+    if is_in_utc:
+        return moment.strftime(form)
+    is_unix_time = ordering.get_domain(value) == ordering.NUMBER
+    return (zone.to_datetime(moment.isoformat() if is_unix_time else value) or moment).strftime(form)

@@ -11,6 +11,7 @@ PLAIN_TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "
 KEYED = {"rate": 5, "rate_key": "shop"}
 PROXY = "office"
 FUNCTION = "rows.py:read"
+ACCEPT = {"status": 200, "action": "accept"}
 LISTED_API = {"plugin": "http", "url": "http://127.0.0.1:9/{target.id}"}
 
 
@@ -31,4 +32,6 @@ NEW_FEATURES = [
     NewFeature("/limits/rate_key", {"source": {"plugin": "python", "function": FUNCTION}, "limits": KEYED}),
     NewFeature("/targets", {"source": LISTED_API, "targets": {"values": [{"id": "a"}]}}, allows_edit=False),
     NewFeature("/source/encoding", {"source": {"plugin": "http", "url": "http://127.0.0.1:9/a", "encoding": "gbk"}}),
+    NewFeature("/source/timezone", {"source": {"plugin": "http", "url": "http://127.0.0.1:9/", "timezone": "+08:00"}}),
+    NewFeature("/sink", {"sink": {"plugin": "http", "url": "http://127.0.0.1:9/", "response_actions": [ACCEPT]}}),
 ]

@@ -1,6 +1,7 @@
 """The webhook sink and a receiver: what arrives, signed how, and what happens when it is refused."""
 
 import base64
+import contextlib
 import hmac
 import json
 from collections.abc import AsyncIterator
@@ -132,3 +133,33 @@ def test_options_are_checked_with_a_pointer(options: dict[str, Any], pointer: st
     with pytest.raises(OptionErrors) as caught:
         resolve_options(WebhookOptions, {"url": "http://x/", **options}, lambda _name: None)
     assert [problem.pointer for problem in caught.value.problems] == [pointer]
+
+
+@pytest.mark.parametrize(
+    ("answer", "rule", "error"),
+    [
+        ({"errcode": 45009}, None, Permanent),
+        ({"errcode": "40001"}, None, Permanent),
+        ({"success": False}, None, Permanent),
+        ({"ok": "false"}, None, Permanent),
+        ({"ok": True, "error": {"text": "满"}}, None, Permanent),
+        ({"errcode": 0, "error": None, "success": None}, None, None),
+        ({"errcode": "200", "error": ""}, None, None),
+        ({"code": 1, "error": []}, None, None),
+        ([{"ok": False}], None, None),
+        ({"error": "a field of the row"}, {"status": 200, "action": "accept"}, None),
+        ({"code": 1}, {"when": "code != `0`", "action": "fail"}, Permanent),
+        ({"errcode": 45009}, {"when": "errcode == `45009`", "action": "retry"}, Retryable),
+    ],
+)
+@pytest.mark.parametrize("content_type", ["application/json", "text/plain", "text/html"])
+async def test_the_body_of_a_success_can_refuse_the_rows(
+    receiver: Receiver, answer: Any, rule: Any, error: type[Exception] | None, content_type: str
+) -> None:
+    async def respond(_: web.Request) -> web.Response:
+        return web.Response(text=json.dumps(answer), content_type=content_type)
+
+    receiver.api.handler = respond
+    sink = await receiver.open_sink(response_actions=[rule] if rule else [])
+    with pytest.raises(error) if error else contextlib.nullcontext():
+        await sink.write(Batch("", ROWS, None, 5))

@@ -7,6 +7,7 @@ import msgspec
 
 from collect_node.plugin import ordering
 from collect_node.plugin.spelling import spell_exactly_like
+from collect_node.plugin.text_times import has_zone
 from collect_node.schema.spec import RangeSpec
 from collect_node.schema.tasks import Coverage
 from node.core.scheduling.stream_state import apply_given_cursors, collect_stream_states
@@ -14,6 +15,7 @@ from node.core.task_view import TaskReader
 from node.problems import build_refusal
 from node.spec.effective import decode_spec
 from node.spec.masks import conceal_cursor
+from node.spec.rules import localize_bound
 from state.commands import ReplaceSpec, decode_command
 from state.coverage import find_gaps, merge_ranges
 
@@ -66,6 +68,10 @@ def choose_backfill_range(reader: TaskReader, low: Any, high: Any) -> RangeSpec:
     """
     if (section := reader.effective.spec.range) is None:
         raise build_refusal(409, "no-range", 'only a task with mode = "range" can be backfilled')
+    if has_zone(section.from_):  # otherwise the coverage of the task is in local times too
+        low = localize_bound(low, reader.effective.spec.source)
+        high = localize_bound(high, reader.effective.spec.source)
+
     try:
         start, end = ordering.parse_bounds(low, high)
         if start[0] != ordering.get_domain(section.from_):
