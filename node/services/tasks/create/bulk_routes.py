@@ -72,7 +72,7 @@ _BATCH_PARAM = Param(
     error="is not a valid name; use 1 to 63 lower-case letters, digits and hyphens",
 )
 _BULK_ROUTE: dict[str, Any] = {
-    "role": "operator", "scope": "tenant", "body": str, "media": (NDJSON,), "problems": (415, 429, 503, 507),
+    "role": "operator", "scope": "tenant", "body": str, "media": (NDJSON,), "problems": (409, 415, 429, 503, 507),
     "destroys": True, "submits": True,
 }  # fmt: skip
 
