@@ -121,11 +121,6 @@ def is_download(table: Mapping[str, Any]) -> bool:
     return get_traits(table).is_file and str(table.get("path")).startswith(("http://", "https://"))
 
 
-def has_browser_encoding(table: Mapping[str, Any]) -> bool:
-    """Check whether a source sets `encoding`, and decodes as a browser does. Other files have always had the option."""
-    return "encoding" in table and table.get("plugin") in ("http", "crawl", "feed", "xml")
-
-
 def get_proxy_name(table: Mapping[str, Any]) -> str:
     """Return the option `proxy` of a source, or "". A third party's plugin may have its own option of that name."""
     name = table.get("proxy")

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from node.spec.plugins import PluginChecker
 
 
-def find_proxied_sources(spec: TaskSpec) -> dict[str, PluginTable]:
+def _find_proxied_sources(spec: TaskSpec) -> dict[str, PluginTable]:
     """Return the source and the source of the list of targets by their pointers, as far as they name a proxy."""
     tables = {"/source": spec.source}
     if spec.targets is not None and spec.targets.source:
@@ -31,7 +31,7 @@ def format_add_command(name: str, tenant: str) -> str:
 
 def check_proxies(spec: TaskSpec, plugins: "PluginChecker", problems: SpecProblems) -> None:
     """Report each option `proxy` that does not name a proxy of the task's tenant, or that its source cannot use."""
-    for pointer, table in find_proxied_sources(spec).items():
+    for pointer, table in _find_proxied_sources(spec).items():
         if problems.has_error_at(f"{pointer}/proxy"):
             continue
         try:

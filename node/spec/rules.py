@@ -27,11 +27,10 @@ from node.spec.companions import is_companion_name
 from node.spec.effective import deletes_rows
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
-from node.spec.proxies import find_proxied_sources
 from node.spec.schedule import INTERVAL_PREFIX, MAX_INTERVAL, check_schedule, load_timezone, parse_instant
 from node.spec.stream_sources import list_stream_options
 from plugins.shared.options.texts import walk_texts
-from plugins.traits import get_traits, has_browser_encoding, takes_turns_with_key
+from plugins.traits import get_traits
 
 T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
@@ -87,21 +86,30 @@ def require_upgraded_mesh(feature: str, pointer: str, context: SpecContext, prob
 
 def check_new_features(spec: TaskSpec, context: Callable[[], SpecContext], problems: SpecProblems) -> None:
     """Refuse what needs an upgraded mesh. The source must be bound to its connection. A site checks for itself."""
-    if spec.limits.rate_key and spec.sites is None and takes_turns_with_key(spec.source):
-        require_upgraded_mesh("a rate_key for a file or a function", "/limits/rate_key", context(), problems)
-    if has_browser_encoding(spec.source) and spec.sites is None:
-        require_upgraded_mesh("the option encoding of this source", "/source/encoding", context(), problems)
-    for pointer in find_proxied_sources(spec):
-        require_upgraded_mesh("a proxy", f"{pointer}/proxy", context(), problems)
+    sources = {}
+    if spec.sites is None:
+        sources["/source"] = spec.source
+    if spec.targets is not None and spec.targets.source:
+        sources["/targets/source"] = spec.targets.source
 
-    states_zone = any("timezone" in options for options in (spec.source, *list_stream_options(spec)))
-    if states_zone and spec.sites is None and get_traits(spec.source).is_api:
-        require_upgraded_mesh("the time zone of an API", "/source/timezone", context(), problems)
-    list_source = spec.targets.source if spec.targets else None
-    if list_source and "timezone" in list_source and get_traits(list_source).is_api:
-        require_upgraded_mesh("the time zone of an API", "/targets/source/timezone", context(), problems)
+    for pointer, source in sources.items():
+        tables = [source, *list_stream_options(spec)] if pointer == "/source" else [source]
+        stated = {name for table in tables for name in table}
+        for option in sorted(stated & _list_new_options(source)):
+            require_upgraded_mesh(f"the option {option} of this source", f"{pointer}/{option}", context(), problems)
+
     if any(get_traits(sink).is_api and "response_actions" in sink for sink in spec.sink):
         require_upgraded_mesh("response_actions of a sink", "/sink", context(), problems)
+
+
+def _list_new_options(source: PluginTable) -> set[str]:
+    """Return the options that the previous version does not know for this source."""
+    traits = get_traits(source)
+    if traits.is_api:
+        return {"encoding", "proxy", "timezone"}
+    if traits.reads_web or source.get("plugin") == "xml":
+        return {"encoding", "proxy"}
+    return {"proxy"} if traits.is_file else set()
 
 
 def find_recurring_key(spec: TaskSpec) -> str | None:

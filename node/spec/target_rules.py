@@ -17,7 +17,6 @@ from node.spec.effective import has_placed_sides
 from node.spec.model import SpecContext
 from node.spec.plugins import PluginChecker, describe_plugin_usage
 from node.spec.problems import SpecProblems, escape_pointer
-from node.spec.rules import require_upgraded_mesh
 from node.spec.stream_sources import list_stream_options
 from node.spec.target_templates import MARK, PLACES, SourceRenderer, TemplateError, list_used_fields, match_names
 from node.spec.targets import build_list_spec, build_targets, explain_loose_secret, has_variable_connection
@@ -248,9 +247,6 @@ def choose_layout(spec: TaskSpec, source: type[Source], context: SpecContext, pr
     elif names_one_file and section.one_result is None and not (has_cursor or streams.has_placeholder(sink)):
         problems.hints.append("each target gets a file of its own; for a single file, set targets.one_result = true")
 
-    if spec.has_one_result or section.public_params or _uses_new_places(spec):
-        require_upgraded_mesh("this use of targets", "/targets", context, problems)
-
 
 def _find_scope_obstacle(source: type[Source], sink: PluginTable) -> tuple[str, str] | None:
     """Return the pointer and the remedy if the rows and the state of each target cannot be kept apart."""
@@ -272,10 +268,3 @@ def _check_one_result(spec: TaskSpec, source: type[Source], problems: SpecProble
         problems.add("/source", "has several tables, but one result has one", remedy=f"choose one, or {remedy}")
     if spec.diff is not None:
         problems.add("/diff", "one result of targets cannot be compared", remedy="remove [diff]")
-
-
-def _uses_new_places(spec: TaskSpec) -> bool:
-    """Check for placeholders that version 3.3.0 does not fill in."""
-    source = spec.source
-    has_listed_feed = get_traits(source).reads_web and str(source.get("url")).startswith(MARK)
-    return has_listed_feed or bool(list_used_fields({"add_fields": source.get("add_fields")}))

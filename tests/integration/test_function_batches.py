@@ -120,14 +120,14 @@ def test_each_call_takes_one_turn(project: Project, host: RunningNode) -> None:
     assert 10 <= service._rates.schedules["calls"].granted < 30
 
 
-async def test_a_rate_key_cannot_be_added_beside_an_outdated_node(
+async def test_a_new_option_cannot_be_added_beside_an_outdated_node(
     project: Project, host: RunningNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host.app.health, "_list_outdated_nodes", lambda _: ["old"])
     monkeypatch.setattr(host.app.health, "outdated_nodes", ["old"])
-    download = {"source": {"plugin": "csv", "path": "http://127.0.0.1:9/a.csv"}, "schedule": "0 0 1 1 *"}
+    api = {"source": {"plugin": "http", "url": "http://127.0.0.1:9/a"}, "schedule": "0 0 1 1 *"}
     async with AsyncClient(host.url) as client:
-        task = await client.submit_task(project.build_task(0) | download)
+        task = await client.submit_task(project.build_task(0) | api)
         await client.request("PATCH", f"/v1/tasks/{task.id}", dict, json={"limits": {"rate": 5}})
         with pytest.raises(ProblemError, match="upgrade old"):
-            await client.request("PATCH", f"/v1/tasks/{task.id}", dict, json={"limits": {"rate_key": "shop"}})
+            await client.request("PATCH", f"/v1/tasks/{task.id}", dict, json={"source": {"timezone": "UTC"}})

@@ -6,13 +6,11 @@ After a release, raise `PREVIOUS_VERSION` and empty the list.
 
 from typing import Any, NamedTuple
 
-PREVIOUS_VERSION = "3.3.0"
+PREVIOUS_VERSION = "3.4.0"
 PLAIN_TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
-KEYED = {"rate": 5, "rate_key": "shop"}
 PROXY = "office"
-FUNCTION = "rows.py:read"
+API = {"plugin": "http", "url": "http://127.0.0.1:9/"}
 ACCEPT = {"status": 200, "action": "accept"}
-LISTED_API = {"plugin": "http", "url": "http://127.0.0.1:9/{target.id}"}
 
 
 class NewFeature(NamedTuple):
@@ -27,11 +25,8 @@ class NewFeature(NamedTuple):
 
 
 NEW_FEATURES = [
-    NewFeature("/source/proxy", {"source": {"plugin": "http", "url": "http://127.0.0.1:9/", "proxy": PROXY}}),
-    NewFeature("/limits/rate_key", {"source": {"plugin": "csv", "path": "http://127.0.0.1:9/a.csv"}, "limits": KEYED}),
-    NewFeature("/limits/rate_key", {"source": {"plugin": "python", "function": FUNCTION}, "limits": KEYED}),
-    NewFeature("/targets", {"source": LISTED_API, "targets": {"values": [{"id": "a"}]}}, allows_edit=False),
-    NewFeature("/source/encoding", {"source": {"plugin": "http", "url": "http://127.0.0.1:9/a", "encoding": "gbk"}}),
-    NewFeature("/source/timezone", {"source": {"plugin": "http", "url": "http://127.0.0.1:9/", "timezone": "+08:00"}}),
-    NewFeature("/sink", {"sink": {"plugin": "http", "url": "http://127.0.0.1:9/", "response_actions": [ACCEPT]}}),
+    NewFeature("/source/proxy", {"source": API | {"proxy": PROXY}}),
+    NewFeature("/source/encoding", {"source": API | {"encoding": "gbk"}}),
+    NewFeature("/source/timezone", {"source": API | {"timezone": "+08:00"}}),
+    NewFeature("/sink", {"sink": API | {"response_actions": [ACCEPT]}}),
 ]

@@ -273,7 +273,6 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
     if not find_previous_release() or (await fetch_cluster(a)).nodes[0].version != PREVIOUS_VERSION:
         pytest.skip(f"these features are new only to version {PREVIOUS_VERSION}")
 
-    (tmp_path / "rows.py").write_text("def read():\n    yield {'id': 1}\n")
     commands = []
     for number, feature in enumerate(NEW_FEATURES):
         ways = {f"new-{number}": "submit"}

@@ -7,8 +7,10 @@ import pytest
 
 from node.spec.problems import InvalidSpec
 from tests.node.spec.test_steps import check_task
-from tests.scenarios.new_features import FUNCTION, KEYED, NEW_FEATURES, PLAIN_TASK, NewFeature
+from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, NewFeature
 
+KEYED = {"rate": 5, "rate_key": "shop"}
+FUNCTION = "rows.py:read"
 PROGRAMS = frozenset({f"{FUNCTION}#1"})
 
 
@@ -25,7 +27,8 @@ def test_a_new_feature_needs_an_upgraded_mesh(feature: NewFeature) -> None:
     "settings",
     [
         {"source": {"plugin": "http", "url": "https://example.org/"}, "limits": KEYED},
-        {"source": {"plugin": "python", "function": FUNCTION}, "limits": {"rate": 5}},
+        {"source": {"plugin": "python", "function": FUNCTION}, "limits": KEYED},
+        {"source": {"plugin": "csv", "path": "https://example.org/a.csv", "encoding": "gbk"}},
         {"data_timezone": "Asia/Shanghai", "batch": "nightly", "schedule": "2020-01-01T00:00Z"},
     ],
 )
