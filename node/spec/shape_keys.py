@@ -19,8 +19,13 @@ CROSS_CHECKED_OPTIONS = (
     "placement", "program", "connection_url", "idle_timeout", "temporary_slot", "allow_hidden_rows",
 )  # fmt: skip
 """The options of a source that the checks of other sections, or the services of a node, read too."""
-SHAPE_OPTIONS = ("plugin", "connection", "proxy", "function", "digest", "code", *CROSS_CHECKED_OPTIONS)
-"""The options of a source that belong to the shape. The first ones say which code runs, and with which login."""
+SHAPE_OPTIONS = (
+    "plugin", "connection", "proxy", "function", "digest", "code", "encoding", "timezone", *CROSS_CHECKED_OPTIONS,
+)  # fmt: skip
+"""The options of a source that belong to the shape.
+
+The first ones say which code runs, and with which login. `encoding` and `timezone` are valid only on an upgraded mesh.
+"""
 
 _ShapeSource = msgspec.defstruct(
     "_ShapeSource", [(name, msgspec.Raw, None) for name in SHAPE_OPTIONS], omit_defaults=True

@@ -26,7 +26,7 @@ BLOCKS = {
     ("developing.md", "python"): 3,  # test_service.py
     ("fields.md", "sql"): 1,  # test_readers.py
     ("files.md", "python"): 1,  # test_readers.py
-    ("http.md", "toml part"): 7,  # test_tasks.py
+    ("http.md", "toml part"): 8,  # test_tasks.py
     ("many-urls.md", "python"): 7,  # test_many_urls.py
     ("many-urls.md", "sh batch"): 9,  # test_many_urls.py
     ("many-urls.md", "sh curl"): 7,  # test_many_urls.py

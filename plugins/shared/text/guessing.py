@@ -10,10 +10,11 @@ _SAMPLE_LINES = 100
 _MIN_SCORE = 0.55
 _SIGNS = re.compile("[\xa0€£§°²³µ«»“”„‘’–—…•©®™¿¡ºª×½]")  # noqa: RUF001 -- signs of the Windows code pages
 _LATIN_ALPHABETS = {
-    "cp1252": ("äöüßàâçéèêëîïôùûœáíóúñãõ", "åäöæøéü", "àèéìòù", "áéíóúýþæöð"),
+    "cp1252": ("äöüßàâçéèêëîïôùûœáíóúñãõ", "åäöæøéü", "àèéìòù"),
     "cp1250": ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "áéíóöőúüű", "čćđšž", "ăâîşţ"),
     "iso-8859-2": ("ąćęłńóśźż", "áčďéěíňóřšťúůýž", "čćđšž"),
     "cp1254": ("çğıöşü",),
+    "iso-8859-1": ("áéíóúýþæöð",),  # Icelandic comes last, because its letters have the bytes of Turkish ones
 }
 _RUSSIAN_LETTERS = "оеаинтсрвлкмдпуяыі"
 _GREEK_LETTERS = "αοετινσςρπκμυηάέίόλ"

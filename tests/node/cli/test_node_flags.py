@@ -87,7 +87,7 @@ def test_check_looks_at_the_data_directory(tmp_path: Path, checked: Callable[...
     assert "it is not a folder" in checked(wrong=1)
     (tmp_path / "data").unlink()
     (tmp_path / "data").mkdir()
-    (tmp_path / "data" / "format").write_text("format = 9\nversion = 9.0\n")
+    (tmp_path / "data" / "format").write_text("format = 99\nversion = 9.0\n")
     assert "last used by collect-node 9.0" in checked(wrong=1)
 
 

@@ -279,7 +279,8 @@ CHANGES = {
     "root removed": (make_line(BENCH, sink={"plugin": "jsonl", "path": "out"}), {"roots": {}}),
     "node left": (make_line(BENCH, placement={"nodes": ["a"]}), {"nodes": frozenset("b")}),
     "voters left": (make_line(BENCH, on_partition="pause"), {"voters": 1}),
-    "outdated node joined": (make_line(PYTHON, limits={"rate_key": "shop"}), {"outdated_nodes": ["old"]}),
+    "outdated node joined": (make_line(HTTP | {"timezone": "UTC"}), {"outdated_nodes": ["old"]}),
+    "outdated node joined, encoding": (make_line(HTTP | {"encoding": "gbk"}), {"outdated_nodes": ["old"]}),
 }
 
 
