@@ -38,6 +38,7 @@ from node.copy.summary import CopySummary
 from node.copy.twins import find_twin_name
 from node.core.starts.answers import StartAction
 from node.core.stream_view import describe_with_streams
+from node.execution.checks.empty_input import EMPTY_INPUT
 from node.execution.jobs.inspection import InspectedStream, InspectJob
 from node.execution.jobs.sink_changes import RollBackJob
 from plugins.registry import Registry
@@ -327,6 +328,7 @@ class Copier:
             self._outputs.deliver_run(task)
         except FileRefused:
             self._outcome.is_file_refused = True
+            self._summary.add_run_warnings(task)
             raise
         self._summary.add_tables(task)
 
@@ -339,6 +341,8 @@ class Copier:
 
         if not (task.run and task.run.records.written):
             self._confirmation.withdraw_warnings()
+        if code == EMPTY_INPUT:
+            self._summary.add_run_warnings(task)
         reason = next((stream.error for stream in task.streams if stream.error), None) or task.reason
         raise CopyFailed(reason or f"the copy was {task.state}", code, fault=task.last_fault)
 

@@ -69,6 +69,11 @@ class CopySummary:
             text for text in self._call.node.alerts if not any(own.endswith(text) for own in reported)
         ]
 
+    def add_run_warnings(self, task: Task) -> None:
+        """Add the warnings of a run whose result is refused. They may say why the source has sent no rows."""
+        if task.run:
+            self._call.result.warnings += task.run.warnings
+
     def add_tables(self, task: Task) -> None:
         """Add the tables of a run that has copied some."""
         job = self._call.job

@@ -21,9 +21,18 @@ from plugins.http.page_status import (
 )
 from plugins.http.records import PageContent
 from plugins.http.sign_in import LoginRefusal
-from plugins.shared.records.status_envelopes import StatusEnvelope, read_status_envelope
+from plugins.shared.records.error_messages import is_error_message
+from plugins.shared.records.status_envelopes import (
+    StatusEnvelope,
+    read_envelope_with_detail,
+    read_message,
+    read_status_envelope,
+)
 
-_LOGIN_WORDS = re.compile(r"token|session|log.?in|unauthori[sz]ed|登录|登陆|令牌|会话", re.IGNORECASE)
+_LOGIN_WORDS = re.compile(
+    r"token|session|log.?in|unauthori[sz]ed|登录|登陆|令牌|会话|トークン|ログイン|토큰|로그인|токен|сесси",
+    re.IGNORECASE,
+)
 
 
 class EmptyPages:
@@ -57,8 +66,7 @@ class EmptyPages:
         if envelope is not None and content.items and not (content.is_whole_document or envelope.has_data_field):
             envelope = None
         if envelope is None and content.items:
-            if is_first:
-                await self._usual.record_page(response.document)
+            await self._check_page_with_data(response, is_first=is_first)
             return content
         if self._is_declared_data(response):
             return content
@@ -67,6 +75,24 @@ class EmptyPages:
             await self.check_first_page(response, expects_list=expects_list)
         is_only_envelope = envelope is not None and (envelope.has_data_field or expects_list or not is_first)
         return PageContent([], []) if is_only_envelope and content.items else content
+
+    async def _check_page_with_data(self, response: HttpResponse, *, is_first: bool) -> None:
+        """Remember the code of a page that has data. Raises Permanent if that data is only the detail of an error."""
+        envelope = read_envelope_with_detail(response.document)
+        if envelope is not None:
+            is_doubtful = find_status_change(response.document, {}) and not announces_success(envelope.message)
+            usual = await (self._usual.wait_for_status() if is_doubtful else self._usual.find_status())
+            change = find_status_change(response.document, usual) if usual else None
+            if change and not self._is_declared_data(response):
+                raise Permanent(
+                    f"{response.summary}; {change} is not the code of the responses that have rows; run it again. If "
+                    f"the response is data, {change.format_rule('accept')}",
+                    code=f"http-{response.status}",
+                )
+            if usual or is_doubtful:  # the code of an error must not become the usual one
+                return
+        if is_first:
+            await self._usual.record_page(response.document)
 
     async def check_first_page(self, response: HttpResponse, *, expects_list: bool = False) -> None:
         """Raise Permanent if a first page without data has an unusual code. Warn if it cannot be told from an error."""
@@ -80,10 +106,12 @@ class EmptyPages:
         if envelope is None:
             if change and change.is_error:
                 self._warn_of_status(response, change)
-        elif usual is not None or (expects_list and not envelope.has_data_field):
-            if change:
-                raise _build_status_error(response, change, may_be_data=not envelope.has_data_field)
-        elif envelope.has_data_field and not announces_success(envelope.message):
+            return
+
+        lacks_list = expects_list and not envelope.has_data_field
+        if change and (usual is not None or lacks_list):
+            raise _build_status_error(response, change, may_be_data=not envelope.has_data_field)
+        if usual is None and (envelope.has_data_field or lacks_list) and not announces_success(envelope.message):
             self._warn_of_unknown_status(response, envelope, change)
 
     def _warn_of_unknown_status(
@@ -98,17 +126,21 @@ class EmptyPages:
     def _warn_of_status(self, response: HttpResponse, change: StatusChange) -> None:
         self._context.warn(
             f"rows may be missing: the response has none, and {change}: {response.excerpt[:80]}; if that is no error, "
-            f'set {change.format_rule("ignore")}, and otherwise the action "fail"'
+            f'{change.format_rule("ignore")}, and otherwise the action "fail"'
         )
 
     # ---- logins
 
     async def find_login_refusal(self, response: HttpResponse, *, usual: Status | None) -> LoginRefusal | None:
         """Return why a new login may help a response with status 200, or None. `usual`: that of the page before."""
-        envelope = read_status_envelope(response.document)
-        rule = None if envelope is None else find_matching_rule(response, self._rules)
-        if envelope is None or (rule is not None and rule.action not in ("retry", "fail")):
+        envelope = read_status_envelope(response.document) or read_envelope_with_detail(response.document)
+        if envelope is None and not _only_mentions_login(response):
             return None
+        rule = find_matching_rule(response, self._rules)
+        if rule is not None and rule.action not in ("retry", "fail"):
+            return None
+        if envelope is None:
+            return LoginRefusal("a message about the login", is_certain=True)
 
         usual = usual or await self._usual.find_status()
         change = find_status_change(response.document, usual or {})
@@ -129,6 +161,15 @@ class EmptyPages:
                 f"{SetOption('expect.records', 1)}",
                 code="sign-in",
             )
+
+
+def _only_mentions_login(response: HttpResponse) -> bool:
+    """Check for a GET whose answer is a message about the login without a code, such as `{"error": "Bad token"}`."""
+    document = response.document
+    if response.request.method != "GET" or not isinstance(document, dict):
+        return False
+    is_message = (len(document) == 1 and read_message(document)) or is_error_message(document)
+    return bool(is_message) and _LOGIN_WORDS.search(str(document)) is not None
 
 
 def _is_unauthorized(envelope: StatusEnvelope) -> bool:

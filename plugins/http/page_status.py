@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from collect_node.plugin import PluginContext
+from collect_node.plugin.remedies import SetOption
 from plugins.http.selector import format_keys, join_path
 from plugins.shared.records.status_envelopes import Code, Keys, read_codes, read_message
 
@@ -35,6 +36,7 @@ MAX_REMEMBERED_APIS = 1000
 _CACHE_KIND = "status"
 
 _GOOD_STATUS = re.compile(r"20\d|ok|success|true|empty|done|end|completed?|finished", re.IGNORECASE)
+_FAILURE_FLAG = re.compile(r"err|fail", re.IGNORECASE)
 _END_WORDS = re.compile(r"\b(zero|no).?(more|result|data|record|row|item|content)|out.of.range", re.IGNORECASE)
 _ERROR_WORDS = re.compile(
     r"err|fail|invalid|denied|expired|limit|quota|unauthori|forbidden|unavailable|time.?out|^(40[013]|429|5\d\d)\b",
@@ -54,15 +56,16 @@ class StatusChange(NamedTuple):
         return f"{join_path(self.keys)} = {self.value}"
 
     def format_rule(self, action: str) -> str:
-        """Return the option that gives the responses with this code an action, in TOML."""
+        """Return the remedy of giving the responses with this code an action, as a clause that begins with a verb."""
         literal = json.dumps(self.value, ensure_ascii=False).replace("`", "\\`")
-        condition = json.dumps(f"{format_keys(self.keys)} == `{literal}`", ensure_ascii=False)
-        return f'response_actions = [{{when = {condition}, action = "{action}"}}]'
+        condition = f"{format_keys(self.keys)} == `{literal}`"
+        toml = f'response_actions = [{{when = {json.dumps(condition, ensure_ascii=False)}, action = "{action}"}}]'
+        return str(SetOption("source.response_actions", [{"when": condition, "action": action}], f"set {toml}"))
 
     def suggest_rules(self) -> str:
         """Return the remedy for a page without rows that has this code."""
         return (
-            f"run it again. If that code means that there are no more rows, set {self.format_rule('ignore')}; with "
+            f"run it again. If that code means that there are no more rows, {self.format_rule('ignore')}; with "
             'the action "retry", the page is requested again'
         )
 
@@ -76,14 +79,25 @@ def find_status_change(document: Any, usual: Mapping[str, Any]) -> StatusChange 
     """Compare a response with the `usual` status. A change that only announces the end of the rows is none."""
     for keys, value in read_codes(document).items():
         path = join_path(keys)
-        # Most APIs that have no code on success add a 0 at the end. But beside a usual 1 or 200, a 0 is an error.
-        is_good = _GOOD_STATUS.fullmatch(str(value)) or (str(value) == "0" and path not in usual)
-        if is_good or str(value) == str(usual.get(path)):
+        if str(value) == str(usual.get(path)) or _is_good_code(path, value, usual):
             continue
         words = f"{value} {read_message(document)}"
         if not _END_WORDS.search(words):
             return StatusChange(keys, value, is_error=bool(_ERROR_WORDS.search(words)))
     return None
+
+
+def _is_good_code(path: str, value: Code, usual: Mapping[str, Any]) -> bool:
+    """Check whether a code that is not the usual one still means success."""
+    if isinstance(value, bool):
+        reports_failure = _FAILURE_FLAG.search(path) is not None
+        return not isinstance(usual.get(path), bool) and value != reports_failure
+    # Most APIs that have no code on success add a 0 at the end. But beside a usual 1 or 200, a 0 is an error.
+    if str(value) == "0":
+        return path not in usual
+    if str(value) == "200" and str(usual.get(path)) == "0":  # the codes of this API are not those of HTTP
+        return False
+    return _GOOD_STATUS.fullmatch(str(value)) is not None
 
 
 def announces_success(message: str) -> bool:

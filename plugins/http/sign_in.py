@@ -40,6 +40,7 @@ from plugins.http.fetch import HttpResponse
 from plugins.http.request import HttpRequest
 from plugins.http.selector import Selector
 from plugins.shared.options.decoding import MASK
+from plugins.shared.records.status_envelopes import read_status_envelope
 
 Send = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
@@ -337,10 +338,13 @@ class AuthSession:
     @staticmethod
     def _extract_token(response: HttpResponse, path: str) -> str:
         if not (token := Selector(path).extract_value(response)):
-            raise Permanent(
-                f"{response.request}: the answer has no {path!r}; name the path of the token in auth.token_path",
-                code="sign-in",
-            )
+            # Only an answer without data is quoted, because any other may have the token in another place.
+            envelope = read_status_envelope(response.document)
+            if envelope is not None and envelope.has_data_field:
+                problem = f"the login was refused: {response.excerpt}; check the credentials, or run it again"
+            else:
+                problem = f"the answer has no {path!r}; name the path of the token in auth.token_path"
+            raise Permanent(f"{response.request}: {problem}", code="sign-in")
         return str(token)
 
 

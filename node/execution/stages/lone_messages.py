@@ -19,7 +19,7 @@ from node.execution.pipeline.stage import ReadTaskBatch, Stage
 from node.execution.stages.error_documents import may_replace_by_document
 from node.spec.streams import has_placeholder
 from plugins.files.outputs import remove_work_folders
-from plugins.shared.records.status_envelopes import read_status_envelope
+from plugins.shared.records.status_envelopes import read_envelope_with_detail, read_status_envelope
 from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.traits import TRAITS, is_download
 
@@ -52,7 +52,7 @@ class LoneMessageStage(Stage):
         is_lone = len(batch.records) == 1 or self.plugins.facts.spec.has_one_result
         if is_first and is_lone and batch.records:
             records = [self._select_own_fields(record) for record in list_first_records(batch.records, 100)]
-            self._is_named_message = all(map(read_status_envelope, records))
+            self._is_named_message = all(map(_is_named_message, records))
             self._may_be_message = self._is_named_message or all(map(_has_form_of_message, records))
         return batch
 
@@ -120,11 +120,14 @@ class LoneMessageStage(Stage):
         return set()
 
 
+def _is_named_message(record: Mapping[str, Any]) -> bool:
+    return (read_status_envelope(record) or read_envelope_with_detail(record)) is not None
+
+
 def _has_form_of_message(record: Mapping[str, Any]) -> bool:
-    """Check for a few plain values with a text among them, whatever their names are."""
-    values = record.values()
-    is_flat = not any(value and isinstance(value, list | dict) for value in values)
-    return is_flat and len(record) <= MAX_MESSAGE_FIELDS and any(isinstance(value, str) for value in values)
+    """Check for a few plain values, whatever their names are."""
+    is_flat = not any(value and isinstance(value, list | dict) for value in record.values())
+    return is_flat and 0 < len(record) <= MAX_MESSAGE_FIELDS
 
 
 def _fold_names(fields: Mapping[str, Any]) -> set[str]:

@@ -19,14 +19,15 @@ def is_refusal(document: Any) -> bool:
     """
     if not isinstance(document, dict):
         return False
-    if any(_is_false(document.get(flag)) for flag in _SUCCESS_FLAGS):
+    fields = {name.lower(): value for name, value in document.items()}
+    if any(_is_false(fields.get(flag)) for flag in _SUCCESS_FLAGS):
         return True
 
-    error = document.get("error")
+    error = fields.get("error")
     if error and not _is_false(error):
         return True
 
-    code = document.get("errcode")
+    code = fields.get("errcode")
     return bool(code) and str(code) not in _SUCCESS_CODES
 
 

@@ -15,12 +15,14 @@ from plugins.shared.records.error_messages import CONTEXT_KEYS
 
 Keys = tuple[str, ...]
 """The way to a field of a document."""
-Code = int | str
+Code = bool | int | str
 
 MAX_CODE_LENGTH = 40
 """A longer text is no code, and does not belong in a position."""
 MAX_ENVELOPE_FIELDS = 16
 """A larger object is a record."""
+MAX_DETAIL_FIELDS = 3
+"""An error may have so many plain values in its field for the data, such as a delay or the id of the request."""
 
 _ACCENT = re.compile("[\u0300-\u036f]")
 _PREFIX = r"(status|state|error|err|result|res|return|ret|rtn|response|resp|rsp|reply|api|biz|sub|showapires|[er])"
@@ -30,6 +32,7 @@ _CODE_NAME = re.compile(
 )
 _AMBIGUOUS_CODE_NAME = re.compile(r"state|result|res|flag|error|err|success|estado|statut|resultado|ergebnis")
 """These fields are codes only beside a message."""
+_PAGE_FLAG_NAME = re.compile(r".*(more|next|prev|last|first|end|empty|finish|done|complete|cache).*")
 _MESSAGE_NAME = re.compile(
     rf"{_PREFIX}?(message|msg|mensaje|mensagem|messaggio)|{_PREFIX}(desc|description|info|text|str|string|reason)"
     "|detail|reason|info|tips?|nachricht|meldung|melding|pesan|mesaj|komunikat|сообщение"
@@ -41,11 +44,13 @@ _DATA_NAME = re.compile(
     rf"{_PREFIX}?(datas?|body|obj|object|content|list|values?|payload)|results?|res|resp|response|rows|records|items"
     "|entity|model|datos|dados|daten|donnees|dati|dane|veri|данные|数据|结果|列表|データ|데이터"
 )
-_HEADER_NAME = re.compile(r"(cmmmsg|response|resp|rsp)?head(er)?|meta|status|baseresp(onse)?|result|ret")
+_DETAIL_NAME = re.compile(rf"{_PREFIX}?(data|body)|result|datos|dados|данные|数据")
+_HEADER_NAME = re.compile(r"(cmmmsg|response|resp|rsp)?head(er)?|meta|status|baseresp(onse)?|result|ret|err(or)?")
 """Objects in which an API groups its code and its message."""
 _OTHER_NAME = re.compile(
     r"(request|req|trace|log|span|session|transaction|serial)(id|no)|(server|sys|current|response)?time(stamp)?|ts|ttl"
     r"|cost|took|elapsed|duration|version|sign|nonce|(is)?(ok|success|error|failed)|extra|ext|x?mlns.*|infocode"
+    r"|date|succeeded"
 )
 """Further fields that describe a response."""
 _PAGING_NAME = re.compile(
@@ -121,12 +126,37 @@ def read_status_envelope(document: Any) -> StatusEnvelope | None:
 
     # `{"code": "DE", "cities": []}` is a country, and `{"code": "E1", "description": "Late"}` an entry of a catalogue.
     has_data_name = any(_has_name(keys, _DATA_NAME) for keys in fields.keys() - codes.keys())
-    has_number = any(isinstance(code, int) or code.lstrip("-").isdigit() for code in codes.values())
+    has_number = any(map(_is_number, codes.values()))
     if not messages and not (has_data_name and (ambiguous_messages or has_number)):
         return None
     message = " ".join(filter(None, [*messages, *ambiguous_messages]))
     has_time = any(_normalize_name(keys[-1]) == "timestamp" for keys in fields)
     return StatusEnvelope(codes, message, bool(data), has_list=any(map(_has_list, data)), has_time=has_time)
+
+
+def read_envelope_with_detail(document: Any) -> StatusEnvelope | None:
+    """Describe a response that has a numeric or boolean code, a message, and only a few plain values as its data.
+
+    `{"code": 429, "msg": "…", "data": {"retryAfter": 3}}` is an error, but the same form with another code is a record.
+    """
+    if not isinstance(document, Mapping):
+        return None
+    details = [key for key, value in document.items() if _is_detail(key, value)]
+    envelope = read_status_envelope({**document, **dict.fromkeys(details)}) if details else None
+    if envelope is None or not envelope.message:
+        return None
+    return envelope if any(map(_is_number, envelope.codes.values())) else None
+
+
+def _is_detail(key: str, value: Any) -> bool:
+    if not _has_name((key,), _DETAIL_NAME):
+        return False
+    values = list(value.values()) if isinstance(value, Mapping) else [value]
+    return len(values) <= MAX_DETAIL_FIELDS and not any(isinstance(inner, list | Mapping) for inner in values)
+
+
+def _is_number(code: Code) -> bool:
+    return isinstance(code, int) or code.lstrip("-").isdigit()
 
 
 def _iter_fields(document: Any, path: Keys = ()) -> Iterator[tuple[Keys, Any]]:
@@ -165,8 +195,16 @@ def _select_codes(fields: Mapping[Keys, Any]) -> dict[Keys, Code]:
     if not codes and any(_has_name(keys, _MESSAGE_NAME) for keys in fields):
         # In `{"success": true, "message": "Done", "result": 17}`, the first such field is the code.
         ambiguous = [(keys, value) for keys, value in short.items() if _has_name(keys, _AMBIGUOUS_CODE_NAME)]
+        # Without a field for data, a boolean is the answer itself, as in `{"valid": false, "message": "…"}`.
+        if any(_has_name(keys, _DATA_NAME) for keys in fields):
+            ambiguous += [(keys, value) for keys, value in short.items() if _is_status_flag(keys, value)]
         codes = dict(ambiguous[:1])
     return codes
+
+
+def _is_status_flag(keys: Keys, value: Any) -> bool:
+    """Check for a boolean that does not describe the page. Its name may be in any language."""
+    return isinstance(value, bool) and not (_has_name(keys, _PAGE_FLAG_NAME) or _has_name(keys, _PAGING_NAME))
 
 
 def _is_empty(value: Any) -> bool:

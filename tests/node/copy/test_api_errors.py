@@ -56,7 +56,9 @@ class Api:
         self.good, self.bad = self.chance.choice(CODES)
         self.success, self.error, self.city, encoding = self.chance.choice(LANGUAGES)
         self.encoding = self.chance.choice([encoding, "utf-8"])
-        self.error_data = self.chance.choice(ERROR_DATA)
+        # With a code such as 0 or "F", only earlier responses could tell a detail from a small record.
+        details = [[{"retryAfter": 3}], ["BUSY"]] if self.bad not in (0, "F") else []
+        self.error_data = self.chance.choice([*ERROR_DATA, *details])
         self.rows: list[dict[str, Any]] = []
 
     def add_rows(self, count: int) -> None:
@@ -172,6 +174,18 @@ def test_an_error_fails_only_its_line(api: Api) -> None:
 
     assert set(result.failed_targets) == bad, api
     assert read_copy() == sorted((row["id"], row["city"]) for row in api.rows if row["day"] not in bad)
+
+
+@pytest.mark.parametrize("sink", ["out.db", "out.csv"])
+@pytest.mark.parametrize("api", [0], indirect=True, ids=["api"])
+def test_a_refused_empty_result_quotes_the_api(api: Api, sink: str) -> None:
+    api.error_data = [None]
+    api.add_rows(2)
+    read_result(api.url, sink)
+
+    api.fails = lambda _: True
+    refused = run_copy(api.url, sink)
+    assert (refused.returncode, api.error in refused.stderr) == (1, True), refused.stderr
 
 
 @pytest.mark.core("*-out.db")

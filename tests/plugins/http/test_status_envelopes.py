@@ -36,6 +36,8 @@ async def api() -> AsyncIterator[FakeApi]:
         {"code": 9, "data": None},
         {"response": {"header": {"resultCode": "22", "resultMsg": "초과"}, "body": {"items": "", "totalCount": 0}}},
         {"meta": {"code": 5, "msg": "混雑"}, "data": []},
+        {"Успех": False, "Сообщение": "недоступен", "Данные": []},
+        {"succeeded": False, "message": "Slow down", "data": None},
     ],
 )
 def test_an_envelope_without_data_is_recognised(document: Any) -> None:
@@ -51,6 +53,7 @@ def test_an_envelope_without_data_is_recognised(document: Any) -> None:
         {"code": 0, "msg": "ok", "data": 0},
         {"code": 0, "msg": "ok", "data": {"balance": None}},
         {"code": "DE", "cities": []},
+        {"deliverable": False, "message": "No such mailbox"},
         {"code": "E1", "description": "Late", "parent": None},
         {"id": 7, "status": 3, "message": "Shipped", "data": None},
         {"status": 3, "message": "Shipped", "eta": None},
@@ -83,6 +86,31 @@ async def test_the_printed_rule_declares_a_code_to_be_the_end(api: FakeApi, good
     rule = str(failure.value).partition(", set ")[2].rpartition("; with the action")[0]
     assert await api.collect_ids(**options, **tomllib.loads(rule)) == list(range(6))
     assert api.warnings == []
+
+
+@pytest.mark.parametrize(
+    ("status", "error"),
+    [
+        ({"isSuccess": True, "message": "好"}, {"isSuccess": False, "message": "请求太快", "data": None}),
+        ({"isError": False, "message": ""}, {"isError": True, "message": "请求太快", "data": []}),
+        ({"code": 0, "msg": "好"}, {"code": 200, "msg": "请求太快", "data": []}),
+        ({"code": 0, "msg": "好"}, {"code": 9, "msg": "请求太快", "data": {"retryAfter": 3}}),
+        ({}, {"Response": {"Error": {"Code": "Busy", "Message": "请求太快"}, "RequestId": "b"}}),
+    ],
+)
+async def test_an_error_of_any_form_on_a_later_page_fails(api: FakeApi, status: dict[str, Any], error: Any) -> None:
+    pages = [status | {"data": ROWS[:3]}, status | {"data": ROWS[3:]}, status | {"data": []}]
+
+    async def answer(request: web.Request) -> web.Response:
+        return web.json_response(pages[int(request.query["page"]) - 1])
+
+    api.handler = answer
+    assert await api.collect_ids(params={"page": "{page}"}) == list(range(6))
+    assert api.warnings == []
+
+    pages[1] = error
+    with pytest.raises(Permanent, match=r"请求太快|u8bf7"):
+        await api.collect_ids(params={"page": "{page}"})
 
 
 @pytest.mark.parametrize(("end", "total"), [(1, None), (40001, 6)], ids=["usual code", "total is reached"])
@@ -143,6 +171,8 @@ REFUSALS = [
     {"code": 401, "msg": "登录状态已过期"},
     {"errcode": 42001, "errmsg": "access_token expired"},
     {"code": 10002, "msg": "сеанс истёк", "data": None},
+    {"code": 1001, "msg": "未登录", "data": "NOT_LOGIN"},
+    {"message": "トークンの有効期限が切れています"},
 ]
 
 
