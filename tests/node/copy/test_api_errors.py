@@ -57,7 +57,7 @@ class Api:
         self.success, self.error, self.city, encoding = self.chance.choice(LANGUAGES)
         self.encoding = self.chance.choice([encoding, "utf-8"])
         # With a code such as 0 or "F", only earlier responses could tell a detail from a small record.
-        details = [[{"retryAfter": 3}], ["BUSY"]] if self.bad not in (0, "F") else []
+        details: list[list[Any]] = [[{"retryAfter": 3}], ["BUSY"]] if self.bad not in (0, "F") else []
         self.error_data = self.chance.choice([*ERROR_DATA, *details])
         self.rows: list[dict[str, Any]] = []
 

@@ -167,7 +167,7 @@ class LoginApi:
         return web.json_response({"code": 1, "msg": "好", "data": ROWS[page - 1 : page]})
 
 
-REFUSALS = [
+REFUSALS: list[dict[str, Any]] = [
     {"code": 401, "msg": "登录状态已过期"},
     {"errcode": 42001, "errmsg": "access_token expired"},
     {"code": 10002, "msg": "сеанс истёк", "data": None},
