@@ -237,6 +237,12 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
         yield running
 
 
+@pytest.fixture(autouse=True)
+def _send_no_health_checks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a 500, a health check repeats the request of any task that has succeeded, which would count as its own."""
+    monkeypatch.setattr("node.services.health_checks.sends_requests", lambda _: False)
+
+
 @pytest.fixture
 def destination(sink: str, tmp_path: Path, request: pytest.FixtureRequest) -> Destination:
     return Destination(sink, tmp_path, request.getfixturevalue)

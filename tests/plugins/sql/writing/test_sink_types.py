@@ -571,12 +571,12 @@ async def test_each_of_many_writers_gets_its_column(db: Loader, mode: str, monke
     rivals = [f"rival{number}" for number in range(2 * MAX_ALTER_ATTEMPTS)]
     change_table = SchemaManager.change_table
 
-    async def lose_race(schemas: SchemaManager, name: str, *arguments: Any) -> bool:
+    async def lose_race(schemas: SchemaManager, name: str, *arguments: Any, **options: Any) -> bool:
         if name == "t" and rivals:
             rival = schemas._db.editor.choose_column(Field(rivals.pop(), parse_type("int64")))
             assert await change_table(schemas, name, await schemas.track_table(name), [rival])
             return False
-        return await change_table(schemas, name, *arguments)
+        return await change_table(schemas, name, *arguments, **options)
 
     monkeypatch.setattr(SchemaManager, "change_table", lose_race)
     schema = build_schema((), id="int64", own="int64")
