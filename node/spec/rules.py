@@ -107,7 +107,7 @@ def _list_new_options(source: PluginTable) -> set[str]:
     traits = get_traits(source)
     if traits.is_api:
         return {"encoding", "proxy", "timezone"}
-    if traits.reads_web or source.get("plugin") == "xml":
+    if traits.reads_web or traits.reads_xml:
         return {"encoding", "proxy"}
     return {"proxy"} if traits.is_file else set()
 
