@@ -18,7 +18,7 @@ from node.copy.arguments import CopyArguments, build_task, find_default_schema
 from node.copy.job import CopyJob, prepare_jobs
 from node.copy.messages import CopyFailed
 from node.execution.jobs.job import classify_error
-from node.execution.jobs.trial import build_trial_job
+from node.execution.jobs.trial_job import build_trial_job
 from node.local_job import open_job
 from node.spec.stream_patterns import is_stream_pattern
 from node.spec.streams import merge_stream_rules

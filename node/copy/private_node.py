@@ -37,7 +37,7 @@ from node.execution.jobs.inspection import InspectedStream
 from node.execution.jobs.planning import continues_stream
 from node.execution.jobs.saved_logs import SavedLog
 from node.execution.jobs.small_streams import GROUP_EVENT
-from node.execution.jobs.trial import build_trial_job
+from node.execution.jobs.trial_job import build_trial_job
 from node.execution.pipeline.bookmarks import select_names
 from node.files import DataDirectory
 from node.local_node import LocalNode

@@ -66,7 +66,7 @@ def _list_endpoints(draft: DraftTask) -> dict[str, Table]:
 async def write_choices(draft: DraftTask, job: CopyJob) -> None:
     """Ask an API for its first page, and add the options that its source chooses to the task."""
     from node.execution.jobs.choices import add_choices, read_stream_choices
-    from node.execution.jobs.trial import build_trial_job
+    from node.execution.jobs.trial_job import build_trial_job
     from node.local_job import open_job
 
     try:

@@ -28,7 +28,7 @@ from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import classify_error
 from node.execution.jobs.planning import RunPlanner, StreamFailure, collects_several_streams, narrow_to_only_stream
-from node.execution.jobs.trial import build_trial_job
+from node.execution.jobs.trial_job import build_trial_job
 from node.local_job import open_job
 from node.problems import build_refusal
 from node.services.tasks.queries.diffs import choose_state, sum_results

@@ -17,7 +17,7 @@ from node.copy.files import detect_database_format
 from node.copy.job import CopyJob, prepare_jobs
 from node.copy.workers import start_workers
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.trial import build_trial_job
+from node.execution.jobs.trial_job import build_trial_job
 from node.execution.workers.spawning import stop_spare_workers
 from node.local_job import open_job
 from node.logins.passwords import MAX_PROMPTS, describe_password_sources, prompt_password

@@ -23,7 +23,7 @@ from node.core.scheduling.health_checks import (
 from node.core.scheduling.server_keys import has_server_answered
 from node.core.scheduling.task import derive_requirements
 from node.execution.jobs.health_check import build_check_source
-from node.execution.jobs.trial import build_trial_job
+from node.execution.jobs.trial_job import build_trial_job
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost

@@ -15,7 +15,8 @@ from collect_node.schema.connectors import ConnectorDetails
 from node.cli.session import Endpoint, call_mesh
 from node.cli.tasks.trial import check_local_task
 from node.config.config import Config
-from node.execution.jobs.trial import Sample, build_trial_job
+from node.execution.jobs.trial import Sample
+from node.execution.jobs.trial_job import build_trial_job
 from node.local_job import open_job
 from node.spec.connector_config import get_part, list_choices, list_required, list_types, parse_manifest_options
 from node.spec.toml import format_task_file

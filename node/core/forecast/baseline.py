@@ -11,7 +11,7 @@ tests/node/core/forecast/test_baseline.py measures the constants on real volumes
 import math
 from array import array
 from bisect import bisect_left, bisect_right
-from statistics import median
+from collections.abc import Iterable
 
 from collect_node.schema.tasks import ForecastRange
 from node.core.forecast.prediction import MAX_ERRORS, compute_band, from_log_scale
@@ -129,7 +129,7 @@ class Baseline:
         self._streak.append(error)
         self._strikes[season] = self._strikes.get(season, 0) + 1
         if len(self._streak) == LEVEL_SHIFT_STREAK:  # all seasons have moved to a new level
-            self._shift += median(self._streak)
+            self._shift += _find_median(self._streak)
             self._streak.clear()
             del self._strikes[season]
         elif self._strikes[season] >= LEVEL_SHIFT_STREAK:  # only this season has changed
@@ -140,7 +140,7 @@ class Baseline:
         if self.learning or self.is_near_expected(value, expected):
             return False
         sizes = sorted(map(abs, self._errors))
-        deviation = 1.4826 * median(sizes)  # as the standard deviation of a normal distribution
+        deviation = 1.4826 * _find_median(sizes)  # as the standard deviation of a normal distribution
         return abs(error) > max(MAX_DEVIATIONS * deviation, 1.25 * sizes[int(ERROR_QUANTILE * len(sizes))])
 
     def _is_known_season(self, season: Season) -> bool:
@@ -149,7 +149,13 @@ class Baseline:
     def _compute_median(self, season: Season) -> float:
         while season and not self._is_known_season(season):
             season = season[:-1]
-        return median(self._seasons[season]) + self._shift
+        return _find_median(self._seasons[season]) + self._shift
 
     def _compute_level(self) -> float:
-        return median(self._levels) if len(self._levels) == LEVEL_WINDOW else 0.0
+        return _find_median(self._levels) if len(self._levels) == LEVEL_WINDOW else 0.0
+
+
+def _find_median(values: Iterable[float]) -> float:
+    import statistics  # a command makes no forecasts, and starts faster without it
+
+    return statistics.median(values)

@@ -5,7 +5,6 @@ The band comes from the errors of earlier predictions, so it assumes no distribu
 
 import math
 from collections.abc import Sequence
-from statistics import quantiles
 
 from collect_node.schema.tasks import ForecastRange
 
@@ -24,7 +23,9 @@ def compute_band(scaled: float, errors: Sequence[float]) -> ForecastRange | None
     """Return the band around a prediction that is given on the log scale. None if too few errors are known."""
     if len(errors) < MIN_ERRORS:
         return None
-    low, *_, high = quantiles(errors, n=10)
+    import statistics  # a command makes no forecasts, and starts faster without it
+
+    low, *_, high = statistics.quantiles(errors, n=10)
     return ForecastRange(*(round(from_log_scale(scaled + error)) for error in (min(0, low), 0, max(0, high))))
 
 

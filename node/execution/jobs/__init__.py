@@ -3,6 +3,7 @@
     job                carries out one job; turns exceptions into error codes
     bundle             reports the successes of many small jobs together
     trial              reads the first records of a source, without a sink
+    trial_job          builds the job for that
     health_check       repeats the first request of a task, to see whether its server is up
     choices            what a source chooses, for `--save` and the task that it writes
     inspection         looks at the streams of a source and at their destinations, before a copy

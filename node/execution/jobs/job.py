@@ -70,9 +70,7 @@ from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
-from node.execution.jobs import probe
 from node.execution.jobs.commit_queue import queue_commit
-from node.execution.jobs.health_check import run_health_check
 from node.execution.jobs.inspection import InspectJob, TaskInspector
 from node.execution.jobs.members import LeaseContext, Member
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
@@ -86,7 +84,6 @@ from node.execution.jobs.planning import (
 )
 from node.execution.jobs.sink_changes import SINK_CHANGES
 from node.execution.jobs.small_runs import DeferredSinks, may_read_before_sink
-from node.execution.jobs.trial import read_short_sample
 from node.execution.jobs.weekly_runs import warn_of_separate_twin
 from node.execution.pipeline.bookmarks import build_bookmark
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
@@ -243,20 +240,28 @@ class JobRun:
         has_no_shards = self.job.results is not None and not self.job.results.shards
         return self.job.key.kind == "warm" or (self.job.key.kind == "publish" and has_no_shards)
 
-    async def _dispatch_call(self) -> JobReport:  # noqa: C901 -- one case for each kind
+    async def _try_task(self) -> JobReport:
+        """Test a connection, check the health of a source, or read a sample. Few processes need these modules."""
+        from node.execution.jobs import probe
+        from node.execution.jobs.health_check import run_health_check
+        from node.execution.jobs.trial import read_short_sample
+
+        if self.job.key.shard in (CONNECTION_TEST, probe.LIST):
+            table = probe.get_probed_table(self.plugins.facts.spec)
+            self._step = f"connection {table.get('connection') or table.get('proxy') or 'test'}"
+            return self._describe_result(await probe.probe_connection(self.plugins))
+
+        self._step = f"source {self.plugins.facts.source}"
+        if self.job.key.shard == HEALTH_CHECK:
+            await run_health_check(self.plugins)
+            return DoneReport(**self.job.report_header)
+        return self._describe_result(await read_short_sample(self.plugins))
+
+    async def _dispatch_call(self) -> JobReport:
         """Do the work of a job that belongs to no run, or whose kind a feature has added."""
         match self.job.key.kind:
-            case "try" if self.job.key.shard in (CONNECTION_TEST, probe.LIST):
-                table = probe.get_probed_table(self.plugins.facts.spec)
-                self._step = f"connection {table.get('connection') or table.get('proxy') or 'test'}"
-                return self._describe_result(await probe.probe_connection(self.plugins))
-            case "try" if self.job.key.shard == HEALTH_CHECK:
-                self._step = f"source {self.plugins.facts.source}"
-                await run_health_check(self.plugins)
-                return DoneReport(**self.job.report_header)
             case "try":
-                self._step = f"source {self.plugins.facts.source}"
-                return self._describe_result(await read_short_sample(self.plugins))
+                return await self._try_task()
             case InspectJob.kind:
                 return await self._run_inspector(TaskInspector(self.plugins, InspectJob.from_job(self.job)))
             case kind if kind in SINK_CHANGES:

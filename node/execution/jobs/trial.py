@@ -14,21 +14,17 @@ from collect_node.plugin import (
     Field,
     FollowsLog,
     Permanent,
-    Range,
     Record,
     Schema,
     ShardPlan,
-    Since,
     Source,
 )
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.data import SelectorMatches
 from collect_node.plugin.text_times import INSTANT_KINDS, infer_time_type
 from collect_node.plugin.values import infer_type
-from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import StreamStatus
 from node.core.plan_view import describe_stream_plan
-from node.core.protocol.jobs import Job, JobKey
 from node.core.protocol.run_notes import CHOICES, PROPOSED_KEY, TIMES, list_notes
 from node.execution.checks.shared_names import bind_shared_names
 from node.execution.host.change_rules import build_change_context
@@ -51,7 +47,6 @@ from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.choices import propose_key
 from node.extensions import load_extension
-from node.spec.effective import compute_lower_bound
 from plugins.capabilities import ChoosesOptions, require_capability
 from plugins.shared.records.json_batches import to_json_batch
 from plugins.traits import TRAITS, get_traits
@@ -99,17 +94,6 @@ class Sample(msgspec.Struct, kw_only=True):
     target: str = ""
     targets: int = 0
     notes: list[str] = []
-
-
-def build_trial_job(data: bytes, run: str = "try") -> Job:
-    """Build the job that tries this canonical spec. It reads what a first run would."""
-    spec = msgspec.json.decode(data, type=TaskSpec)
-    since = None if spec.incremental is None else Since(spec.incremental.field, *compute_lower_bound(spec, None))
-    wanted = None if spec.range is None else Range(**msgspec.structs.asdict(spec.range))
-    return Job(
-        key=JobKey("try", run, "try"), tenant=spec.tenant, spec=data, token=(0, "", 0),
-        mode=spec.mode, range=wanted, since=since, rate=spec.limits.rate,
-    )  # fmt: skip
 
 
 async def read_sample(

@@ -5,7 +5,6 @@ import json
 import re
 from collections.abc import Iterator
 from functools import lru_cache
-from html.entities import codepoint2name
 from urllib.parse import quote, quote_plus
 
 from plugins.shared.options.decoding import MASK
@@ -84,6 +83,8 @@ def _list_escaped_forms(value: str) -> list[str]:
 
 def _match_character(character: str) -> str:
     """Build a pattern for all escapes of a character. The group is atomic, so that matching takes linear time."""
+    from html.entities import codepoint2name  # a copy without secrets starts faster without it
+
     code = ord(character)
     units = character.encode("utf-16-be", "surrogatepass").hex(" ", 2).split()
     spellings = [

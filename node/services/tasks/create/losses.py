@@ -42,7 +42,7 @@ from node.core.scheduling.task import derive_requirements
 from node.core.task_view import TaskReader
 from node.execution.host.change_rules import choose_change_modes
 from node.execution.jobs.inspection import InspectJob
-from node.execution.jobs.trial import build_trial_job
+from node.execution.jobs.trial_job import build_trial_job
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost

@@ -19,7 +19,8 @@ from node.calls import Call, handles
 from node.core.scheduling.eligibility import TaskRequirements
 from node.core.scheduling.run_start import SHARDS_PER_NODE
 from node.core.scheduling.task import derive_requirements
-from node.execution.jobs.trial import STREAM_HINT, TABLES_HINT, TRIAL_TIMEOUT, Sample, build_trial_job
+from node.execution.jobs.trial import STREAM_HINT, TABLES_HINT, TRIAL_TIMEOUT, Sample
+from node.execution.jobs.trial_job import build_trial_job
 from node.problems import Refused, build_problem, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
