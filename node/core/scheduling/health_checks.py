@@ -143,12 +143,9 @@ def can_repeat_request(spec: TaskSpec) -> bool:
     if source.get("login") or source.get("render"):
         return False
 
-    endpoint: Any = source
-    while isinstance(endpoint, Mapping):
-        if endpoint.get("method", "GET") != "GET":
-            return False
-        endpoint = endpoint.get("parent")
-    return True
+    parent = source.get("parent") or []
+    parents = parent if isinstance(parent, list) else [parent]
+    return all(endpoint.get("method", "GET") == "GET" for endpoint in (source, *parents))
 
 
 def judge_failed_check(report: FailedReport) -> CheckVerdict:

@@ -31,8 +31,11 @@ def build_check_source(source: PluginTable) -> PluginTable:
 
 def _remove_cache(endpoint: Mapping[str, Any]) -> dict[str, Any]:
     options = {name: value for name, value in endpoint.items() if name != "cache"}
-    if options.get("parent"):
-        options["parent"] = _remove_cache(options["parent"])
+    parent = options.get("parent")
+    if isinstance(parent, list):
+        options["parent"] = [_remove_cache(request) for request in parent]
+    elif parent:
+        options["parent"] = _remove_cache(parent)
     return options
 
 
