@@ -45,6 +45,7 @@ class TimeFilter:
         offset: An offset other than UTC with which the API or the task has written a time; "" if none was seen.
         fetched: The number of records that the API has sent for a range.
         outside: How many of these lie outside the range.
+        exceeded_bounds: The placeholders, out of "since" and "until", beyond which some of them have a local time.
 
     """
 
@@ -75,6 +76,7 @@ class TimeFilter:
         self.offset = find_offset(self.since) or find_offset(self.until)
         self.fetched = 0
         self.outside = 0
+        self.exceeded_bounds: set[str] = set()
         self._context = context
         self._zone = zone
         self._has_local_formats = bool(local_formats)
@@ -149,6 +151,12 @@ class TimeFilter:
         outside = sum(not low <= key < high for key in keys)
         self.fetched += outside
         self.outside += outside
+
+        if self._has_local_times and keys:
+            if min(keys) < low:
+                self.exceeded_bounds.add("since")
+            if max(keys) > high:
+                self.exceeded_bounds.add("until")
 
     def _find_max_cursor(self, records: Sequence[Record]) -> Any:
         """Return the highest value of the field, or None if the node can take it from the records."""

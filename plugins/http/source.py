@@ -274,12 +274,23 @@ class HttpSource(
                 f"{selection.offset}, so rows may be missing; name the API's time zone, for example: "
                 f'{SetOption("source.timezone", "Asia/Shanghai")}. If it expects UTC, state "UTC"'
             )
+        if self.options.timezone is None and any(map(self._sends_in_utc, selection.exceeded_bounds)):
+            self.context.warn(
+                f"the range is sent in UTC, but the API has answered with rows whose {selection.field!r} is outside "
+                "it and has no zone, so rows may be missing; name the zone of these times, for example: "
+                f'{SetOption("source.timezone", "Asia/Shanghai")}. If they are in UTC, state "UTC"'
+            )
         if "since" in self._placeholders and 2 * selection.outside > selection.fetched:
             self.context.warn(
                 f"most rows that the API has sent for {{since}} were dropped, because their {selection.field!r} is "
                 "outside the requested period, so others may be missing; check the name and the format of the "
                 "parameter, whether the API also needs {until}, and the option timezone"
             )
+
+    def _sends_in_utc(self, placeholder: str) -> bool:
+        """Check whether the placeholder is used, and only in formats that name the zone, such as `epoch`."""
+        is_local = any(name == placeholder for name, _ in self._local_formats)
+        return placeholder in self._placeholders and not (is_local or self._sends_unformatted(placeholder))
 
     def _sends_unformatted(self, placeholder: str) -> bool:
         return any(endpoint.placeholders.get(placeholder, "") is None for endpoint in self.options.endpoints)

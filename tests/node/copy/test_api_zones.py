@@ -25,7 +25,10 @@ PERIOD = {"since": f"{{since:{LOCAL}}}", "until": f"{{until:{LOCAL}}}"}
 
 
 class LocalApi(ThreadingHTTPServer):
-    """Serves a row for each of `times`, in `layout`. It selects them by the local `day`, or `since` and `until`."""
+    """Serves a row for each of `times`, in `layout`. It selects them by the local `day`, or `since` and `until`.
+
+    `start` and `end` are Unix times. Like many APIs, it includes the end.
+    """
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
@@ -55,6 +58,8 @@ class _Handler(BaseHTTPRequestHandler):
         rows = []
         for number, time in enumerate(self.server.times):
             local = time.strftime(LOCAL)
+            if not float(query.get("start", "-inf")) <= time.timestamp() <= float(query.get("end", "inf")):
+                continue
             if local.startswith(query.get("day", "")) and query.get("since", "") <= local < query.get("until", "z"):
                 rows.append({"id": number, "at": time.strftime(self.server.layout)})
         self.send_response_only(200)
@@ -120,6 +125,16 @@ def test_a_range_in_another_zone_is_asked_for_in_utc_and_warns(api: LocalApi) ->
     assert api.queries[-1] == {"day": "2024-03-01"}
     assert "offset +08:00" in warnings
     assert "most rows" in warnings
+
+
+@pytest.mark.parametrize("zone", ["Asia/Shanghai", "America/Lima", "UTC"])
+def test_a_range_in_unix_times_warns_if_the_rows_have_local_times(api: LocalApi, zone: str) -> None:
+    api.fill(zone, "2024-03-01", 2)
+    api.layout = LOCAL
+    source = {"params": {"start": "{since:epoch}", "end": "{until:epoch}"}}
+    section = {"field": "at", "from": "2024-03-01", "to": "2024-03-03", "step": "day"}
+    warnings = " ".join(api.copy(source, mode="range", range=section))
+    assert ("timezone" in warnings) == (zone != "UTC")
 
 
 def test_stating_utc_ends_the_warning_and_keeps_the_cursor(api: LocalApi) -> None:
