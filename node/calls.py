@@ -158,13 +158,9 @@ class CountUndelivered(Call[int | None], name="undelivered"):
 
 
 class SortedTasks(msgspec.Struct):
-    """The tasks of one node that match a query, in order.
-
-    `more`: always false, but version 3.3.0 requires the field. `keys`: see `keys_only`.
-    """
+    """The tasks of one node that match a query, in order. `keys`: see `keys_only`."""
 
     tasks: list[Task]
-    more: bool = False
     keys: list[tuple[Any, str]] = []
 
 

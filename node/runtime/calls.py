@@ -29,7 +29,7 @@ log = get_logger(__name__)
 T = TypeVar("T")
 
 CANCEL = "cancel-call"
-"""The operation that cancels the earlier request with the same id. Version 3.3.0 refuses it, which does no harm."""
+"""The operation that cancels the earlier request with the same id."""
 
 
 class NoAnswer(Exception):

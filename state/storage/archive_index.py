@@ -6,8 +6,8 @@
     row_heads     the envelopes that a row covers; see `Archive.list_missed_rows`
     unindexed     the rows that have changed since these tables were brought up to date
 
-Version 3.3.0 knows none of them, and a node may go back to it. So the table `archived` keeps its form, and triggers
-note each change in `unindexed`, whoever makes it. The tables have no checksums; a salvage builds them again.
+They are derived from the table `archived`, whose triggers note each change in `unindexed`. So an archive that lacks
+them gets them when it is opened. They have no checksums; a salvage builds them again.
 """
 # ruff: noqa: S608 -- the statements are built from constants
 

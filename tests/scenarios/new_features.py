@@ -14,14 +14,10 @@ ACCEPT = {"status": 200, "action": "accept"}
 
 
 class NewFeature(NamedTuple):
-    """`pointer`: what the refusal names. `settings`: the keys that it adds to `PLAIN_TASK`, or replaces there.
-
-    `allows_edit`: an existing task can get it.
-    """
+    """`pointer`: what the refusal names. `settings`: the keys that it adds to `PLAIN_TASK`, or replaces there."""
 
     pointer: str
     settings: dict[str, Any]
-    allows_edit: bool = True
 
 
 NEW_FEATURES = [

@@ -275,10 +275,8 @@ async def test_upgrade_unlocks_new_features(tmp_path: Path, pair: Mesh, programs
 
     commands = []
     for number, feature in enumerate(NEW_FEATURES):
-        ways = {f"new-{number}": "submit"}
-        if feature.allows_edit:
-            await run_task(a, PLAIN_TASK | {"name": f"edited-{number}"})
-            ways[f"edited-{number}"] = "task apply --yes"
+        await run_task(a, PLAIN_TASK | {"name": f"edited-{number}"})
+        ways = {f"new-{number}": "submit", f"edited-{number}": "task apply --yes"}
         for name, command in ways.items():
             (tmp_path / f"{name}.json").write_text(json.dumps({"name": name, **PLAIN_TASK, **feature.settings}))
             commands.append((f"{command} {name}.json", feature.pointer))

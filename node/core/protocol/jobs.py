@@ -474,7 +474,7 @@ class BaseReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         position: The last one that the sink has committed.
         reached: How far the source was read, committed or not.
         counts: The totals of this attempt.
-        base: See `Job.base`. None from version 3.3.0.
+        base: See `Job.base`.
         initial_records: The records that the sink already held when this attempt opened it; None if the sink does not
             know. If it is set, the shard's total is `initial_records + counts.written`.
         max_cursor: The largest value of the incremental field that this shard has committed.

@@ -100,7 +100,7 @@ class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeed
     """Executor -> steward: these members of one bundle have succeeded, each with these counts. Answer: Acknowledged.
     Without an answer the executor repeats it as Reports.
 
-    `has_waited`: only version 3.3.0 reads it. After a False, it would lease 500 tasks at once.
+    `has_waited`: no longer read. It keeps the position of the later fields.
     `sizes`: the `bytes` of each member, in place of those in `counts`. Only sent for a lease with `is_mesh_upgraded`.
     """
 

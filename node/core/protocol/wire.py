@@ -102,7 +102,7 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     host: str = ""
     target_reloads: dict[str, int] = {}
     has_outdated_nodes: bool = False
-    """No longer used. It must stay false: version 3.3.0 would write new tables in UTC."""
+    """No longer read. It keeps the position of the later fields."""
     batch: TaskBatchMembership | None = None
     is_mesh_upgraded: bool = False
     """It refers to protocol 8. The stored forms of a later protocol need a field of their own."""

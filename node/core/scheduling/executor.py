@@ -268,7 +268,6 @@ class Executor:
         for key in sorted(lease.members) if keys is None else keys:
             lease.members.remove(key)
             self._leases[key] = _JobLease(bundle.build_job(key), lease.owner, lease.at)
-            # In a bundle from a steward of version 3.3.0, this member may never end although the first one does.
             self.places.add_jobs(bundle.first, -1)
             self.places.add_jobs(self._leases[key].job)
         if not lease.members:

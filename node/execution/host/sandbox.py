@@ -49,12 +49,7 @@ class TenantRules(NetworkRules):
         return super().find_block_reason(address) or (METADATA_ADDRESS if is_metadata_address(address) else None)
 
     def check_address(self, host: str, address: str) -> None:
-        if is_metadata_address(address):
-            raise Permanent(
-                f"{describe_refused_address(host, address)}, which is {METADATA_ADDRESS}; "
-                "no task of a tenant may reach it",
-                code="network",
-            )
+        _refuse_metadata_address(host, address, "no task of a tenant")
         self._node.check_address(host, address)
         if (reason := self.find_block_reason(address)) is not None:
             remedy = explain_grant(self._tenant, "networks", address)
@@ -201,16 +196,17 @@ class ProxyRules(NetworkRules):
         return METADATA_ADDRESS if is_metadata_address(address) else self._own.find_block_reason(address)
 
     def check_address(self, host: str, address: str) -> None:
-        if is_metadata_address(address):
-            raise Permanent(
-                f"{describe_refused_address(host, address)}, which is {METADATA_ADDRESS}; "
-                "no task with a proxy may reach it",
-                code="network",
-            )
+        _refuse_metadata_address(host, address, "no task with a proxy")
         self._own.check_address(host, address)
 
     async def check_request(self, url: "URL") -> None:
         await self._usual.check_request(url)
+
+
+def _refuse_metadata_address(host: str, address: str, subject: str) -> None:
+    if is_metadata_address(address):
+        refusal = f"{describe_refused_address(host, address)}, which is {METADATA_ADDRESS}"
+        raise Permanent(f"{refusal}; {subject} may reach it", code="network")
 
 
 def build_tenant_roots(tenant: str, policy: TenantPolicy, roots: FolderRoots) -> FolderRoots:

@@ -25,14 +25,13 @@ const countFailed = (batch) => {
   return Math.max(countInStates(batch, ['failed']), Math.min(withError, countIncomplete(batch)));
 };
 
-/** List the causes of rejected rows and of warnings, each with a label. A node of version 3.3.0 sends neither. */
-const listWarnings = ({ rejections = [], warnings = [] }) => [
+/** List the causes of rejected rows and of warnings, each with a label. */
+const listWarnings = ({ rejections, warnings }) => [
   ...rejections.map((each) => ({ ...each, label: `${count(each.rows, 'row')} rejected` })),
   ...warnings.map((each) => ({ ...each, label: count(each.tasks, 'warning') })),
 ];
 
-/** A node of version 3.3.0 sends no outages. */
-const listOutages = ({ outages = [] }) => outages.map((each) => ({ ...each, label: `${number(each.tasks)} waiting` }));
+const listOutages = ({ outages }) => outages.map((each) => ({ ...each, label: `${number(each.tasks)} waiting` }));
 
 const formatEnded = (batch) =>
   `${number(countEnded(batch))} of ${batch.complete ? '' : 'at least '}${number(batch.total)}`;
