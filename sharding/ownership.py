@@ -15,11 +15,14 @@ Dead regions. Another region takes over a region's tasks when both hold:
 - At least half of all regions answer; a region with only suspects does not. So a region that is cut off from
   all others continues its own tasks and leaves theirs alone, and each task runs once. With two regions, each counts as
   half, so each takes over from the other.
+
+Gossip is not stored, so a node that restarts during a partition does not learn of the other regions from it. The
+caller also names the regions that it remembers, and they count as unreachable.
 """
 
 import functools
 from collections import deque
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping
 from typing import Annotated
 
 import msgspec
@@ -235,7 +238,15 @@ class FlapDamping:
 
 
 class RegionTracker:
-    """What this node sees of all regions. own: the region of this node."""
+    """What this node sees of all regions.
+
+    Attributes:
+        own: The region of this node.
+        known: The regions with a member that has not left.
+        alive: The regions with a member that is alive or suspected.
+        answering: The regions with a member that is alive.
+
+    """
 
     def __init__(self, own: str, takeover: float) -> None:
         self.own = own
@@ -244,21 +255,38 @@ class RegionTracker:
         self._began: float | None = None
         self._last_alive_at: dict[str, float] = {}
 
-    def observe_members(self, members: Mapping[NodeId, Member], now: float) -> None:
-        """Call this whenever the members change."""
+    @property
+    def unreachable(self) -> frozenset[str]:
+        """The regions that are down or cut off. This node cannot tell which of the two."""
+        return self.known - self.alive
+
+    def observe_members(self, members: Mapping[NodeId, Member], now: float, remembered: Iterable[str] = ()) -> None:
+        """Call this whenever the members change. `remembered`: the regions of members that gossip does not list."""
         if self._began is None:
             self._began = now
         before = self.alive
         self.alive = self._collect_regions(members, LIVE)
         self.answering = self._collect_regions(members, {MemberState.ALIVE})
-        self.known = self._collect_regions(members, set(MemberState) - {MemberState.LEFT})
+        self.known = self._collect_regions(members, set(MemberState) - {MemberState.LEFT}).union(remembered)
         self._last_alive_at.update(dict.fromkeys(before | self.alive, now))
 
     def is_region_dead(self, region: str, now: float) -> bool:
         """Return True if other regions may take over this region's tasks."""
-        if region in self.alive or self._began is None or 2 * len(self.answering) < len(self.known):
-            return False
-        return now >= self._last_alive_at.get(region, self._began) + self._takeover
+        takeover_at = self.find_takeover_time(region)
+        return takeover_at is not None and now >= takeover_at
+
+    def find_takeover_time(self, region: str) -> float | None:
+        """Return from when other regions run this region's tasks. None if it is alive, or too few regions answer."""
+        lost_at = self.find_loss_time(region)
+        if lost_at is None or 2 * len(self.answering) < len(self.known):
+            return None
+        return lost_at + self._takeover
+
+    def find_loss_time(self, region: str) -> float | None:
+        """Return since when this node has seen none of the region's nodes alive. None if it sees one."""
+        if region in self.alive or self._began is None:
+            return None
+        return self._last_alive_at.get(region, self._began)
 
     def _collect_regions(self, members: Mapping[NodeId, Member], states: Container[MemberState]) -> frozenset[str]:
         """Return the regions of the members in these states, and this node's own region."""

@@ -202,6 +202,17 @@ class Core:
         replicas = self.ownership.placement.get_replicas(make_slot(region, 0))
         return max(self.leases.electorates.count_voters(region), len(replicas))
 
+    def list_remembered_voters(self) -> list[Candidate]:
+        """List the members that this node knows only from its stored electorates.
+
+        After a restart, or after a day, gossip does not list a node that it cannot reach. A node that has stopped in
+        good order, or that an operator has forgotten, is left out.
+        """
+        electorates = self.leases.electorates
+        ignored = {self.me, *self.ownership.members, *electorates.removed, *electorates.resignations.resigning}
+        voters = {candidate.id: candidate for electorate in electorates.active for candidate in electorate.candidates}
+        return [candidate for node, candidate in sorted(voters.items()) if node not in ignored]
+
     def find_task_steward(self, task: str) -> NodeId | None:
         task_id = parse_task_id(task)
         return self.find_steward(task_id.slot) if task_id is not None else None
@@ -257,7 +268,7 @@ class Core:
         known = [member.meta for member in members.values() if member.state is not MemberState.LEFT]
         self.protocol = negotiate_protocol(known, self.config.protocol)
         self.ownership.damping.observe_members(members, now)
-        self.ownership.regions.observe_members(members, now)
+        self._observe_regions(now)
 
         placement = self._compute_placement(members, now)
         if placement != self.ownership.placement:
@@ -274,6 +285,10 @@ class Core:
         self.steward.on_members_changed(sorted(lost_nodes))
 
         self._next_replacement_at = self._find_next_replacement(members, now)
+
+    def _observe_regions(self, now: float) -> None:
+        remembered = (voter.region for voter in self.list_remembered_voters())
+        self.ownership.regions.observe_members(self.ownership.members, now, remembered)
 
     def _find_next_replacement(self, members: Mapping[NodeId, Member], now: float) -> float:
         """Return when the next dead member stops counting as a replica; infinity if none counts."""
