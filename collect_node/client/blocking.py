@@ -231,6 +231,8 @@ class Client:
     acquire_lock = _wrap_call(AsyncClient.acquire_lock)
     get_lock = _wrap_call(AsyncClient.get_lock)
     release_lock = _wrap_call(AsyncClient.release_lock)
+    list_conflicts = _wrap_call(AsyncClient.list_conflicts)
+    dismiss_conflict = _wrap_call(AsyncClient.dismiss_conflict)
     list_resources = _wrap_call(AsyncClient.list_resources)
     acquire_permit = _wrap_call(AsyncClient.acquire_permit)
     release_permit = _wrap_call(AsyncClient.release_permit)

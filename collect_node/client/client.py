@@ -39,6 +39,7 @@ from collect_node.schema.batches import BatchList, BatchStatus
 from collect_node.schema.cluster import (
     Allocation,
     Cluster,
+    Conflict,
     Diagnosis,
     Health,
     Lock,
@@ -1136,6 +1137,14 @@ class AsyncClient(Connection):
     async def release_lock(self, name: str, token: int, *, tenant: str | None = None) -> Lock:
         """Release a lock. `token` is the one that `acquire_lock` returned."""
         return await self._change("DELETE", Lock, "locks", name, tenant=tenant, query={"token": token})
+
+    async def list_conflicts(self) -> list[Conflict]:
+        """List the changes that have lost against concurrent ones in the last 30 days, the newest first."""
+        return await self._get(list[Conflict], "conflicts")
+
+    async def dismiss_conflict(self, conflict_id: str) -> Conflict:
+        """Remove a conflict from the list on all nodes. The object that it is about stays as it is."""
+        return await self._change("DELETE", Conflict, "conflicts", conflict_id)
 
     async def list_resources(self) -> list[ResourceUse]:
         """List the limits of nodes, tenants, tasks and remote systems, and how much of each is used."""

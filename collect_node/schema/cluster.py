@@ -97,6 +97,71 @@ class Node(msgspec.Struct, kw_only=True):
     roles: list[str] = []
 
 
+class Region(msgspec.Struct, kw_only=True):
+    """A region, as the answering node sees it.
+
+    - `state`: "unreachable" if none of its nodes answers. It may then be down, or only cut off.
+    - `nodes`, `live_nodes`: how many members it has, and how many of them answer.
+    - `since`: when it became unreachable, or when the answering node started if that is later.
+    - `lag_s`: the seconds for which its changes may be missing on the answering node, or null if that is unknown.
+    - `takeover_in_s`: the seconds until other regions run its tasks, or 0 if they do. It is null if the region is
+      reachable, or if the answering node reaches too few regions to take over.
+    """
+
+    name: str
+    state: Literal["reachable", "unreachable"]
+    nodes: int
+    live_nodes: int
+    since: str | None = None
+    lag_s: float | None = None
+    takeover_in_s: float | None = None
+
+
+ConflictKind = Literal["task", "command", "name", "setting", "tenant", "connection", "secret", "token"]
+
+
+class ConflictChange(msgspec.Struct, frozen=True, kw_only=True):
+    """One of two changes that were made without knowledge of each other.
+
+    - `action`: what was done, as a phrase such as "set weight" or "deleted the secret".
+    - `value`: the new value, or null if there is none or you may not read it.
+    - `who`, `node`, `region`, `at`: by whom, where and when. The first three are empty if they are unknown.
+    """
+
+    action: str
+    value: Any = None
+    who: str = ""
+    node: str = ""
+    region: str = ""
+    at: str
+
+
+class Conflict(msgspec.Struct, frozen=True, kw_only=True):
+    """A change that has lost against a concurrent one. The mesh has decided it, so nobody has to resolve it.
+
+    - `kind`, `name`, `tenant`: the object that both changed. `tenant` is null if it belongs to the whole mesh.
+    - `summary`: all of this as one sentence.
+    - `remedy`: a command to consider, or empty. A conflict of the kind "token" has one: `lost` has created a token with
+      one that `kept` had revoked, and the new token stays valid until you revoke it too.
+    - `found_at`: when the two changes met. The conflict is listed for 30 days from then, unless it is dismissed.
+    - `may_dismiss`: whether your token may dismiss it.
+    """
+
+    id: str
+    kind: ConflictKind
+    name: str
+    tenant: str | None = None
+    summary: str
+    kept: ConflictChange
+    lost: ConflictChange
+    remedy: str = ""
+    found_at: str
+    may_dismiss: bool = False
+
+
+MAX_CLUSTER_CONFLICTS = 50
+
+
 class Concern(msgspec.Struct, kw_only=True):
     """A problem that needs an operator. Its `id` stays the same while it lasts.
 
@@ -192,6 +257,8 @@ class Cluster(msgspec.Struct, kw_only=True):
     - `sites`: the number of sites, in any state.
     - `verdict`: whether the data is complete and fresh.
     - `hints`: what this node notices on its network, such as other meshes. They do not affect `health`.
+    - `regions`: all regions by name, including those that cannot be reached.
+    - `conflicts`, `conflict_count`: the newest 50 of `/v1/conflicts`, and the number of all.
     """
 
     id: str
@@ -210,6 +277,9 @@ class Cluster(msgspec.Struct, kw_only=True):
     sites: int = 0
     verdict: DataVerdict | None = None
     hints: list[Concern] = []
+    regions: list[Region] = []
+    conflicts: list[Conflict] = []
+    conflict_count: int = 0
 
 
 class MeshOverview(Cluster, kw_only=True):
