@@ -43,8 +43,8 @@ from node.security.access_tokens import AccessTokens
 from node.security.data_keys import DataKeys
 from node.security.keyring import KeyRing
 from node.security.keys import compute_boot_floor, increment_boot, load_node_keys, peek_next_boot
-from node.security.revisions import Revisions
 from node.security.roster import ROSTER_FILE, Roster
+from node.security.setting_history import Revisions
 from node.service import C, Service, ServiceHost
 from node.services.tasks.hosts.roots import inspect_plugin
 from plugins.capabilities import ReadsOffsets

@@ -1,6 +1,6 @@
 """The settings as this node applies them: typed values, listeners, and changes for the whole mesh.
 
-`node.security.revisions` says how changes merge. A node keeps and passes on keys that it does not know.
+`node.security.setting_history` says how changes merge. A node keeps and passes on keys that it does not know.
 """
 
 import asyncio
@@ -16,8 +16,9 @@ from node.config.setting import PAUSED_TENANTS, TENANT_EPOCHS, TENANTS, Setting
 from node.logs import get_logger
 from node.problems import build_refusal
 from node.runtime.sharing import run_enrollment
-from node.security.revisions import MAX_HISTORY, UNSET, Revision, Revisions, find_effective_revisions
+from node.security.revisions import UNSET, Revision, find_effective_revisions
 from node.security.roster import BadRoster
+from node.security.setting_history import MAX_HISTORY, Revisions, SettingConflict
 from node.spec.problems import SpecProblems, escape_pointer
 from node.spec.tenant_grants import DEFAULT
 
@@ -66,6 +67,11 @@ class MeshSettings:
     @property
     def revision(self) -> int:
         return self.applied[-1].number if self.applied else 0
+
+    @property
+    def conflicts(self) -> Sequence[SettingConflict]:
+        """The changes that have lost against concurrent ones. A new one replaces the list."""
+        return self._revisions.conflicts
 
     def get(self, setting: Setting[T], name: str = "") -> T:
         """Return the value, or the default. `name`: the part that replaces the * in the key."""

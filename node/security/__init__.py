@@ -9,7 +9,8 @@
     join_tokens     join tokens as text, and the records that members keep of one-time tokens
     access_tokens   the same for the tokens of API clients
     secret_catalog  the newest version of each secret and connection, and which nodes may store it
-    revisions       the settings of the mesh, as shared records
+    revisions       one change of the mesh's settings
+    setting_history  all revisions as shared records, and how concurrent ones merge
 
 Theory of operation. The *node key* is a CURVE pair, made once and kept in the data directory. The node id is its
 hash. The *cluster key* is 32 random bytes that every member holds. The key pair of the join sockets is derived from

@@ -10,7 +10,7 @@ Records change on the membership loop. Any thread may read them.
 """
 
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import GenericAlias
 from typing import Any, ClassVar, Generic, Protocol, Self, TypeVar
@@ -61,10 +61,18 @@ class SharedRecords(Generic[R]):
     max_records: ClassVar[int]
     backed_up: ClassVar[bool] = False
     """Whether a backup has these records, and may bring them into another mesh."""
+    is_new_form: ClassVar[bool] = False
+    """Whether the previous version lacks this kind. It is then kept only in memory until the upgrade is final."""
 
     def __init__(self, path: Path | None = None) -> None:
         self._path = path
         self._records: Mapping[bytes, R] = {}
+        self.is_upgrade_final: Callable[[], bool] = lambda: True
+        """The node replaces it once it runs, so loading a file never drops a record."""
+
+    @property
+    def may_save(self) -> bool:
+        return not self.is_new_form or self.is_upgrade_final()
 
     @classmethod
     def load(cls, path: Path, now: float) -> Self:
@@ -82,7 +90,7 @@ class SharedRecords(Generic[R]):
 
     def save(self) -> None:
         """Write the records durably."""
-        if self._path is not None:
+        if self._path is not None and self.may_save:
             replace_file(self._path, self.encode())
 
     def add(self, record: R, now: float) -> None:

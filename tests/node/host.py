@@ -32,8 +32,8 @@ from node.runtime.task_index import TaskCounts
 from node.security.access_tokens import AccessTokens
 from node.security.keyring import KeyRing
 from node.security.keys import generate_cluster_key
-from node.security.revisions import Revisions
 from node.security.roster import Roster
+from node.security.setting_history import Revisions
 from node.security.shared_records import R, SharedRecords
 from node.service import BackgroundTasks, Service, ServiceHost, make_services
 from node.services.catalog import SERVICES

@@ -14,15 +14,9 @@ from node.security.access_tokens import AccessTokenRecord, AccessTokens
 from node.security.join_tokens import JoinTokens
 from node.security.keyring import KeyRing
 from node.security.keys import generate_cluster_key
-from node.security.revisions import (
-    MAX_HISTORY,
-    UNSET,
-    Revision,
-    Revisions,
-    find_effective_revisions,
-    find_revision_conflicts,
-)
+from node.security.revisions import UNSET, Revision, find_effective_revisions
 from node.security.roster import Roster
+from node.security.setting_history import MAX_HISTORY, Revisions
 from node.security.shared_records import SharedRecords
 from tests.sim.node import SimNode
 
@@ -118,5 +112,5 @@ class SimSharedRecords:
             )
         assert list(held[-MAX_HISTORY:]) == revisions[-MAX_HISTORY:], "the history of the settings has a gap"
         assert {token.key for token in tokens if token.withdrawn} == self._withdrawn, "a withdrawn token is valid"
-        self._world.hits["conflict of settings"] += len(list(find_revision_conflicts(held)))
+        self._world.hits["conflict of settings"] += len(holders[0].settings.conflicts)
         self._world.hits["revision dropped"] += len(revisions) - len(held)

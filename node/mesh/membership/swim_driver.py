@@ -113,7 +113,7 @@ class SwimDriver:
         self._saving = threading.Lock()
         self._saved = b""
         self._stores = (credentials.join_tokens, *credentials.shared_records)
-        self._records_saved = (b"", credentials.ring.compute_digest(), *(store.encode() for store in self._stores))
+        self._records_saved = (b"", credentials.ring.compute_digest(), *self._encode_stores())
         self._new_member = asyncio.Event()
 
         with contextlib.ExitStack() as opening:
@@ -468,12 +468,16 @@ class SwimDriver:
         roster = self._roster
         ring = self._credentials.ring
         with self._saving:
-            versions = (roster.compute_digest(), ring.compute_digest(), *(store.encode() for store in self._stores))
+            versions = (roster.compute_digest(), ring.compute_digest(), *self._encode_stores())
             saves = (roster.save, ring.save, *(store.save for store in self._stores))
             for version, saved, save in zip(versions, self._records_saved, saves, strict=True):
                 if version != saved:
                     save()
             self._records_saved = versions
+
+    def _encode_stores(self) -> list[bytes]:
+        """Encode what the files of the shared records should hold."""
+        return [store.encode() if store.may_save else b"" for store in self._stores]
 
 
 def load_contacts(path: Path) -> list[tuple[NodeId, str]]:

@@ -20,7 +20,7 @@ from node.calls import Call, CheckRetentionRules, handles
 from node.config.setting import TENANT_EPOCHS, TENANTS, Setting
 from node.execution.host.plugin_calls import ReadPluginSetting
 from node.logs import get_logger
-from node.security.revisions import UNSET, Revision, find_revision_conflicts
+from node.security.revisions import UNSET, Revision
 from node.service import Metric, Service, ServiceHost
 from node.services.settings.view import SettingsView
 from node.spec.model import RequestBody
@@ -101,6 +101,7 @@ class SettingService(Service):
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
         self._settings = host.settings
+        self._published_conflicts = host.settings.conflicts
 
     @handles
     async def _read_plugin_setting(self, call: ReadPluginSetting) -> bytes:
@@ -122,6 +123,8 @@ class SettingService(Service):
             settings.refresh()
             if settings.applied is not before:
                 self._publish_changes(before, settings.applied)
+            if settings.conflicts is not self._published_conflicts:
+                self._publish_conflicts()
 
     def _publish_changes(self, before: Sequence[Revision], after: Sequence[Revision]) -> None:
         """Publish the changes. Like a membership change, each is an event on every node."""
@@ -132,11 +135,15 @@ class SettingService(Service):
                 events.publish(
                     "settings", {"revision": revision.number, "who": revision.who, "keys": list(revision.edits)}
                 )
-        for conflict in find_revision_conflicts(after):
-            if not known.issuperset((conflict.lost.stamp, conflict.won.stamp)):
+
+    def _publish_conflicts(self) -> None:
+        published = self._published_conflicts
+        self._published_conflicts = self._settings.conflicts
+        for conflict in self._published_conflicts:
+            if conflict not in published:
                 details = SettingsView(self.host, admin=False).describe_conflict(conflict)
                 log.warning("two nodes changed a setting concurrently", **details)
-                events.publish("settings-conflict", details)
+                self.host.events.publish("settings-conflict", details)
 
     # ---- routes
 

@@ -10,7 +10,8 @@ from gossip.identity import NodeId
 from node.config.setting import Setting
 from node.core.task_view import format_timestamp
 from node.problems import build_refusal
-from node.security.revisions import MAX_HISTORY, UNSET, Revision, SettingConflict, find_revision_conflicts
+from node.security.revisions import UNSET, Revision
+from node.security.setting_history import MAX_HISTORY, SettingConflict
 from node.service import ServiceHost
 from node.spec.problems import MASK
 
@@ -25,8 +26,7 @@ class SettingsView:
         self._roster = host.roster
         self._admin = admin
         host.settings.refresh()
-        conflicts = find_revision_conflicts(host.settings.applied)
-        self._winners = {(conflict.key, conflict.lost.stamp): conflict.won for conflict in conflicts}
+        self._winners = {(conflict.key, conflict.lost.stamp): conflict.won for conflict in host.settings.conflicts}
 
     def list_values(self) -> list[SettingValue]:
         keys = {*self._settings.declared, *filter(self._find_revision, self._settings.current)}
@@ -82,9 +82,13 @@ class SettingsView:
     def _describe_change(self, revision: Revision, key: str) -> SettingChange:
         edit = revision.edits[key]
         winner = self._winners.get((key, revision.stamp))
+        before = edit.before
+        if revision.is_merge:
+            replaced = (earlier for earlier in self._settings.applied if earlier.stamp == edit.replaces)
+            before = next((earlier.edits[key].value for earlier in replaced), UNSET)
         return SettingChange(
             key=key,
-            before=self._decode_or_mask_value(key, edit.before),
+            before=self._decode_or_mask_value(key, before),
             after=self._decode_or_mask_value(key, edit.value),
             lost_to=f"revision {winner.number} of {self._get_node_name(winner)}" if winner else None,
         )
@@ -103,6 +107,8 @@ class SettingsView:
         return setting.secret.mask_value(value) if setting and setting.secret else value
 
     def _get_node_name(self, revision: Revision) -> str:
+        if revision.is_merge:
+            return "all nodes"
         entry = self._roster.get_entry(NodeId(revision.node))
         return entry.name if entry and entry.name else revision.node
 

@@ -1,6 +1,7 @@
 """The history of the settings is short, and loses no value."""
 
-from node.security.revisions import MAX_HISTORY, UNSET, Revisions, find_effective_revisions, find_revision_conflicts
+from node.security.revisions import UNSET, find_effective_revisions
+from node.security.setting_history import MAX_HISTORY, Revisions
 
 
 def add_revision(revisions: Revisions, node: str, lasts: float | None = None, **values: bytes) -> None:
@@ -23,7 +24,7 @@ def test_old_values_outlive_the_history_and_unset_keys_do_not_come_back() -> Non
             key: revision.edits[key].value for key, revision in find_effective_revisions(revisions.ordered, now).items()
         }
         assert values == {"gone": UNSET, "old": old, "busy": b"199"}
-    assert list(find_revision_conflicts(revisions.ordered)) == []
+    assert not revisions.conflicts
 
 
 def test_only_different_values_of_one_key_conflict() -> None:
@@ -31,6 +32,42 @@ def test_only_different_values_of_one_key_conflict() -> None:
     add_revision(local, "a", both=b"1", same=b"1", own=b"1")
     add_revision(other, "b", both=b"2", same=b"1")
     local.merge_records(other.ordered, 0)
-    assert [(each.key, each.lost.node, each.won.node) for each in find_revision_conflicts(local.ordered)] == [
-        ("both", "a", "b")
-    ]
+    assert [(each.key, each.lost.node, each.won.node) for each in local.conflicts] == [("both", "a", "b")]
+
+
+def test_only_the_last_change_of_the_losing_side_is_a_conflict() -> None:
+    local, other = Revisions(), Revisions()
+    for value in (b"1", b"2"):
+        add_revision(local, "a", key=value)
+    for value in (b"3", b"4", b"5"):
+        add_revision(other, "b", key=value)
+    local.merge_records(other.ordered, 0)
+    assert [(each.lost.edits["key"].value, each.won.edits["key"].value) for each in local.conflicts] == [(b"2", b"5")]
+
+
+def test_equal_changes_are_no_conflict_even_after_a_later_one() -> None:
+    local, other = Revisions(), Revisions()
+    add_revision(local, "a", key=b"1")
+    add_revision(other, "b", key=b"1")
+    local.merge_records(other.ordered, 0)
+    add_revision(local, "a", key=b"2")
+    assert not local.conflicts
+
+
+def test_a_missed_revision_is_no_conflict() -> None:
+    local, other = Revisions(), Revisions()
+    for value in (b"1", b"2", b"3"):
+        add_revision(local, "a", key=value)
+    for index in (0, 2, 1):
+        other.merge_records([local.ordered[index]], 0)
+    assert not other.conflicts
+
+
+def test_a_change_that_leaves_the_history_at_once_is_still_a_conflict() -> None:
+    local, other = Revisions(), Revisions()
+    add_revision(local, "a", key=b"1")
+    add_revision(other, "b", key=b"2")
+    for number in range(MAX_HISTORY):
+        add_revision(other, "b", busy=b"%d" % number)
+    local.merge_records(other.ordered, 0)
+    assert [conflict.lost.node for conflict in local.conflicts] == ["a"]

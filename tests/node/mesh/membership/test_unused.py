@@ -14,7 +14,7 @@ from node.mesh.membership.unused import MESH_FILES, SIGNS_OF_USE, list_uses
 from node.security.access_tokens import AccessTokens
 from node.security.join_tokens import JoinToken, JoinTokens, OneTimeToken
 from node.security.keys import ClusterKey, generate_cluster_key, load_node_keys
-from node.security.revisions import Revisions
+from node.security.setting_history import Revisions
 from node.services.catalog import SERVICES
 from node.sites.uplink.state import STATE_FILE
 from tests.node.running import RunningNode, wait_until_ready
