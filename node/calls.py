@@ -26,7 +26,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeVar, cast, 
 import msgspec
 
 from collect_node.schema.alerts import AlertGroup
-from collect_node.schema.cluster import Concern, TaskLag
+from collect_node.schema.cluster import Concern, Conflict, TaskLag
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.tasks import ErrorEntry, Finding, Task
 from node.problems import build_refusal
@@ -256,6 +256,61 @@ class VerifyMirror(Call[MirrorFindings], name="verify-store"):
 
 class ListConcerns(Call[list[Concern]], name="concerns"):
     """Alerts -> cluster: list what is wrong with members and copies."""
+
+
+class ListConflicts(Call[list[Conflict]], name="conflicts"):
+    """Cluster -> conflicts: list those that a token of this role and tenant may see."""
+
+    role: str
+    tenant: str | None
+
+
+class ReadConflictConcern(Call[Concern | None], name="conflict-concern"):
+    """Alerts -> conflicts: say how many there are. The answer is None if none is new."""
+
+
+class ChangeAuthor(msgspec.Struct, frozen=True, array_like=True):
+    """The name of the token that has made a change, the id of its node, and the time in Unix milliseconds."""
+
+    who: str = ""
+    node: str = ""
+    at_ms: int = 0
+
+
+class RecordLostSecret(Call[None], name="conflict-secret"):
+    """Secrets -> conflicts: a value of the secret or connection with this stored `name` has lost.
+
+    `kept_action`: what the author `kept` has done, as in "deleted it".
+    """
+
+    name: str
+    lost: ChangeAuthor
+    kept: ChangeAuthor
+    kept_action: str
+
+
+class CreatedToken(msgspec.Struct, frozen=True, array_like=True):
+    """A token of the `kind` "access", "join" or "site". `tenant`: None if it is for the whole mesh."""
+
+    kind: str
+    id: str
+    name: str
+    tenant: str | None = None
+
+
+class RecordNewToken(Call[None], name="conflict-new-token"):
+    """Access, enrollment or sites -> conflicts: the access token with the id `creator` has created a token."""
+
+    creator: str
+    author: ChangeAuthor
+    token: CreatedToken
+
+
+class RecordRevocation(Call[None], name="conflict-revocation"):
+    """Access -> conflicts: the access token with this id is revoked."""
+
+    token: str
+    author: ChangeAuthor
 
 
 class TaskScan(msgspec.Struct):

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeVar, c
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.calls import Call, CallHandler, find_handlers
+from node.calls import Call, CallHandler, ChangeAuthor, CreatedToken, RecordNewToken, find_handlers
+from node.clock import read_wall_ms
 from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
@@ -46,6 +47,7 @@ from plugins.shared.network.net import NetworkRules
 
 if TYPE_CHECKING:  # `collect copy` loads neither the HTTP server nor the membership protocol
     from node.api.app import Guard, ResponseHook
+    from node.api.context import Caller
     from node.api.route import Route
     from node.mesh.membership.membership import Membership
 
@@ -173,6 +175,15 @@ class ServiceHost:
     async def share_records(self, store: SharedRecords[R], *records: R) -> None:
         """Change records on all live members and save them here. Raises Refused if the node stops or cannot write."""
         await run_enrollment(self.membership, lambda enrollment: enrollment.share_records(store, *records))
+
+    def identify_author(self, caller: "Caller") -> ChangeAuthor:
+        """Describe a caller who makes a change on this node now."""
+        return ChangeAuthor(caller.name, self.core.me, read_wall_ms())
+
+    async def record_new_token(self, caller: "Caller", token: CreatedToken) -> None:
+        """Note who has created a token. The other side of a partition may have revoked the caller's own token."""
+        if caller.token_id:
+            await self.rpc.call_local(RecordNewToken(caller.token_id, self.identify_author(caller), token))
 
     def get_shared_records(self, kind: type[C]) -> C:
         """Return the records of a kind that a service names in `shared_records`."""

@@ -4,6 +4,7 @@ A command is stored in a `CommandFact` as its kind, its run and a map of its oth
 a replica passes on kinds and fields of later versions unchanged. Fields at their default are left out of the map.
 """
 
+from collections.abc import Iterable
 from typing import Any, ClassVar
 
 import msgspec
@@ -231,7 +232,47 @@ COMMAND_TYPES = {
 }
 
 
-def encode_command(command: Command, *, revision: int, at_ms: int, indices: list[int], by: str = "") -> CommandFact:
+class CommandAuthor(msgspec.Struct, frozen=True, array_like=True):
+    """Who has given a command, and what the replica knew that stored it. It is only used to report conflicts.
+
+    Attributes:
+        who: The name of the user's token, or "" if the mesh has given the command itself.
+        node: The id of the replica.
+        known: A version vector: the highest revision that the replica had from each node. The node "" stands for the
+            commands without an author.
+
+    """
+
+    who: str = ""
+    node: str = ""
+    known: dict[str, int] = {}
+
+
+NO_AUTHOR = CommandAuthor()
+_AUTHOR_ARGUMENT = "author"
+
+
+def build_author(who: str, node: str, earlier: Iterable[CommandFact]) -> CommandAuthor:
+    """Describe the author of a new command. `earlier`: the known commands for the same tasks."""
+    known: dict[str, int] = {}
+    for fact in earlier:
+        other = decode_author(fact).node
+        if other != node:  # a node knows its own
+            known[other] = max(fact.revision, known.get(other, 0))
+    return CommandAuthor(who, node, known)
+
+
+def decode_author(fact: CommandFact) -> CommandAuthor:
+    """Read the author of a command. Version 3.4.0 stores none."""
+    try:
+        return msgspec.convert(fact.arguments[_AUTHOR_ARGUMENT], CommandAuthor)
+    except (KeyError, msgspec.ValidationError):
+        return NO_AUTHOR
+
+
+def encode_command(
+    command: Command, *, revision: int, at_ms: int, indices: list[int], by: str = "", author: CommandAuthor = NO_AUTHOR
+) -> CommandFact:
     """Build the fact that stores a command for the tasks with these indices."""
     arguments = {}
     for field in msgspec.structs.fields(command):
@@ -239,15 +280,20 @@ def encode_command(command: Command, *, revision: int, at_ms: int, indices: list
         is_default = value == field.default or (not value and field.default_factory is not msgspec.NODEFAULT)
         if not is_default:
             arguments[field.encode_name] = value
+    if author is not NO_AUTHOR:
+        arguments[_AUTHOR_ARGUMENT] = list(msgspec.structs.astuple(author))
     run = arguments.pop("run", "")
     return CommandFact(revision, command.kind, at_ms, indices, by, arguments, run)
 
 
-def encode_bulk_command(command: Command, entry: SubmissionFacts, indices: BitMap, *, at_ms: int) -> CommandFact:
+def encode_bulk_command(
+    command: Command, entry: SubmissionFacts, indices: BitMap, *, at_ms: int, who: str = "", node: str = ""
+) -> CommandFact:
     """Build the fact of a bulk command. Its revision is above that of all known commands for these tasks."""
-    known = [earlier.fact.revision for earlier in entry.bulk_commands]
-    known += [fact.revision for index, task in entry.tasks.items() if index in indices for fact in task.commands]
-    fact = encode_command(command, revision=1 + max(known, default=0), at_ms=at_ms, indices=[])
+    known = [earlier.fact for earlier in entry.bulk_commands]
+    known += [fact for index, task in entry.tasks.items() if index in indices for fact in task.commands]
+    revision = 1 + max((fact.revision for fact in known), default=0)
+    fact = encode_command(command, revision=revision, at_ms=at_ms, indices=[], author=build_author(who, node, known))
 
     bits = BitMap(indices)
     bits.run_optimize()

@@ -327,6 +327,8 @@ class SubmissionFacts:
     parts: dict[int, PartLocation] = field(default_factory=dict)
     conflicting_submits: dict[str, tuple[int, str]] | None = None
     """Set if different submits used the same name or Idempotency-Key: content -> when and where it was accepted."""
+    submitters: tuple[tuple[int, str], ...] = ()
+    """For a task with a name: the time of each submit, and who has sent it."""
     command_names: set[str] = field(default_factory=set)
     """Names of the known commands. Each derives from its request's idempotency key, so a repeat is recognised."""
     tasks: dict[int, TaskFacts] = field(default_factory=dict)
@@ -363,6 +365,9 @@ class SubmissionFacts:
             self.awaited = part.awaited
         if part.created_ms != known_ms:
             self.duplicate_created_ms = tuple(sorted({*self.duplicate_created_ms, max(known_ms, part.created_ms)}))
+
+        if part.who:
+            self.submitters = tuple(sorted({*self.submitters, (part.created_ms, part.who)}))
 
         self.segment = min(self.segment, segment)
         self.count = max(self.count, part.count)

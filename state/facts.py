@@ -89,6 +89,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     batch: the batch to which all tasks of the submission belong; "" if none.
     message_id: that of the RabbitMQ message that has submitted the task.
     awaited: only for tasks with `after_batch`.
+    who: the name of the token that has submitted a task with a name. Two submits may conflict over that.
     """
 
     tenant: str
@@ -105,6 +106,7 @@ class SubmitPart(Fact, frozen=True, array_like=True):
     batch: str = ""
     message_id: str = ""
     awaited: AwaitedTaskBatch | None = None
+    who: str = ""
 
 
 class CommandFact(Fact, frozen=True, array_like=True):

@@ -203,10 +203,15 @@ def _command_sort_key(fact: CommandFact) -> tuple[int, int, str, bytes]:
     return (fact.revision, fact.at_ms, fact.kind, msgspec.msgpack.encode(fact))
 
 
+def sort_commands(facts: Iterable[CommandFact]) -> list[CommandFact]:
+    """List the facts of one task's commands in the order in which they count, without repetitions."""
+    ordered = dict(sorted(((_command_sort_key(fact), fact) for fact in facts), key=lambda pair: pair[0]))
+    return list(ordered.values())
+
+
 def list_commands(facts: Iterable[CommandFact]) -> list[Command]:
     """List the commands of one task in the order in which they count, without repetitions."""
-    ordered = dict(sorted(((_command_sort_key(fact), fact) for fact in facts), key=lambda pair: pair[0]))
-    return [command for fact in ordered.values() if (command := decode_command(fact)) is not None]
+    return [command for fact in sort_commands(facts) if (command := decode_command(fact)) is not None]
 
 
 def merge_commands(commands: Iterable[CommandFact]) -> DesiredState:

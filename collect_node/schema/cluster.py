@@ -160,6 +160,8 @@ class Conflict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 MAX_CLUSTER_CONFLICTS = 50
+CONFLICTS = "conflicts"
+"""The `id` and the `code` of the concern that gives their number."""
 
 
 class Concern(msgspec.Struct, kw_only=True):

@@ -43,7 +43,7 @@ class TokenClients:
             raise build_refusal(401, "unauthorized", f"the access token {record.name!r} {problem}. {REMEDY}")
         self._tokens.uses[key] = int(now)
         self._connected[request.protocol] = key, request.app[CONNECTIONS]
-        return Caller(record.name, record.plain_role, record.tenant, record.expires, record.tenant_epoch)
+        return Caller(record.name, record.plain_role, record.tenant, record.expires, record.tenant_epoch, record.id)
 
     async def disconnect_invalid_clients_forever(self) -> None:
         """End the connections of invalid tokens, for as long as the node runs."""

@@ -27,6 +27,8 @@ class Caller(NamedTuple):
     """Unix seconds; 0: never."""
     tenant_epoch: int = 0
     """The epoch of the tenant when the token was made."""
+    token_id: str = ""
+    """The id of the access token. The API token has none."""
 
 
 ANONYMOUS = Caller("", "")

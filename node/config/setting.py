@@ -49,7 +49,8 @@ class Setting(Generic[T_co]):
 
     `shape`: the msgspec type of a value. Values that depend on each other belong in one struct, because the two sides
     of a network partition may each change one key. `check`: raises ValueError for a wrong value. `private`: only admins
-    see the value. `title`: its name on the web page. `drop_tenant`: takes the part that replaces the *, a value and a
+    see the value. `has_credentials`: any field may hold one, so a conflict shows no value.
+    `title`: its name on the web page. `drop_tenant`: takes the part that replaces the *, a value and a
     tenant that is being deleted, and returns the value without what concerns that tenant, or None to unset the key.
     """
 
@@ -59,6 +60,7 @@ class Setting(Generic[T_co]):
     about: str
     check: Callable[[Any], object] | None = None
     private: bool = False
+    has_credentials: bool = False
     secret: SecretField | None = None
     title: str = ""
     drop_tenant: Callable[[str, Any, str], Any] | None = None

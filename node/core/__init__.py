@@ -13,6 +13,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `departure`: what a stopping node waits for before it exits
 - `user_facts`: turns submits and other user requests into facts
 - `name_conflicts`: leaves one task running if several regions have accepted the same name
+- `lost_commands`: finds the commands that have lost against concurrent ones
 - `task_view`: a task as the API shows it: state, reason, runs, shards, coverage, errors
 - `stream_view`: the streams of a task, each with its settings and its last run
 - `status_view`: one word for how a task or a stream is doing

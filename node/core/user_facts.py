@@ -15,9 +15,9 @@ from sharding.ids import TaskId, derive_submission_id, format_task_ids
 from sharding.slots import GROUP_LINES, SLOTS, digest_to_slot, hash_submission, hash_task_name, make_slot
 from state import facts as model
 from state import merge
-from state.commands import Command, Edit, encode_bulk_command, encode_command
+from state.commands import Command, Edit, build_author, encode_bulk_command, encode_command
 from state.entries import SubmissionFacts, TaskFacts
-from state.envelope import Writer, chunk_by_size
+from state.envelope import Writer, chunk_by_size, get_writer_node
 from state.facts import AwaitedTaskBatch, ClearedLetters, Fact, SubmitPart
 from state.ledger import CHUNK_BYTES, Ledger
 
@@ -30,7 +30,7 @@ TIMESTAMP_LENGTH = len("20130101T000000Z")
 class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     """Where a submit is stored from. `node`, `roots`: the `Home` of its tasks. `writer`: that of the replica.
 
-    `checkpoint_key`, `batch`, `message_id`, `awaited`: see `SubmitPart`.
+    `checkpoint_key`, `batch`, `message_id`, `awaited`, `who`: see `SubmitPart`.
     """
 
     node: str
@@ -41,6 +41,7 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
     batch: str = ""
     message_id: str = ""
     awaited: AwaitedTaskBatch | None = None
+    who: str = ""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,6 +96,7 @@ def build_submit_facts(
             batch=origin.batch,
             message_id=origin.message_id,
             awaited=origin.awaited,
+            who=origin.who if submission.name else "",
         )
         facts.append((submission.id, model.make_fact_key("b", submission.id, start, origin.writer), part))
         start += len(specs)
@@ -111,17 +113,20 @@ def build_command_fact(
     key: str,
     now_ms: int,
     by: str = "",
+    who: str = "",
     after: int = 0,
 ) -> FactWrite:
     """Build the fact for a command about existing tasks. Its revision is one above all known ones about these tasks.
 
     `key`: the key of the user's request. Repeating the request gives the same fact; see `is_duplicate_command`.
-    `after`: a revision that is known from elsewhere.
+    `who`: see `CommandAuthor`. `after`: a revision that is known from elsewhere.
     """
-    known = (fact.revision for index in indices for fact in ledger.submissions[submission].list_commands(index))
+    known = [fact for index in indices for fact in ledger.submissions[submission].list_commands(index)]
     if isinstance(command, Edit) and len(indices) == 1:
         command = _attach_base(ledger, submission, indices[0], command)
-    fact = encode_command(command, revision=1 + max([after, *known]), at_ms=now_ms, indices=indices, by=by)
+    revision = 1 + max([after, *(fact.revision for fact in known)])
+    author = build_author(who, get_writer_node(writer), known)
+    fact = encode_command(command, revision=revision, at_ms=now_ms, indices=indices, by=by, author=author)
     return (
         submission,
         model.make_fact_key("w", submission, derive_command_name(command.kind, key, indices), writer),
@@ -130,14 +135,24 @@ def build_command_fact(
 
 
 def build_bulk_command_fact(
-    ledger: Ledger, submission: str, indices: BitMap, command: Command, *, writer: Writer, key: str, now_ms: int
+    ledger: Ledger,
+    submission: str,
+    indices: BitMap,
+    command: Command,
+    *,
+    writer: Writer,
+    key: str,
+    now_ms: int,
+    who: str = "",
 ) -> FactWrite:
     """Build one fact for a command about any number of a submission's tasks; see `CommandFact.bits`.
 
-    The revision and `key` are as in `build_command_fact`. For `is_duplicate_command`, the indices are empty: a repeated
-    request may select other tasks.
+    The revision, `key` and `who` are as in `build_command_fact`. For `is_duplicate_command`, the indices are empty: a
+    repeated request may select other tasks.
     """
-    fact = encode_bulk_command(command, ledger.submissions[submission], indices, at_ms=now_ms)
+    fact = encode_bulk_command(
+        command, ledger.submissions[submission], indices, at_ms=now_ms, who=who, node=get_writer_node(writer)
+    )
     fact_key = model.make_fact_key("w", submission, derive_command_name(command.kind, key, []), writer)
     return submission, fact_key, fact
 

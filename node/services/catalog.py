@@ -8,6 +8,7 @@ from node.services.backup.service import BackupService
 from node.services.cache.service import CacheService
 from node.services.cluster.service import ClusterService
 from node.services.code import CodeService
+from node.services.conflicts.service import ConflictService
 from node.services.connectors import ConnectorService
 from node.services.doctor import DoctorService
 from node.services.enrollment import EnrollmentService
@@ -35,6 +36,7 @@ SERVICES: tuple[type[Service], ...] = (
     TaskService,
     ClusterService,
     SettingService,
+    ConflictService,
     ResourceService,
     OutageService,
     HealthCheckService,

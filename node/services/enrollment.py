@@ -12,9 +12,11 @@ from msgspec import Meta
 
 from collect_node.schema.access import IssuedToken, JoinKey, JoinToken, Revocation
 from collect_node.schema.tasks import ProblemItem
+from node.api.context import Caller
 from node.api.request import PathId
 from node.api.response import Reply
 from node.api.route import delete, get, post
+from node.calls import CreatedToken
 from node.clock import read_wall_ms
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
@@ -61,7 +63,7 @@ class EnrollmentService(Service):
         return [Metric("collect_strangers_refused_total", "counter", about, self.host.count_refused())]
 
     @post("/v1/join-tokens", role="admin", status=201, problems=(409, 503), destroys=False)
-    async def issue_join_token(self, body: TokenBody) -> Reply[IssuedToken]:
+    async def issue_join_token(self, body: TokenBody, caller: Caller) -> Reply[IssuedToken]:
         """Create a one-time token with which a new node joins.
 
         The answer is the only place where the token is ever shown.
@@ -79,6 +81,7 @@ class EnrollmentService(Service):
             )
         except BadRoster as error:
             raise build_refusal(409, "too-many-tokens", str(error)) from None
+        await self.host.record_new_token(caller, CreatedToken("join", record.id, record.id))
         log.info("a join token was made", token=record.id, uses=body.uses, life=body.expires)
         fields = msgspec.structs.asdict(_describe_token(record))
         issued = IssuedToken(**fields, token=token.to_text(), command=f"collect-node --join {token.to_text()}")

@@ -14,6 +14,7 @@ A part is a top-level key, a key of a section, an option of the source or the si
 
 import functools
 import importlib.metadata
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
@@ -79,7 +80,7 @@ def _merge_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes,
 def _fold_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes, tuple[LostChange, ...]]:
     raw = original
     current = _load_spec(original)
-    changed_ms: dict[str, int] = {}
+    changed_ms: dict[Part, int] = {}
     lost: list[LostChange] = []
     for edit in edits:
         base = _load_spec(edit.base) if edit.is_concurrent else current
@@ -92,11 +93,24 @@ def _fold_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes, 
             merged = merge.merge_specs()
             lost += merge.lost
 
-        changed_ms |= {key: edit.at_ms for key in {*current, *merged} if current.get(key) != merged.get(key)}
+        changed_ms |= dict.fromkeys(_iter_changed_parts(current, merged), edit.at_ms)
         current = merged
         if is_replacement:
             raw = edit.data if merged == proposed else msgspec.json.encode(merged, order="deterministic")
     return raw, tuple(lost)
+
+
+def _iter_changed_parts(before: Any, after: Any, path: Part = ()) -> Iterator[Part]:
+    """Yield the paths at which two specs differ, and those of the tables around them."""
+    if before == after:
+        return
+    yield path
+    if path == ("sink",):
+        before, after = (sinks[0] if sinks else None for sinks in (before, after))
+    if isinstance(before, dict | None) and isinstance(after, dict | None):
+        before, after = before or {}, after or {}
+        for key in {*before, *after}:
+            yield from _iter_changed_parts(before.get(key), after.get(key), (*path, key))
 
 
 def _load_spec(raw: bytes) -> Table:
@@ -121,11 +135,11 @@ def _apply_patch(spec: Table, edit: EditRecord, stored: bytes) -> Table:
 class _ThreeWayMerge:
     """Merges an edit, which turned `base` into `proposed`, with the edits that have led to `current`.
 
-    `changed_ms`: top-level key -> when those edits last changed it.
+    `changed_ms`: when those edits last changed each part. The empty part stands for the whole spec.
     """
 
     def __init__(
-        self, base: Table, current: Table, proposed: Table, edit: EditRecord, changed_ms: dict[str, int]
+        self, base: Table, current: Table, proposed: Table, edit: EditRecord, changed_ms: dict[Part, int]
     ) -> None:
         self._edit = edit
         self._changed_ms = changed_ms
@@ -160,9 +174,14 @@ class _ThreeWayMerge:
             value = self._loser.get(part)
             self._keep_protections(parts, part, value)
             if parts.get(part) != value:
-                edited_ms = self._changed_ms.get(part[0], 0) if self._edit_wins else 0
-                self.lost.append(LostChange(".".join(part), value, edited_ms or self._edit.at_ms, reason))
+                self._note_lost_change(part, value, parts.get(part), reason)
         return _join_parts(parts)
+
+    def _note_lost_change(self, part: Part, value: Any, kept: Any, reason: str) -> None:
+        edit_ms = self._edit.at_ms
+        earlier_ms = self._changed_ms.get(part) or self._changed_ms.get((), edit_ms)
+        lost_ms, kept_ms = (earlier_ms, edit_ms) if self._edit_wins else (edit_ms, earlier_ms)
+        self.lost.append(LostChange(".".join(part), value, lost_ms, reason, kept, kept_ms))
 
     def _keep_protections(self, parts: dict[Part, Any], part: Part, value: Any) -> None:
         """Add to `parts` the masks and exclusions that the loser's `value` of a contested part has."""

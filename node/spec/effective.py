@@ -129,12 +129,17 @@ def _validate_command(arguments: dict[str, Any]) -> None:
 
 
 class LostChange(NamedTuple):
-    """A change that lost against a concurrent edit. `part`: its dotted path. `value`: None if it removed the part."""
+    """A change that lost against a concurrent edit. `part`: its dotted path. `value`: None if it removed the part.
+
+    `kept`, `kept_ms`: the value that the part has got instead, and the time of the edit that has won.
+    """
 
     part: str
     value: Any
     at_ms: int
     reason: str
+    kept: Any = None
+    kept_ms: int = 0
 
 
 class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,7 +15,7 @@ from node.api.auth import OWNER
 from node.api.context import Caller, record_change
 from node.api.response import Reply
 from node.api.route import delete, get, post
-from node.calls import Call, handles
+from node.calls import Call, CreatedToken, RecordRevocation, handles
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.mesh.membership.enrollment import Enrollment
@@ -107,6 +107,7 @@ class TokenManager:
         token = await self.create_token(
             body.name, body.role, body.expires, tenant=caller.tenant or body.tenant, latest=caller.expires
         )
+        await self._host.record_new_token(caller, CreatedToken("access", token.id, token.name, token.tenant))
         record_change(request, None, {key: getattr(token, key) for key in ("id", "role", "tenant", "expires_at")})
         return Reply(token, {"Location": f"/v1/access-tokens/{token.name}"})
 
@@ -190,6 +191,8 @@ class TokenManager:
             raise build_not_found(f"there is no valid access token {name!r}; `collect access list` names them")
 
         await self._host.share_records(self._store, *revoked)
+        for record in revoked:
+            await self._host.rpc.call_local(RecordRevocation(record.id, self._host.identify_author(caller)))
         await self._host.ask_live_nodes(AwaitTokens(revoked))
         log.info("an access token was revoked", name=name, ids=[record.id for record in revoked])
         return list(map(self._describe_token, revoked))

@@ -13,6 +13,7 @@ from datetime import datetime
 from msgspec.structs import asdict, replace
 
 from collect_node.schema.alerts import Alert, AlertDelivery, AlertGroup, AlertStatus
+from collect_node.schema.cluster import CONFLICTS
 from node.services.alerts.settings import Receiver
 from node.services.alerts.symptoms import hash_to_id, merge_symptom_groups
 
@@ -51,8 +52,10 @@ def update_active_alert(alert: Alert | None, group: AlertGroup, *, now: datetime
     if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH_INTERVAL:
         return after
 
-    # Most examples contain a time that changes in every round. Dead letters, targets and places must be current.
-    compares_examples = group.rule in ("dead_letters", "targets") or _list_places(alert) != _list_places(group)
+    # Most examples contain a time that changes in every round. Dead letters, targets, places and the number
+    # of conflicts must be current.
+    has_counts = group.rule in ("dead_letters", "targets") or group.cause == CONFLICTS
+    compares_examples = has_counts or _list_places(alert) != _list_places(group)
     examples = alert.examples if compares_examples else group.examples
     is_unchanged = replace(alert, updated_at=now, examples=examples) == after
     return alert if is_unchanged else after

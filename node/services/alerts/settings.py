@@ -117,6 +117,7 @@ RECEIVERS: Setting[Receiver | None] = Setting(
     "A webhook, e-mail address or other service to which alerts are sent.",
     check=Receiver.check,
     private=True,
+    has_credentials=True,
     title="Alert receiver",
     drop_tenant=_drop_tenant_value,
 )

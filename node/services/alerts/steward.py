@@ -13,7 +13,7 @@ from collect_node.schema.alerts import Alert, AlertExample, AlertGroup, AlertSet
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from node.api.route import get, post
-from node.calls import Call, ListConcerns, handles
+from node.calls import Call, ListConcerns, ReadConflictConcern, handles
 from node.clock import read_boottime
 from node.logs import get_logger
 from node.problems import Refused, build_not_found
@@ -107,6 +107,8 @@ class AlertSteward:
         fresh = {node: groups for node, groups in answers.items() if groups is not None}
         self._answers = {node: fresh.get(node, self._answers.get(node, [])) for node in answers}
         concerns = await self._host.rpc.call_local(ListConcerns())
+        if conflicts := await self._host.rpc.call_local(ReadConflictConcern()):
+            concerns = [*concerns, conflicts]
         sites = find_site_symptoms(await self._host.rpc.call_local(ListSites()))
         parts = [
             group_symptoms(map(_concern_to_symptom, concerns), ()),

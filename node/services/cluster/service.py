@@ -7,11 +7,11 @@ from collections.abc import Iterable
 from aiohttp import web
 
 from collect_node.plugin import System
-from collect_node.schema.cluster import Cluster, Health, MeshHealth, MeshOverview
+from collect_node.schema.cluster import CONFLICTS, MAX_CLUSTER_CONFLICTS, Cluster, Health, MeshHealth, MeshOverview
 from node.api.context import ANONYMOUS, Caller
 from node.api.response import JSON, NDJSON, Reply
 from node.api.route import get
-from node.calls import ReadTaskScan, TaskScan
+from node.calls import ListConflicts, ReadTaskScan, TaskScan
 from node.clock import read_boottime
 from node.problems import build_refusal
 from node.service import Metric, Service, ServiceHost
@@ -21,7 +21,7 @@ from node.services.cluster.nodes import NodeControl
 from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
-from node.services.cluster.verdict import judge_data, merge_scans
+from node.services.cluster.verdict import judge_data, mention_conflicts, merge_scans
 from node.sites.protocol.service_calls import CountSites, ListSiteProblems
 from node.systems import describe_installation, load_systems
 from plugins.registry import PluginInfo
@@ -74,7 +74,16 @@ class ClusterService(Service):
         cluster, (scan, is_scanned) = await asyncio.gather(self._fetch_cluster(caller), self._fetch_scan(caller))
         cluster.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
         cluster.verdict = judge_data(cluster.tasks, scan, is_scanned=is_scanned and cluster.complete)
+        await self._add_conflicts(cluster, caller)
         return cluster
+
+    async def _add_conflicts(self, cluster: Cluster, caller: Caller) -> None:
+        conflicts = await self.host.rpc.call_local(ListConflicts(caller.role, caller.tenant))
+        cluster.conflicts = conflicts[:MAX_CLUSTER_CONFLICTS]
+        cluster.conflict_count = len(conflicts)
+        if conflicts and cluster.verdict is not None:
+            is_new = any(concern.code == CONFLICTS for concern in (cluster.health.concerns if cluster.health else ()))
+            cluster.verdict = mention_conflicts(cluster.verdict, len(conflicts), is_new=is_new)
 
     async def _fetch_cluster(self, caller: Caller) -> Cluster:
         if caller.tenant is None:
@@ -103,6 +112,7 @@ class ClusterService(Service):
         overview.problems = scan.problems
         overview.verdict = judge_data(overview.tasks, scan, is_scanned=overview.scanned)
         overview.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
+        await self._add_conflicts(overview, caller)
         return overview
 
     @get("/v1/health", role="viewer", scope="tenant", answers={200: MeshHealth, 503: MeshHealth})

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.grouping import sum_pairs
-from collect_node.schema.cluster import Concern, MeshHealth, MeshOverview
+from collect_node.schema.cluster import CONFLICTS, Concern, MeshHealth, MeshOverview
 from node.calls import Call, handles
 from node.clock import read_boottime
 from node.service import ServiceHost
@@ -111,13 +111,17 @@ class TenantView:
         if (exhausted := self._host.quotas.find_exhausted_quota(tenant)) is not None:
             concern = Concern(id="quota", what=str(exhausted), remedy="ask an admin of the mesh", failing=True)
             return MeshHealth(state="failing", summary="your tasks wait: a quota is used up", concerns=[concern])
-        node_health = judge_health([concern for concern in (mesh.concerns if mesh else ()) if not concern.tenant])
+        node_health = judge_health([concern for concern in (mesh.concerns if mesh else ()) if _is_about_nodes(concern)])
         own = self._mesh.report.list_task_concerns(tenant)
         if not own:
             return MeshHealth(state=node_health.state, summary=SUMMARIES[node_health.state])
         if node_health.concerns:
             own.append(Concern(id="mesh", what="the mesh needs its admin", failing=node_health.state == "failing"))
         return judge_health(own)
+
+
+def _is_about_nodes(concern: Concern) -> bool:
+    return not concern.tenant and concern.code != CONFLICTS
 
 
 def _compute_rates(tenant: str, before: CounterSample, after: CounterSample) -> dict[str, float]:

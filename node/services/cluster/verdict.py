@@ -60,6 +60,7 @@ _MILD_UNLESS_CRITICAL = ("diff", "outage", "site_buffer", "site_delivery", "targ
 or an older list is used.
 """
 _NOT_SCANNED = "Not all nodes have reported."
+_NO_OTHER_PROBLEM = "No other problem is known."
 
 
 def merge_scans(scans: Iterable[TaskScan]) -> TaskScan:
@@ -98,6 +99,16 @@ def judge_data(tasks: Mapping[str, int], scan: TaskScan, *, is_scanned: bool) ->
     return replace(verdict, checks=checks, fresh_tasks=scan.fresh, compared_tasks=scan.compared)
 
 
+def mention_conflicts(verdict: DataVerdict, count: int, *, is_new: bool) -> DataVerdict:
+    """Add the number of changes that have lost. While they are new, they come before a verdict without findings."""
+    sentence = f"{format_count(count, 'change has', 'changes have')} lost against a concurrent change"
+    detail = verdict.detail.replace(_NO_OTHER_PROBLEM, "").strip()
+    if is_new and verdict.tone in ("good", "idle"):
+        detail = f"All nodes agree on the result, so nothing has to be resolved. {detail}"
+        return replace(verdict, tone="warning", label=format_count(count, "conflict"), headline=sentence, detail=detail)
+    return replace(verdict, detail=f"{detail} {sentence}.".strip())
+
+
 def _has_only_rare_failures(tasks: Mapping[str, int], scan: TaskScan) -> bool:
     """Check whether some tasks have failed, but only long ago, or so few of many that the scan tolerates them."""
     failures = (problem for problem in scan.problems if _choose_check(problem) == "failing")
@@ -130,7 +141,7 @@ def _describe_check(check: DataCheck) -> str:
 
 def _judge_findings(findings: Sequence[DataCheck], *, is_scanned: bool) -> DataVerdict:
     worst, *others = findings
-    detail = f"Also, {'; '.join(map(_describe_check, others))}." if others else "No other problem is known."
+    detail = f"Also, {'; '.join(map(_describe_check, others))}." if others else _NO_OTHER_PROBLEM
     label = "Check your data"
     if worst.id == "failing":
         label = f"{format_count(worst.tasks, 'task')} {'failing' if worst.tone == 'failed' else 'failed'}"
@@ -155,7 +166,7 @@ def _judge_states(tasks: Mapping[str, int], *, is_scanned: bool) -> DataVerdict 
             "paused",
             f"{format_count(paused, 'task')} paused",
             headline,
-            "Paused tasks collect nothing, so their data grows older. No other problem is known.",
+            f"Paused tasks collect nothing, so their data grows older. {_NO_OTHER_PROBLEM}",
         )
     if not any(map(tasks.get, ("running", "pending", "scheduled", "succeeded"))):
         return DataVerdict("idle", "No data yet", "Nothing is being collected", "No task is active.")

@@ -22,7 +22,7 @@ from collect_node.schema.connections import (
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import Name
 from collect_node.schema.tasks import ProblemItem
-from node.api.context import Caller, record_change
+from node.api.context import Caller, get_caller, record_change
 from node.api.request import Confirmed, read_typed_body
 from node.api.route import delete, get, patch, post, put
 from node.api.signature import From, Param
@@ -250,7 +250,9 @@ class ConnectionRoutes:
 
         record_change(request, before, {**msgspec.to_builtins(info), "credentials": MASK})
         value = SecretValue(msgspec.json.encode(Connection(info, connection.spec)).decode())
-        change = await self._distribution.publish_change(key, value, info.limited_to, info)
+        change = await self._distribution.publish_change(
+            key, value, info.limited_to, info, who=get_caller(request).name
+        )
         if not change.nodes:
             raise build_refusal(503, "not-stored", f"no node has stored it: {'; '.join(change.failed.values())}")
         info = replace(info, nodes=tuple(change.nodes))
@@ -307,7 +309,7 @@ class ConnectionRoutes:
                 "change or delete them first, or remove it anyway with --force",
             )
         record_change(request, info, None)
-        change = await self._distribution.publish_change(key, None, info=replace(info, nodes=()))
+        change = await self._distribution.publish_change(key, None, info=replace(info, nodes=()), who=caller.name)
         warnings = [f"these tasks cannot run until the connection is added again: {tasks}"] if tasks else []
         return ConnectionChange(
             connection=info, nodes=change.nodes, failed=change.failed, pending=change.pending, warnings=warnings

@@ -7,6 +7,10 @@ has the new one. Values travel only in the encrypted calls between nodes.
 Each node notes in `secrets/.versions/NAME` which version it has applied, and a hash of the value. It passes on only a
 value that matches this receipt. So a secret from the environment, or from a file that the operator wrote,
 stays on its node.
+
+Of two concurrent changes, the catalog keeps the later one. If that brings back a deleted secret, the deletion is
+repeated; see `history`. A node that held the value which has lost reports it, because only that node can tell whether
+both values were equal.
 """
 
 import asyncio
@@ -16,6 +20,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from collect_node.platform.files import path_exists
 from collect_node.platform.paths import find_case_twin
@@ -23,9 +28,9 @@ from collect_node.plugin import Retryable
 from collect_node.schema.access import SecretChange
 from collect_node.schema.connections import ALL_NODES, ConnectionInfo
 from gossip.identity import NodeId
-from node.calls import Call, RecordAuditEntry, handles
+from node.calls import Call, ChangeAuthor, RecordAuditEntry, RecordLostSecret, handles
 from node.clock import read_boottime, read_wall_ms
-from node.config.setting import TENANTS
+from node.config.setting import TENANT_EPOCHS, TENANTS
 from node.execution.host.plugin_calls import ReplaceSecret
 from node.execution.host.secrets import UNSHARED_FOLDER, is_valid_secret_name
 from node.logs import get_logger
@@ -33,6 +38,8 @@ from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.security.secret_catalog import SecretCatalog, SecretVersion
 from node.service import ServiceHost
+from node.services.secrets.history import SecretEdit, SecretHeads, SecretHistory
+from node.spec.connections import Connection
 from node.spec.tenant_grants import DEFAULT, owns_secret, parse_secret_owner
 from state.storage.cipher import Undecryptable
 from state.storage.durable import replace_file
@@ -56,6 +63,7 @@ class StoreSecret(Call[bool], name="secret-store"):
     value: str
     hosts: list[str] | None
     version: SecretVersion
+    edit: SecretEdit | None = None
 
 
 class DeleteSecret(Call[bool], name="secret-delete"):
@@ -63,6 +71,7 @@ class DeleteSecret(Call[bool], name="secret-delete"):
 
     name: str
     version: SecretVersion
+    edit: SecretEdit | None = None
 
 
 class SecretValue(msgspec.Struct, frozen=True):
@@ -100,6 +109,11 @@ class SecretDistribution:
         self._host = host
         self._folder = host.secrets.folder
         self.catalog = host.health.secret_catalog = host.get_shared_records(SecretCatalog)
+        self._history = host.get_shared_records(SecretHistory)
+        self._received: dict[str, SecretHeads] = {}
+        """The edits that have come with a value. The user's next request may overtake their broadcast."""
+        self._conflicts: list[RecordLostSecret] = []
+        """Those that this node has found, and has yet to report."""
         self._receipts: dict[str, _Receipt] = {}
         for path in (self._folder / ".versions").glob("*"):
             with contextlib.suppress(OSError, Undecryptable, msgspec.MsgspecError):  # the version is applied again
@@ -145,14 +159,22 @@ class SecretDistribution:
             )
 
     async def publish_change(
-        self, name: str, value: SecretValue | None, nodes: tuple[str, ...] = (), info: ConnectionInfo | None = None
+        self,
+        name: str,
+        value: SecretValue | None,
+        nodes: tuple[str, ...] = (),
+        info: ConnectionInfo | None = None,
+        *,
+        who: str,
     ) -> SecretChange:
-        """Store a value on these nodes or on all, or with None delete it."""
+        """Store a value on these nodes or on all, or with None delete it. `who`: the author of the change."""
         host = self._host
         known = self.catalog.get(name.encode())
+        heads = self._get_heads(name)
+        last_ms = max([known.at_ms if known else 0, *(edit.at_ms for edit in heads.edits)])
         version = SecretVersion(
             name=name,
-            at_ms=max(read_wall_ms(), known.at_ms + 1 if known else 0),
+            at_ms=max(read_wall_ms(), last_ms + 1),
             node=host.core.me,
             deleted=value is None,
             nodes=nodes,
@@ -160,27 +182,45 @@ class SecretDistribution:
             tenant_epoch=host.settings.get_tenant_epoch(parse_secret_owner(name)),
         )
 
+        edit = heads.draft_edit(version, known, who)
+
         change = SecretChange(name=name, nodes=[], failed={})
         live = self._list_live_nodes()
-        await asyncio.gather(*(self._send_change(node, live[node], version, value, change) for node in live))
+        await asyncio.gather(*(self._send_change(node, live[node], version, edit, value, change) for node in live))
         change.nodes.sort()
 
         if change.nodes or (value is None and known is not None):
-            await host.share_records(self.catalog, version)
+            await self._share_versions([version], [SecretHeads(name, (edit,))])
             change.pending = sorted(
                 node for node in host.list_dead_nodes() if value is None or version.belongs_on(node)
             )
         return change
 
+    def _get_heads(self, name: str) -> SecretHeads:
+        shared = self._history.get(name.encode()) or SecretHeads(name)
+        return shared.merge(self._received[name]) if name in self._received else shared
+
+    async def _share_versions(self, versions: Sequence[SecretVersion], heads: Sequence[SecretHeads]) -> None:
+        """Share the history first, so that no node applies a version before it can judge it. Raises Refused."""
+        with contextlib.suppress(Refused):  # the members have it, and the catalog fails in the same way
+            await self._host.share_records(self._history, *heads)
+        await self._host.share_records(self.catalog, *versions)
+
     async def _send_change(
-        self, node: NodeId, label: str, version: SecretVersion, value: SecretValue | None, change: SecretChange
+        self,
+        node: NodeId,
+        label: str,
+        version: SecretVersion,
+        edit: SecretEdit,
+        value: SecretValue | None,
+        change: SecretChange,
     ) -> None:
         """Have one node apply a version, and note the outcome in `change`."""
         try:
-            call: Call[bool] = DeleteSecret(version.name, version)
+            call: Call[bool] = DeleteSecret(version.name, version, edit)
             stores = version.belongs_on(label)
             if stores and value is not None:
-                call = StoreSecret(version.name, value.value, value.hosts, version)
+                call = StoreSecret(version.name, value.value, value.hosts, version, edit)
             if await self._host.rpc.call_node(node, call, timeout=TIMEOUT) and (stores or version.deleted):
                 change.nodes.append(label)
         except (NoAnswer, Refused) as error:
@@ -195,6 +235,7 @@ class SecretDistribution:
     async def _share_replacement(self, call: ReplaceSecret) -> None:
         host = self._host
         name = call.name
+        who = f"task {call.task}" if call.task else "a trial or a copy"
         if host.secrets.find_env_variable(name) is not None:
             outcomes = await host.collect_outcomes(ReplaceVariable(name, call.value), within=TIMEOUT)
             stored = [node for node, outcome in outcomes if outcome is True]
@@ -204,13 +245,11 @@ class SecretDistribution:
                 holders = (facts.name for facts in host.node_facts.values() if name in facts.secrets)
                 limit = tuple(sorted({host.config.node.name, *holders}))
             hosts = host.secrets.read_hosts(name)
-            stored = (
-                await self.publish_change(name, SecretValue(call.value, None if hosts is None else list(hosts)), limit)
-            ).nodes
+            value = SecretValue(call.value, None if hosts is None else list(hosts))
+            stored = (await self.publish_change(name, value, limit, who=who)).nodes
         if host.config.node.name not in stored:
             raise build_refusal(507, "not-durable", f"the secret {name} was not stored")
         log.info("a connector has replaced a secret", secret=name, task=call.task, nodes=stored)
-        who = f"task {call.task}" if call.task else "a trial or a copy"
         await host.rpc.call_local(RecordAuditEntry(who, "replace_secret", f"/v1/secrets/{name}"))
 
     def _check_replaceable(self, name: str) -> None:
@@ -244,24 +283,33 @@ class SecretDistribution:
 
     @handles
     async def _store_here(self, call: StoreSecret) -> bool:
-        self._apply_change(call.name, call.version, SecretValue(call.value, call.hosts))
+        self._apply_change(call.name, call.version, SecretValue(call.value, call.hosts), call.edit)
         return True
 
     @handles
     async def _delete_here(self, call: DeleteSecret) -> bool:
         existed = call.name in self._host.secrets.list_names()
         if existed or not call.version.deleted:
-            self._apply_change(call.name, call.version, None)
+            self._apply_change(call.name, call.version, None, call.edit)
+        elif self.catalog.get(call.name.encode()) is not None:  # only other nodes have stored it
+            self._note_edit(call.name, call.edit)
         return existed
+
+    def _note_edit(self, name: str, edit: SecretEdit | None) -> None:
+        if edit is not None:
+            self._received[name] = self._get_heads(name).merge(SecretHeads(name, (edit,)))
 
     def _is_applied(self, version: SecretVersion) -> bool:
         receipt = self._receipts.get(version.name)
         return receipt is not None and receipt.version.stamp >= version.stamp
 
-    def _apply_change(self, name: str, version: SecretVersion | None, value: SecretValue | None) -> None:
+    def _apply_change(
+        self, name: str, version: SecretVersion | None, value: SecretValue | None, edit: SecretEdit | None = None
+    ) -> None:
         """Store or delete the value, unless a newer one is here. Without a version, the receipt stays as it is."""
         if version is not None and self._is_applied(version):
             return
+        before = self._receipts.get(name)
         with self._guard_change(name):
             if value is None:
                 self._host.secrets.delete(name)
@@ -269,10 +317,25 @@ class SecretDistribution:
                 self._host.secrets.put(name, value.value, value.hosts)
             if version is not None:
                 self._save_receipt(_Receipt(version, value.digest if value else b""))
+
+        self._note_edit(name, edit)
+        if version is not None and before is not None:
+            self._check_for_conflict(before, version, value)
         if value is None:
             log.info("a secret was deleted", secret=name)
         else:
             log.info("a secret was stored", secret=name, hosts=value.hosts)
+
+    def _check_for_conflict(self, before: _Receipt, version: SecretVersion, value: SecretValue | None) -> None:
+        """Note a conflict if a version has replaced another value here, of which its author did not know."""
+        heads = self._get_heads(version.name)
+        lost = heads.find_edit(before.version)
+        kept = heads.find_winner(version)
+        if lost is None or kept is None or not before.digest or _is_equal_change(before, version, value):
+            return
+        action = "deleted it" if kept.deleted else "stored another value"
+        authors = [ChangeAuthor(edit.who, edit.node, edit.at_ms) for edit in (lost, kept)]
+        self._conflicts.append(RecordLostSecret(version.name, authors[0], authors[1], action))
 
     def _save_receipt(self, receipt: _Receipt) -> None:
         data = self._host.secrets.cipher.encrypt(msgspec.msgpack.encode(receipt))
@@ -314,13 +377,23 @@ class SecretDistribution:
 
     async def delete_orphaned_versions(self, epochs: Mapping[str, int]) -> None:
         """Mark the versions of deleted tenants as deleted. The next tenant's versions have later times, and stay."""
-        deletions = [
-            msgspec.structs.replace(version, at_ms=version.at_ms + 1, deleted=True, nodes=(), connection=None)
-            for version in self.catalog.list_versions()
-            if not version.deleted and version.tenant_epoch < epochs.get(parse_secret_owner(version.name), 0)
-        ]
+        deletions = []
+        for version in self.catalog.list_versions():
+            epoch = epochs.get(parse_secret_owner(version.name), 0)
+            if version.deleted or version.tenant_epoch >= epoch:
+                continue
+            deletions.append(replace(version, at_ms=version.at_ms + 1, deleted=True, nodes=(), connection=None))
+            if version.at_ms > epoch:  # its author did not know that the tenant was deleted
+                self._note_lost_to_tenant_deletion(version, epoch)
         if deletions:
             await self._host.share_records(self.catalog, *deletions)
+
+    def _note_lost_to_tenant_deletion(self, version: SecretVersion, epoch: int) -> None:
+        edit = self._get_heads(version.name).find_edit(version)
+        deletion = self._host.settings.current[TENANT_EPOCHS.prefix + parse_secret_owner(version.name)]
+        lost = ChangeAuthor(edit.who if edit else "", version.node, version.at_ms)
+        kept = ChangeAuthor(deletion.who, deletion.node, epoch - 1)  # before the epoch, so no later tenant sees it
+        self._conflicts.append(RecordLostSecret(version.name, lost, kept, "deleted the tenant"))
 
     # ---- catching up
 
@@ -329,8 +402,11 @@ class SecretDistribution:
         retry_at: dict[str, float] = {}
         while True:
             await self._share_replaced_values()
+            await self._repeat_deletions()
             for version in self.catalog.list_versions():
                 if self._is_applied(version) or read_boottime() < retry_at.get(version.name, 0):
+                    continue
+                if self._get_heads(version.name).is_overridden_by_deletion(version):  # it has only just arrived
                     continue
                 try:
                     if self._host.secrets.find_env_variable(version.name) is None:
@@ -343,8 +419,22 @@ class SecretDistribution:
             unshared = self._list_unshared_versions()
             if overdue := [version for version in unshared if version in before]:
                 with contextlib.suppress(Refused):
-                    await self._host.share_records(self.catalog, *overdue)
+                    await self._share_versions(overdue, [self._get_heads(version.name) for version in overdue])
+
+            while self._conflicts:
+                await self._host.rpc.call_local(self._conflicts.pop())
             await asyncio.sleep(SYNC_INTERVAL)
+
+    async def _repeat_deletions(self) -> None:
+        """Delete the secrets again that a concurrent change has brought back. All nodes derive the same version."""
+        deletions = [
+            replace(version, at_ms=version.at_ms + 1, deleted=True, nodes=())
+            for version in self.catalog.list_versions()
+            if self._get_heads(version.name).is_overridden_by_deletion(version)
+        ]
+        if deletions:
+            with contextlib.suppress(Refused):  # the members have them
+                await self._host.share_records(self.catalog, *deletions)
 
     def _list_unshared_versions(self) -> list[SecretVersion]:
         applied = (receipt.version for receipt in self._receipts.values() if receipt.digest or receipt.version.deleted)
@@ -389,3 +479,19 @@ class SecretDistribution:
                 value = SecretValue(secrets.read_value(name) or "", None if hosts is None else list(hosts))
                 return value if value.digest == receipt.digest else None
         return None
+
+
+def _is_equal_change(before: _Receipt, version: SecretVersion, value: SecretValue | None) -> bool:
+    """Check whether a version stores the same value on the same nodes as the one in the receipt."""
+    if value is None or version.nodes != before.version.nodes:
+        return False
+    if version.connection is None or before.version.connection is None:
+        return value.digest == before.digest
+
+    # A connection also records when it was moved to another database.
+    try:
+        connection = msgspec.json.decode(value.value, type=Connection)
+    except msgspec.DecodeError:
+        return False
+    info = replace(connection.info, moved_ms=before.version.connection.moved_ms)
+    return SecretValue(msgspec.json.encode(Connection(info, connection.spec)).decode()).digest == before.digest

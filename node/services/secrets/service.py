@@ -26,6 +26,7 @@ from node.service import Service, ServiceHost
 from node.services.secrets.connection_tests import ConnectionTester
 from node.services.secrets.connections import ConnectionRoutes
 from node.services.secrets.distribution import SecretDistribution, SecretValue
+from node.services.secrets.history import SecretHistory
 from node.services.secrets.rotations import RotationKeeper, RotationRecords
 from node.spec.model import RequestBody
 from node.spec.problems import MASK, SpecProblems
@@ -82,7 +83,8 @@ SecretName = Annotated[str, From(_check_secret_name)]
 
 class SecretService(Service):
     tag = "secrets"
-    shared_records = (SecretCatalog, RotationRecords)
+    shared_records = (SecretHistory, SecretCatalog, RotationRecords)
+    """A node that returns gets them in this order, so it has the history of a version before the version."""
 
     def __init__(self, host: ServiceHost) -> None:
         super().__init__(host)
@@ -134,13 +136,15 @@ class SecretService(Service):
         self._distribution.require_room(caller.tenant, name)
         record_change(request, before, {"hosts": body.hosts, "value": MASK})
         nodes = self._distribution.choose_nodes(name, body.nodes)
-        return await self._distribution.publish_change(name, SecretValue(body.value, body.hosts), nodes)
+        return await self._distribution.publish_change(
+            name, SecretValue(body.value, body.hosts), nodes, who=caller.name
+        )
 
     @delete("/v1/secrets/{name}", role="admin", scope="tenant", problems=(404, 503), destroys=False)
-    async def delete_secret(self, name: SecretName) -> SecretChange:
+    async def delete_secret(self, name: SecretName, caller: Caller) -> SecretChange:
         """Delete a secret on all nodes. Nodes that are away delete it when they return."""
         known = self._distribution.catalog.get(name.encode())
-        change = await self._distribution.publish_change(name, None)
+        change = await self._distribution.publish_change(name, None, who=caller.name)
         if not (change.nodes or change.failed) and (known is None or known.deleted):
             raise build_not_found(f"no live node has the secret {name!r}; `collect secrets list` names them")
         return change

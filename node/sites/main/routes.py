@@ -19,7 +19,7 @@ from node.api.request import Confirmed, TenantFilter
 from node.api.response import Reply
 from node.api.route import delete, get, patch, post
 from node.api.signature import Param
-from node.calls import handles
+from node.calls import CreatedToken, handles
 from node.core.task_view import format_timestamp
 from node.problems import (
     build_not_found,
@@ -183,6 +183,8 @@ class SiteRoutes:
         await self._host.share_records(self._records, site)
         if (self._records.find_site(site.name) or site).token != site.token:
             raise build_refusal(409, "name-taken", f"another request has just added the site {site.name}")
+        token = CreatedToken("site", f"{site.name} {site.token.hex()[:12]}", site.name, site.tenant)
+        await self._host.record_new_token(caller, token)
         record_change(request, before and _select_audited_fields(before), _select_audited_fields(site))
 
         public_key = authority.private_key.public_key().public_bytes_raw()

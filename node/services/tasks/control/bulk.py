@@ -61,7 +61,8 @@ class SlotChanges(msgspec.Struct, kw_only=True):
 class ControlSubmissions(Call[SlotChanges], name="control-submissions", kw_only=True):
     """Any node -> a steward or a replica: apply one of `BULK_ACTIONS` to the matching tasks in these slots.
 
-    `key`: the request's Idempotency-Key. `whole_batch`: see `Cancel`. `only_checks`: write nothing.
+    `key`, `who`: the request's Idempotency-Key, and the name of its token.
+    `whole_batch`: see `Cancel`. `only_checks`: write nothing.
     Only a retry has the filters `last_run` and `error`.
     """
 
@@ -76,6 +77,7 @@ class ControlSubmissions(Call[SlotChanges], name="control-submissions", kw_only=
     batch: str | None = None
     last_run: str | None = None
     error: str | None = None
+    who: str = ""
 
 
 @dataclass
@@ -99,7 +101,7 @@ class BulkSender:
             return False
         if action == "retry":
             # A new retry policy, or a replay of dead letters, is a command for each task.
-            has_options = options != ControlOptions(confirmed=options.confirmed)
+            has_options = options != ControlOptions(confirmed=options.confirmed, who=options.who)
             if has_options:
                 return False
             selection = selection._replace(last_run=None, error=None)
@@ -281,11 +283,11 @@ class BulkWriter:
         now_ms = read_wall_ms()
         if listed:
             fact = user_facts.build_command_fact(
-                ledger, name, listed, command, writer=writer, key=call.key, now_ms=now_ms
+                ledger, name, listed, command, writer=writer, key=call.key, now_ms=now_ms, who=call.who
             )
         else:
             fact = user_facts.build_bulk_command_fact(
-                ledger, name, indices, command, writer=writer, key=call.key, now_ms=now_ms
+                ledger, name, indices, command, writer=writer, key=call.key, now_ms=now_ms, who=call.who
             )
         return [fact]
 

@@ -143,7 +143,7 @@ class TaskChanger:
         if call.arguments.only_checks:
             return before
 
-        facts = store.build_facts(reader.id, commands, call.key)
+        facts = store.build_facts(reader.id, commands, call.key, who=call.arguments.who)
         if discarded is not None:
             facts = user_facts.build_erase_facts(
                 reader.id, reader.facts, discarded, writer=store.core.writer, key=uuid.uuid4().hex

@@ -279,6 +279,7 @@ def _build_bulk_call(
         batch=selection.batch,
         last_run=selection.last_run,
         error=selection.error,
+        who=options.who,
     )
 
 

@@ -57,3 +57,5 @@ class ControlOptions(msgspec.Struct, kw_only=True, omit_defaults=True):
     confirmed: bool = False
     # all: change nothing, but refuse as the change would be refused
     only_checks: bool = False
+    # all: the name of the sender's token
+    who: str = ""

@@ -12,7 +12,7 @@ from aiohttp import web
 from collect_node.schema.losses import describe_losses
 from collect_node.schema.spec import Bound, NewTask
 from collect_node.schema.tasks import Task, explain_ended_schedule
-from node.api.context import Caller, record_change
+from node.api.context import Caller, get_caller, record_change
 from node.api.request import (
     Confirmed,
     IdempotencyKey,
@@ -247,6 +247,7 @@ class TaskControls:
 
     async def _apply_change(self, change: _Change, action: str, options: ControlOptions) -> Reply[Task]:
         """Have a replica change the task, and tell the audit log."""
+        options.who = get_caller(change.request).name
         task_id = await self._replicas.find_task_id(change.task)
         before = None
         with contextlib.suppress(Refused):  # the change itself says what is wrong
@@ -301,7 +302,7 @@ class TaskControls:
 
 async def read_control_options(request: web.Request, action: str, *, confirmed: bool) -> ControlOptions:
     body, _ = await read_typed_body(request, _ACTION_BODIES.get(action, Nothing))
-    options = ControlOptions(**msgspec.structs.asdict(body), confirmed=confirmed)
+    options = ControlOptions(**msgspec.structs.asdict(body), confirmed=confirmed, who=get_caller(request).name)
     require_storable_numbers(options.letters)
     return options
 

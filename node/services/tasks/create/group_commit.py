@@ -37,6 +37,7 @@ class SubmitTerms(NamedTuple):
     batch: str = ""
     message_id: str = ""
     awaited: AwaitedTaskBatch | None = None
+    who: str = ""
 
 
 class StoredTasks(msgspec.Struct):

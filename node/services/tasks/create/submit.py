@@ -90,6 +90,7 @@ class CreateTasks(Call[StoredTasks], name="submit", kw_only=True):
     batch: str = ""
     message_id: str = ""
     awaited: AwaitedTaskBatch | None = None
+    who: str = ""
 
 
 class FindGroupMember(Call[StoredTasks], name="submitted"):
@@ -186,7 +187,9 @@ class TaskSubmits:
         body = await read_body(request)
         self._host.health.throttle.admit_submit()
         specs, has_sinks = await self._check_submit_body(request, body, caller.tenant)
-        submitted = await self.submit_tasks(specs, key=key, durability=durability, force=force, confirmed=confirmed)
+        submitted = await self.submit_tasks(
+            specs, key=key, durability=durability, force=force, confirmed=confirmed, who=caller.name
+        )
         for task, checked in zip(submitted.tasks, specs, strict=False):
             task.warnings += await self.addresses.fetch_warnings(checked.spec)
 
@@ -295,14 +298,15 @@ class TaskSubmits:
         confirmed: bool = False,
         batch: str = "",
         message_id: str = "",
+        who: str = "",
     ) -> Submitted:
         """Create tasks of one tenant, all in one slot: one with a name, one for each of its `sinks`, or up to
         GROUP_LINES without a name. `key`: None if the client has sent none. `batch`: for specs that name none.
-        All specs must have the same `batch` and `after_batch`. `message_id`: see `SubmitPart`.
+        All specs must have the same `batch` and `after_batch`. `message_id`, `who`: see `SubmitPart`.
         """
         create_tasks = functools.partial(
             self._create_tasks, specs, key=key, durability=durability, force=force, confirmed=confirmed, batch=batch,
-            message_id=message_id,
+            message_id=message_id, who=who,
         )  # fmt: skip
         if not specs[0].spec.after:
             return await create_tasks()
@@ -322,6 +326,7 @@ class TaskSubmits:
         confirmed: bool,
         batch: str,
         message_id: str,
+        who: str,
     ) -> Submitted:
         samples = pick_samples(specs)
         self.require_sent_code(samples)
@@ -340,6 +345,7 @@ class TaskSubmits:
         terms = SubmitTerms(
             specs[0].tenant, region, tuple(roots.items()), choice.home.node, durability, force, confirmed,
             batch=specs[0].spec.batch or batch, message_id=message_id, awaited=awaited,
+            who=who if specs[0].name else "",  # other tasks of several senders are stored as one group
         )  # fmt: skip
         submitted = await self._store_tasks(terms, key, specs, canonical)
         if submitted.created and terms.batch and not is_generated_batch(terms.batch):
@@ -406,7 +412,7 @@ class TaskSubmits:
         call = CreateTasks(
             submissions=groups, tenant=terms.tenant, key=key, origin=terms.origin, roots=dict(terms.roots),
             durability=terms.durability, force=terms.force, each=each, confirmed=terms.confirmed, batch=terms.batch,
-            message_id=terms.message_id, awaited=terms.awaited,
+            message_id=terms.message_id, awaited=terms.awaited, who=terms.who,
         )  # fmt: skip
         try:
             answer = await self._replicas.write(groups[0].slot, call)
@@ -507,7 +513,7 @@ class TaskCreator:
                 batch = entry.batch
                 commands = self._plan_resubmit(entry, submission, call)
                 revived = revived or Undelete() in commands
-                facts += self._store.build_facts(TaskId(slot, submission.id, 0), commands, call.key)
+                facts += self._store.build_facts(TaskId(slot, submission.id, 0), commands, call.key, who=call.who)
             else:
                 new.append(submission)
                 self._check_name_conflict(submission, call.tenant)
@@ -550,6 +556,7 @@ class TaskCreator:
             batch=call.batch,
             message_id=call.message_id,
             awaited=call.awaited,
+            who=call.who,
         )
         now_ms = self._store.read_creation_time(call.tenant)
         return user_facts.build_submit_facts(submission, origin, tenant=call.tenant, key=call.key, now_ms=now_ms)

@@ -103,10 +103,12 @@ class TaskStore:
         restored: PrunedRunsSummary | None = None,
         *,
         after: int = 0,
+        who: str = "",
     ) -> list[FactWrite]:
         """Build the facts for the commands of one request.
 
         `key`: its Idempotency-Key. `restored`: the state that a sink has kept. `after`: an earlier revision.
+        `who`: the name of its token.
         """
         ledger = self.core.replicator.ensure_ledger(task.slot)
         writer = self.core.writer
@@ -118,7 +120,7 @@ class TaskStore:
             kinds[command.kind] += 1
             fact = user_facts.build_command_fact(
                 ledger, task.submission, [task.task_index], command, writer=writer, key=own_key,
-                now_ms=read_wall_ms(), after=after,
+                now_ms=read_wall_ms(), after=after, who=who,
             )  # fmt: skip
             facts.append(fact)
 

@@ -30,6 +30,7 @@ from tests.support.waiting import wait_until
 KEEPS_NOTHING = {
     "AuditService": "it hides entries from before the epoch",
     "CodeService": "it takes no code for a tenant that an admin has created",
+    "ConflictService": "it hides conflicts from before the epoch",
     "ConnectorService": "connectors belong to the mesh",
     "LockService": "the epoch is in the name of a lock",
     "MetricsService": "it shows the counters of other services",
