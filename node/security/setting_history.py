@@ -49,11 +49,17 @@ MAX_MERGED_HISTORY = 200
 CONFLICT_MEMORY = 30 * 86_400
 """Seconds for which a conflict is remembered although the revision that lost is no longer kept."""
 
-Part = tuple[str, bytes]
-"""The name of a field, and for a list of rights one of its items as JSON. For any other field that is empty."""
-Parts = dict[Part, Any]
-
 _encode = msgspec.json.Encoder(order="deterministic").encode
+
+
+class Part(NamedTuple):
+    """A field of a value. In a list of rights, each item is a part of its own, and `right` is that item as JSON."""
+
+    field: str
+    right: bytes = b""
+
+
+Parts = dict[Part, Any]
 
 
 class MergeRule(NamedTuple):
@@ -251,25 +257,28 @@ class KeyHistory:
     def _split_value(self, text: bytes) -> Parts:
         assert self._rule is not None
         value = msgspec.json.decode(text)
+        if not isinstance(value, dict):
+            return {}
+
         parts: Parts = {}
-        for field, content in _drop_nulls(value).items() if isinstance(value, dict) else ():
+        for field, content in _drop_nulls(value).items():
             if field in self._rule.rights and isinstance(content, list):
-                parts |= {(field, _encode(_drop_nulls(right))): right for right in content}
+                parts |= {Part(field, _encode(right)): right for right in map(_drop_nulls, content)}
             else:
-                parts[field, b""] = content
+                parts[Part(field)] = content
         return parts
 
     def _find_last_changes(self, revisions: Iterable[Revision]) -> dict[Part, tuple[Revision, Any]]:
         """Return for each part the last of these revisions that changes it, and its new value or None."""
-        changes = {}
+        changes: dict[Part, tuple[Revision, Any]] = {}
         for revision in sorted(revisions, key=lambda revision: revision.stamp):
             if revision.until_ms or self._is_deletion(revision):
                 continue
             before = self._split_value(self._find_previous_value(revision))
             after = self._split_value(revision.edits[self._key].value)
-            changed = [part for part in before if part not in after]
-            changed += [part for part in after if part not in before or (not part[1] and before[part] != after[part])]
-            changes |= {part: (revision, after.get(part)) for part in changed}
+            for part in before | after:
+                if before.get(part) != after.get(part):
+                    changes[part] = revision, after.get(part)
         return changes
 
     # ---- merging
@@ -335,7 +344,7 @@ class KeyHistory:
         parts = self._split_value(self._find_permanent_value(winner))
         rival = self._split_value(self._find_permanent_value(loser))
         for part, (_, value) in self._find_last_changes(valid).items():
-            is_withdrawal = bool(part[1]) and value is None
+            is_withdrawal = bool(part.right) and value is None
             if parts.get(part) != rival.get(part) and (is_withdrawal or not self._rule.only_withdrawals):
                 parts[part] = value
 
@@ -358,8 +367,9 @@ class KeyHistory:
             parents = [self._revisions[stamp] for stamp in self._list_parents(merge) if stamp in self._revisions]
             sides = self._split_sides(*parents) if len(parents) == 2 else None
             if sides is not None and all(sides):
-                yield from self._find_lost_parts(merge, *sides, now)
-                yield from self._find_lost_parts(merge, *reversed(sides), now)
+                first, second = sides
+                yield from self._find_lost_parts(merge, first, second, now)
+                yield from self._find_lost_parts(merge, second, first, now)
 
     def _compare_heads(self, top: Revision, head: Revision, now: float) -> Iterator[SettingConflict]:
         winners = self._collect_ancestors(top)
@@ -386,11 +396,7 @@ class KeyHistory:
         last_deletion = max((revision.stamp for revision in own if self._is_deletion(revision)), default=NO_STAMP)
         changes = self._find_last_changes(revision for revision in own if revision.stamp > last_deletion)
         result = self._split_value(merge.edits[self._key].value)
-        lost = [
-            part
-            for part, (_, value) in changes.items()
-            if ((value is None) == (part in result) if part[1] else value != result.get(part))
-        ]
+        lost = [part for part, (_, value) in changes.items() if value != result.get(part)]
 
         rivals = self._find_last_changes(others)
         deletions = list(filter(self._is_deletion, others))
@@ -399,7 +405,7 @@ class KeyHistory:
                 won = deletions[-1]
             else:
                 won = next((rivals[part][0] for part in parts if part in rivals), others[-1])
-            yield SettingConflict(self._key, self._revisions[stamp], won, tuple(sorted({field for field, _ in parts})))
+            yield SettingConflict(self._key, self._revisions[stamp], won, tuple(sorted({part.field for part in parts})))
 
 
 def _drop_nulls(value: Any) -> Any:

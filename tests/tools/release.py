@@ -481,6 +481,58 @@ async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], 
             await replace_program(pair, b, program)
 
 
+async def test_upgrade_with_concurrent_changes(pair: Mesh, programs: tuple[Path, Path]) -> None:
+    """Both versions apply what the new one has merged. The new files appear only after the last upgrade."""
+    old, new = programs
+    a, b = pair.nodes
+    new_files = ("conflicts", "secret-history", "token-history")
+    async with a.open_client() as client:
+        await client.create_tenant("sales", {"networks": ["10.1.0.0/16"], "tasks": 1})
+        await client.store_secret("KEY", "made-up-old")
+    await replace_program(pair, b, new)
+
+    # Each node makes its changes while the other is down.
+    await a.kill()
+    async with b.open_client() as client:
+        await client.update_tenant("sales", {"networks": [], "tasks": 2})
+    await b.kill()
+    await a.start()
+    async with a.open_client() as client:
+        await client.update_tenant("sales", {"weight": 3})
+        await client.update_tenant("sales", {"tasks": 4})
+    await b.start()
+
+    async def has_merged() -> bool:
+        for node in pair.nodes:
+            async with node.open_client() as client:
+                policy = (await client.get_tenant("sales")).policy
+            if (policy.networks, policy.weight, policy.tasks) != ((), 3, 4):
+                return False
+        async with b.open_client() as client:
+            return [conflict.lost.value for conflict in await client.list_conflicts()] == [{"tasks": 2}]
+
+    await wait_until(has_merged, "both versions have the merged tenant", every=0.5)
+    async with b.open_client() as client:
+        await client.store_secret("KEY", "made-up-new")
+        await client.delete_secret("KEY")
+    assert "(merge)" in await run_collect(a, "config history")
+    assert not [name for name in new_files if (b.data / name).exists()]
+
+    await replace_program(pair, b, old)
+    async with b.open_client() as client:
+        assert not (await client.get_tenant("sales")).policy.networks
+        await client.store_secret("KEY", "made-up-again")
+    await replace_program(pair, b, new)
+    await finish_upgrade(pair, a, new)
+
+    async def has_saved() -> bool:
+        return await has_merged() and all((b.data / name).exists() for name in new_files)
+
+    await wait_until(has_saved, "the conflict is on the disk", every=0.5)
+    async with a.open_client() as client:
+        assert [secret.name for secret in await client.list_secrets()] == ["KEY"]
+
+
 @pytest.mark.parametrize("keeps_state", [True, False])
 async def test_upgrade_of_a_command_for_an_api(
     tmp_path: Path, programs: tuple[Path, Path], api: EventsApi, *, keeps_state: bool

@@ -104,8 +104,10 @@ class ConflictService(Service):
                 yield record
 
     def _find_task_conflicts(self, slot: int, submission: str) -> Iterable[ConflictRecord]:
-        # A submission in the archive has had no command for a while, and was examined after its last one.
         ledger = self.host.core.replicator.ledgers.get(slot)
+        if ledger is not None and submission not in ledger.submissions:
+            with contextlib.suppress(Refused):  # it is damaged, and the check of the archive reports that
+                ledger = self.host.driver.compactor.read_archived(slot, submission)
         if ledger is None or submission not in ledger.submissions:
             return ()
         return find_task_conflicts(ledger, submission)

@@ -47,8 +47,13 @@ def find_task_conflicts(ledger: Ledger, submission: str) -> Iterator[ConflictRec
     if entry.name:
         yield from _find_name_conflicts(TaskId(ledger.slot, submission, 0), entry)
 
+    # Only the tasks with commands of their own need a look, unless two bulk commands are concurrent.
+    indices: Iterable[int] = [index for index in entry.tasks if index in entry.present]
+    if has_concurrent_commands([command.fact for command in entry.bulk_commands]):
+        indices = entry.present
+
     examined = set()
-    for index in entry.present:
+    for index in indices:
         commands = entry.list_commands(index)
         # Most tasks of a bulk submit have the very same commands.
         identity = frozenset(map(id, commands))

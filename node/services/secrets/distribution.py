@@ -198,7 +198,12 @@ class SecretDistribution:
 
     def _get_heads(self, name: str) -> SecretHeads:
         shared = self._history.get(name.encode()) or SecretHeads(name)
-        return shared.merge(self._received[name]) if name in self._received else shared
+        if name not in self._received:
+            return shared
+        heads = shared.merge(self._received[name])
+        if heads == shared:  # the broadcast has arrived
+            del self._received[name]
+        return heads
 
     async def _share_versions(self, versions: Sequence[SecretVersion], heads: Sequence[SecretHeads]) -> None:
         """Share the history first, so that no node applies a version before it can judge it. Raises Refused."""

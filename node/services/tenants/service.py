@@ -74,6 +74,7 @@ class TenantService(Service):
         self.parts = (self._usage,)
         self.guards = (self._require_tenant,)
         self._deletions = TenantDeletions(host)
+        self._changing = asyncio.Lock()
         host.settings.add_listener(TENANT_EPOCHS.prefix, self._apply_settings)
         host.settings.add_listener(TENANTS.prefix, self._apply_settings)
 
@@ -215,8 +216,11 @@ class TenantService(Service):
     async def change_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
         """Change what a tenant may use. Keys that the body omits keep their values, and null removes a quota."""
         table = await _read_policy_table(request)
-        before = self.get_policy(tenant)
-        changed = await self._store_policy(tenant, msgspec.to_builtins(before) | table, caller.name)
+        # The revision has the whole policy. If that were out of date, it would grant again what was just withdrawn.
+        async with self._changing:
+            self.host.settings.refresh()
+            before = self.get_policy(tenant)
+            changed = await self._store_policy(tenant, msgspec.to_builtins(before) | table, caller.name)
         record_change(request, before, changed.policy)
         return changed
 
