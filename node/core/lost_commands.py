@@ -55,10 +55,10 @@ def find_lost_commands(facts: Sequence[CommandFact]) -> Iterator[LostCommand]:
     known = [(fact, command) for fact in merge.sort_commands(facts) if (command := decode_command(fact)) is not None]
     desired = merge.merge_commands(facts)
     if desired.deleted:
-        found = _find_lost_to_deletion(known)
+        conflicts = _find_lost_to_deletion(known)
     else:
-        found = [*_find_lost_switches(known), *_find_lost_with_cancel(known, desired)]
-    return (lost for lost in found if _is_from_user(lost.fact))
+        conflicts = [*_find_lost_switches(known), *_find_lost_with_cancel(known, desired)]
+    return (lost for lost in conflicts if _is_from_user(lost.fact))
 
 
 def _is_from_user(fact: CommandFact) -> bool:

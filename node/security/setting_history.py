@@ -118,25 +118,25 @@ class Revisions(SharedRecords[Revision]):
         # Merge before old revisions are dropped, because the one that has lost may be among them.
         revisions = dict(self._records)
         by_key = group_pairs((key, revision) for revision in revisions.values() for key in revision.edits)
-        found: list[SettingConflict] = []
+        conflicts: list[SettingConflict] = []
         for key in sorted({key for revision in changed for key in revision.edits}):
             history = KeyHistory(key, by_key[key])
             merges = history.merge_heads(is_decided=key not in known_keys)
             revisions |= {merge.key: merge for merge in merges}
-            found += history.find_conflicts(now)
+            conflicts += history.find_conflicts(now)
 
         newest_first = sorted(revisions.values(), key=lambda revision: revision.stamp, reverse=True)
         # Version 3.4.0 keeps no longer history, and members that keep different revisions would resend them for ever.
         merged_history = MAX_MERGED_HISTORY if self.is_upgrade_final() else 0
         needed = list(_select_retained_revisions(newest_first, merged_history, now))
         self._records = {revision.key: revision for revision in needed}
-        self._remember_conflicts(found, now)
+        self._remember_conflicts(conflicts, now)
         self.ordered = needed[::-1]
         return [revision for revision in changed if revision.key in self._records]
 
-    def _remember_conflicts(self, found: Iterable[SettingConflict], now: float) -> None:
+    def _remember_conflicts(self, conflicts: Iterable[SettingConflict], now: float) -> None:
         known = {(conflict.key, conflict.lost.stamp) for conflict in self.conflicts}
-        new = {(conflict.key, conflict.lost.stamp): conflict for conflict in found}
+        new = {(conflict.key, conflict.lost.stamp): conflict for conflict in conflicts}
         if new.keys() <= known:
             return
         earlier = [

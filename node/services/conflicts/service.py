@@ -87,11 +87,11 @@ class ConflictService(Service):
             waiting = self._changed
             self._changed = set()
 
-            found = [*self._find_setting_conflicts(), *self._find_token_conflicts()]
+            conflicts = [*self._find_setting_conflicts(), *self._find_token_conflicts()]
             for slot, submission in sorted(quiet):
-                found += self._find_task_conflicts(slot, submission)
+                conflicts += self._find_task_conflicts(slot, submission)
                 await asyncio.sleep(0)
-            await self._record_conflicts(found)
+            await self._record_conflicts(conflicts)
 
     def _find_setting_conflicts(self) -> Iterator[ConflictRecord]:
         settings = self.host.settings
@@ -152,11 +152,11 @@ class ConflictService(Service):
         )
         await self._record_conflicts([record])
 
-    async def _record_conflicts(self, found: Iterable[ConflictRecord]) -> None:
+    async def _record_conflicts(self, conflicts: Iterable[ConflictRecord]) -> None:
         """Share the conflicts that are new, and those about which this node knows more than their record."""
         now_ms = read_wall_ms()
         news: dict[str, ConflictRecord] = {}
-        for conflict in found:
+        for conflict in conflicts:
             record = replace(conflict, kept=self._locate_change(conflict.kept), lost=self._locate_change(conflict.lost))
             known = news.get(record.id) or self._log.get(record.key)
             if known is not None:
