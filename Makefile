@@ -14,6 +14,7 @@ BIN := $(VENV)/bin
 SEEDS ?= 300
 SEED ?= 1
 NODES ?= 0
+REGIONS ?= 1
 SECONDS ?= 600
 CAP ?= 2000
 WORKERS ?= 4
@@ -156,7 +157,8 @@ pictures: $(VENV)/ready
 	CAMPAIGN=1 PICTURES=docs/pictures $(BIN)/python -m pytest -q tests/page tests/tui/picture.py $(PYTEST_ARGS)
 
 sim: $(VENV)/ready
-	$(BIN)/python -m tests.sim.run --seed $(SEED) --seeds $(SEEDS) --nodes $(NODES) --seconds $(SECONDS) --processes $(WORKERS)
+	$(BIN)/python -m tests.sim.run --seed $(SEED) --seeds $(SEEDS) --nodes $(NODES) --regions $(REGIONS) \
+		--seconds $(SECONDS) --processes $(WORKERS)
 
 sim-day: $(VENV)/ready
 	$(BIN)/python -m tests.sim.day $(or $(HOURS),24)

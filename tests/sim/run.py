@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from node.tuning import freeze_loaded_objects, tune_interpreter
 from tests.sim import bad_ids, clones, conflicts, coverage, outages, replacement
+from tests.sim.regions import REGIONS
 from tests.sim.world import World
 
 
@@ -27,9 +28,20 @@ class Result(NamedTuple):
 
 
 def simulate_world(
-    seed: int, *, nodes: int | None = None, seconds: float = 60.0, counted: bool = True, logged: bool = False
+    seed: int,
+    *,
+    nodes: int | None = None,
+    regions: int = 1,
+    seconds: float = 60.0,
+    counted: bool = True,
+    logged: bool = False,
 ) -> Result:
-    world = World(seed, nodes=nodes, seconds=seconds, counted=counted, logged=logged)
+    if regions == 1:
+        world = World(seed, nodes=nodes, seconds=seconds, counted=counted, logged=logged)
+    else:
+        world = World(
+            seed, nodes=nodes or 6, regions=REGIONS[:regions], slots=8, seconds=seconds, counted=counted, logged=logged
+        )
     failure = None
     try:
         world.run()
@@ -70,7 +82,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     flags = _parse_flags(argv)
     seeds = range(flags.seed, flags.seed + flags.seeds)
     simulate = functools.partial(
-        simulate_world, nodes=flags.nodes or None, seconds=flags.seconds, logged=flags.seeds == 1
+        simulate_world, nodes=flags.nodes or None, regions=flags.regions, seconds=flags.seconds, logged=flags.seeds == 1
     )
     hits, met, failed, simulated = Counter[str](), Counter[str](), 0, 0.0
     with get_forkserver().Pool(flags.processes, tune_process, maxtasksperchild=WORLDS_PER_PROCESS) as pool:
@@ -96,7 +108,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _format_repro_command(seed: int, flags: argparse.Namespace) -> str:
     nodes = f" NODES={flags.nodes}" if flags.nodes else ""
-    return f"make sim SEED={seed} SEEDS=1{nodes} SECONDS={flags.seconds:g}"
+    regions = f" REGIONS={flags.regions}" if flags.regions > 1 else ""
+    return f"make sim SEED={seed} SEEDS=1{nodes}{regions} SECONDS={flags.seconds:g}"
 
 
 def _print_coverage(hits: Counter[str], met: Counter[str], seeds: int) -> None:
@@ -109,7 +122,8 @@ def _parse_flags(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.run", description=__doc__)
     parser.add_argument("--seed", type=int, default=1, help="the first seed")
     parser.add_argument("--seeds", type=int, default=300, help="how many")
-    parser.add_argument("--nodes", type=int, default=0, help="0: 5 to 7, by the seed")
+    parser.add_argument("--nodes", type=int, default=0, help="0: 5 to 7, by the seed; 6 with several regions")
+    parser.add_argument("--regions", type=int, default=1, choices=range(1, len(REGIONS) + 1), help="how many")
     parser.add_argument("--seconds", type=float, default=600.0, help="simulated seconds of faults")
     parser.add_argument("--processes", type=int, default=2)
     return parser.parse_args(argv)
