@@ -340,7 +340,7 @@ class NodeApp(LocalNode):
 
         entry = self.roster.get_entry(member.id)
         if member.state is MemberState.LEFT and entry is not None and entry.revoked:
-            self.core.leases.forget_nodes(frozenset([member.id]))
+            self.core.forget_node(member.id)
         if member.id != self.me:
             log.info("member", node=member.meta.name, id=member.id, state=str(member.state))
 

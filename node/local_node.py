@@ -126,7 +126,9 @@ class LocalNode(abc.ABC):
         }
 
         self._secrets, self._storage, self._task_log_file = _open_data_directory(config, salvage=self._salvage)
-        self.core = _build_core(config, self.me, self._boot, self._registry, self._storage, founded=start.founded)
+        self.core = _build_core(
+            config, self.me, self._boot, self._registry, self._storage, self.roster, founded=start.founded
+        )
         self.core.scheduler.mesh_id = start.cluster.mesh_id
         self.events = EventStream()
         compaction = CompactionPolicy(retention=config.state.retention)
@@ -254,7 +256,9 @@ def _load_shared_records(kind: type[C], folder: Path) -> C:
     return kind.load(folder / kind.file, time.time())
 
 
-def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, storage: Storage, *, founded: bool) -> Core:
+def _build_core(
+    config: Config, me: NodeId, boot: Boot, registry: Registry, storage: Storage, roster: Roster, *, founded: bool
+) -> Core:
     is_local = config.gossip.profile == "local"
     ownership = OwnershipConfig.local() if is_local else OwnershipConfig()
     core_config = CoreConfig(
@@ -288,4 +292,5 @@ def _build_core(config: Config, me: NodeId, boot: Boot, registry: Registry, stor
         inspect_plugin=lambda role, table: inspect_plugin(registry, role, table),
         load_archived=storage.submissions.take_intact_facts,
         founded=founded,
+        list_enrolled=lambda: roster.keys,
     )

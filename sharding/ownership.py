@@ -17,7 +17,8 @@ Dead regions. Another region takes over a region's tasks when both hold:
   half, so each takes over from the other.
 
 Gossip is not stored, so a node that restarts during a partition does not learn of the other regions from it. The
-caller also names the regions that it remembers, and they count as unreachable.
+caller also names the regions that it remembers, and they count as unreachable. A node that does not know the regions
+of some members cannot count the regions, so it takes over nothing.
 """
 
 import functools
@@ -237,6 +238,10 @@ class FlapDamping:
         return min(FLAP_WINDOW, max(delay, MIN_FLAP_DELAY) if deaths >= FLAP_THRESHOLD else delay)
 
 
+MERGE_TIME = 30.0
+"""Seconds within which the changes of a region that has returned are expected to arrive."""
+
+
 class RegionTracker:
     """What this node sees of all regions.
 
@@ -245,30 +250,45 @@ class RegionTracker:
         known: The regions with a member that has not left.
         alive: The regions with a member that is alive or suspected.
         answering: The regions with a member that is alive.
+        knows_all: False while there are members whose region this node does not know.
 
     """
 
     def __init__(self, own: str, takeover: float) -> None:
         self.own = own
         self.alive = self.answering = self.known = frozenset((own,))
+        self.knows_all = True
         self._takeover = takeover
         self._began: float | None = None
         self._last_alive_at: dict[str, float] = {}
+        self._returned_at: dict[str, float] = {}
 
     @property
     def unreachable(self) -> frozenset[str]:
         """The regions that are down or cut off. This node cannot tell which of the two."""
         return self.known - self.alive
 
+    @property
+    def may_take_over(self) -> bool:
+        """Whether at least half of all regions answer."""
+        return self.knows_all and 2 * len(self.answering) >= len(self.known)
+
     def observe_members(self, members: Mapping[NodeId, Member], now: float, remembered: Iterable[str] = ()) -> None:
         """Call this whenever the members change. `remembered`: the regions of members that gossip does not list."""
         if self._began is None:
             self._began = now
         before = self.alive
+        unreachable_before = self.unreachable
         self.alive = self._collect_regions(members, LIVE)
         self.answering = self._collect_regions(members, {MemberState.ALIVE})
         self.known = self._collect_regions(members, set(MemberState) - {MemberState.LEFT}).union(remembered)
         self._last_alive_at.update(dict.fromkeys(before | self.alive, now))
+        self._returned_at.update(dict.fromkeys(unreachable_before & self.alive, now))
+
+    def list_out_of_step(self, now: float) -> list[str]:
+        """List the regions whose latest changes this node may lack: they do not answer, or have only just returned."""
+        returned = {region for region, at in self._returned_at.items() if now < at + MERGE_TIME}
+        return sorted(returned | (self.known - self.answering))
 
     def is_region_dead(self, region: str, now: float) -> bool:
         """Return True if other regions may take over this region's tasks."""
@@ -278,7 +298,7 @@ class RegionTracker:
     def find_takeover_time(self, region: str) -> float | None:
         """Return from when other regions run this region's tasks. None if it is alive, or too few regions answer."""
         lost_at = self.find_loss_time(region)
-        if lost_at is None or 2 * len(self.answering) < len(self.known):
+        if lost_at is None or not self.may_take_over:
             return None
         return lost_at + self._takeover
 

@@ -6,7 +6,7 @@ that the node sends to itself is handled at once and never becomes an effect.
 
 import math
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
@@ -45,6 +45,9 @@ from state.replication.messages import Send, WriteSettled
 from state.replication.replicator import Replicator
 from state.snapshot import StoredFact, parse_submission_id
 
+REGION_CHECK_INTERVAL = 1.0
+"""Seconds between two looks at the members that gossip does not list. No event reports that they have changed."""
+
 
 class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a node's core.
@@ -73,6 +76,7 @@ class Core:
     id.
     `load_archived(slot, submission)`: the facts of an archived submission, which is live from then on. Empty if the
     submission is in memory already, or not in the archive. `founded`: this node founds the mesh.
+    `list_enrolled()`: the nodes on the roster that are not revoked.
     """
 
     def __init__(
@@ -91,6 +95,7 @@ class Core:
         inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse(),
         load_archived: Callable[[int, str], Sequence[StoredFact]] = lambda _slot, _submission: (),
         founded: bool = False,
+        list_enrolled: Callable[[], Collection[NodeId]] = tuple,
     ) -> None:
         self.me = me
         self.boot = boot
@@ -114,6 +119,7 @@ class Core:
             slots=config.slots,
             rng=rng,
             founded=founded,
+            list_enrolled=list_enrolled,
         )
 
         owned_slots: dict[int, Token | None] = {}
@@ -164,9 +170,12 @@ class Core:
         self._boots: dict[NodeId, Boot] = {}
         self._next_replacement_at = math.inf
         """When the slots must be placed again without a dead member. Gossip reports no change at that time."""
+        self._next_region_check_at = 0.0
+        self._unlisted: tuple[list[Candidate], list[NodeId]] = ([], [])
+        """The remembered voters and the unmet nodes, when the regions were last counted."""
         self.protocol = config.protocol
         """The newest protocol version that the whole mesh speaks. Dead members count: they may come back with the
-        same version.
+        same version. So do members that this node has not met since its start, which may have any version.
         """
         self.now = 0.0
         """The time of the last event."""
@@ -210,8 +219,19 @@ class Core:
         """
         electorates = self.leases.electorates
         ignored = {self.me, *self.ownership.members, *electorates.removed, *electorates.resignations.resigning}
-        voters = {candidate.id: candidate for electorate in electorates.active for candidate in electorate.candidates}
+        voters = {candidate.id: candidate for candidate in electorates.list_candidates()}
         return [candidate for node, candidate in sorted(voters.items()) if node not in ignored]
+
+    def map_node_regions(self) -> dict[NodeId, str]:
+        """Return the region of each node that gossip lists, or that a stored electorate has."""
+        regions = {voter.id: voter.region for voter in self.leases.electorates.list_candidates()}
+        return regions | {node: member.meta.region for node, member in self.ownership.members.items()}
+
+    def list_unlisted_remote_nodes(self) -> list[NodeId]:
+        """List the members that gossip does not list, and that may be working in a region that is cut off."""
+        unreachable = self.ownership.regions.unreachable
+        voters, unmet = self._unlisted
+        return [*(voter.id for voter in voters if voter.region in unreachable), *unmet]
 
     def find_task_steward(self, task: str) -> NodeId | None:
         task_id = parse_task_id(task)
@@ -265,10 +285,7 @@ class Core:
 
         self.ownership.members = members
         self._stewards.clear()
-        known = [member.meta for member in members.values() if member.state is not MemberState.LEFT]
-        self.protocol = negotiate_protocol(known, self.config.protocol)
         self.ownership.damping.observe_members(members, now)
-        self._observe_regions(now)
 
         placement = self._compute_placement(members, now)
         if placement != self.ownership.placement:
@@ -277,6 +294,7 @@ class Core:
 
         live = self.ownership.get_live_nodes()
         self.leases.update_members(members, now)
+        self._observe_regions(now)
         far = frozenset(node for node in live if members[node].meta.region != self.config.region)
         self.replicator.update_members(self.ownership.placement, live, now, far)
         self.scheduler.catch_up.update_members(live, now)
@@ -286,9 +304,29 @@ class Core:
 
         self._next_replacement_at = self._find_next_replacement(members, now)
 
+    def forget_node(self, node: NodeId) -> None:
+        """Stop counting a node that is gone for good, as a voter and as a member of its region."""
+        self.leases.forget_nodes(frozenset([node]))
+        self._observe_regions(self.now)
+
+    def _find_unlisted_members(self) -> tuple[list[Candidate], list[NodeId]]:
+        return self.list_remembered_voters(), self.leases.list_unmet_nodes()
+
     def _observe_regions(self, now: float) -> None:
-        remembered = (voter.region for voter in self.list_remembered_voters())
-        self.ownership.regions.observe_members(self.ownership.members, now, remembered)
+        """Count the regions, and choose the protocol. Both depend on members that gossip may not list."""
+        self._unlisted = self._find_unlisted_members()
+        voters, unmet = self._unlisted
+        members = self.ownership.members
+        self.ownership.regions.observe_members(members, now, (voter.region for voter in voters))
+        self.ownership.regions.knows_all = not unmet
+        self._stewards.clear()
+
+        metas = [member.meta for member in members.values() if member.state is not MemberState.LEFT]
+        self.protocol = negotiate_protocol(metas, self.config.protocol)
+        if self.list_unlisted_remote_nodes():
+            # They may run the oldest version that the known members still admit.
+            oldest_admitted = max([OLDEST_PROTOCOL, *(meta.oldest for meta in metas)])
+            self.protocol = min(self.protocol, oldest_admitted)
 
     def _find_next_replacement(self, members: Mapping[NodeId, Member], now: float) -> float:
         """Return when the next dead member stops counting as a replica; infinity if none counts."""
@@ -416,6 +454,10 @@ class Core:
         self._set_time(now, wall_ms)
         if now >= self._next_replacement_at:
             self.update_members(self.ownership.members, now, wall_ms)
+        if now >= self._next_region_check_at:
+            self._next_region_check_at = now + REGION_CHECK_INTERVAL
+            if self._find_unlisted_members() != self._unlisted:
+                self._observe_regions(now)
 
         self.replicator.tick(now)
         self.leases.tick(now)

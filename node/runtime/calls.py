@@ -14,7 +14,6 @@ from weakref import WeakValueDictionary
 import msgspec
 
 from gossip.identity import NodeId
-from gossip.member import MemberState
 from node.calls import Call, CallHandler, decode_call
 from node.core.machine import Core
 from node.core.protocol import messages
@@ -204,8 +203,7 @@ class SlotRouter:
         return self._region_cache[1]
 
     def _collect_regions(self) -> list[str]:
-        members = self.core.ownership.members.values()
-        regions = {self.core.config.region, *(m.meta.region for m in members if m.state is not MemberState.LEFT)}
+        regions = set(self.core.ownership.regions.known)
         ledgers = self.core.replicator.ledgers
         first = make_slot(self.core.config.region, 0)
         foreign = ledgers.keys() - range(first, first + self.core.config.slots)

@@ -558,6 +558,9 @@ class NodeHealth:
         names = [member.meta.name for member in older if member.state is not MemberState.LEFT or member.since > cutoff]
         if self._began > cutoff and not self._data.is_new:  # the restart has made it forget the stopped members
             names += [entry.name for entry in self._members() if not entry.revoked and entry.id not in members]
+        elif not self._data.is_new and (cut_off := self._core.list_unlisted_remote_nodes()):
+            # Unlike a stopped node, a region behind a partition goes on working, however long that lasts.
+            names += [entry.name for entry in self._members() if not entry.revoked and entry.id in cut_off]
         return names
 
     def _has_synced_with_peers(self, waited: float) -> bool:

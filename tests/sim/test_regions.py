@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from gossip.identity import NodeId
+from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 from node.core.protocol.messages import Envelopes, ReplicaMessage, SnapshotChunk
 from sharding.slots import get_region
 from tests.sim.node import SimNode
@@ -80,6 +81,35 @@ def test_a_region_that_is_cut_off_leaves_the_others_tasks_alone(seed: int) -> No
         assert {get_region(slot) for slot in node.core.scheduler.owned_slots} <= {"eu"}
     planet.heal()
     planet.settle()
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("seed", SEEDS)
+def test_nodes_that_restart_during_a_cut_remember_the_other_regions(seed: int) -> None:
+    planet = MultiRegionWorld(seed)
+    planet.submit_tasks("us", records=600)
+    planet.run(4.0)  # the copies have them
+    planet.isolate_region("eu")
+    planet.kill_region("eu")
+    planet.revive_region("eu")
+    planet.run(30.0)
+    first, second = planet.nodes_in("eu")
+    for node in (first, second):
+        assert node.core.ownership.regions.unreachable == {"ap", "us"}
+        assert {get_region(slot) for slot in node.core.scheduler.owned_slots} <= {"eu"}
+        assert node.core.protocol == OLDEST_PROTOCOL, "it cannot know which versions run behind the cut"
+
+    # Without the region ap, eu is one of two. The second node learns of that from the first.
+    for node in planet.nodes_in("ap"):
+        first.core.forget_node(node.name)
+    assert first.core.ownership.regions.unreachable == {"us"}
+    planet.run(30.0)
+    assert second.core.ownership.regions.unreachable == {"us"}
+    assert "us" in {get_region(slot) for node in (first, second) for slot in node.core.scheduler.owned_slots}
+
+    planet.heal()
+    planet.settle()
+    assert {node.core.protocol for node in planet.world.members} == {PROTOCOL}
 
 
 @pytest.mark.core

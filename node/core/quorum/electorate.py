@@ -137,6 +137,11 @@ class Electorates:
         """The members of all electorates in force."""
         return frozenset(node for electorate in self.active for node in electorate.members)
 
+    def list_candidates(self) -> list[Candidate]:
+        """List the members of the electorates in force, and of those with which this node asks. Nodes may repeat."""
+        electorates = self.active if self.settled else [*self.borrowed, *self.active]
+        return [candidate for electorate in electorates for candidate in electorate.candidates]
+
     @property
     def newest_members(self) -> frozenset[NodeId]:
         return self.active[-1].members if self.active else frozenset()

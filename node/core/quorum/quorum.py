@@ -2,7 +2,7 @@
 
 import math
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import msgspec
 
@@ -137,6 +137,7 @@ class QuorumLeases:
     """One node's part in all majority leases.
 
     `founded`: this node founds a new mesh, so it votes without hearing from other members first.
+    `list_enrolled`: lists the nodes on the roster that are not revoked.
     """
 
     def __init__(
@@ -149,6 +150,7 @@ class QuorumLeases:
         slots: int,
         rng: random.Random,
         founded: bool = False,
+        list_enrolled: Callable[[], Collection[NodeId]] = tuple,
     ) -> None:
         self.me = me
         self.boot = boot
@@ -165,6 +167,7 @@ class QuorumLeases:
         self.voter = Voter()
         self.slot_leases = SlotLeases(me, boot, config.ttl, rng, self._propose_slot_lease)
         self.founded = founded
+        self._list_enrolled = list_enrolled
         self.live: frozenset[NodeId] = frozenset()
         self.now = 0.0
         """The time of the last event."""
@@ -259,8 +262,19 @@ class QuorumLeases:
     @property
     def waits_alone(self) -> bool:
         """Whether this node knows no other node, and has not founded the mesh. Then it grants no leases."""
-        known = self._present.keys() | self.electorates.members
+        known = self._present.keys() | self.electorates.members | set(self._list_enrolled())
         return not self.electorates.for_requests and known <= {self.me}
+
+    def list_unmet_nodes(self) -> list[NodeId]:
+        """List the nodes that may be voters, although this node knows them only from its roster.
+
+        The roster also has nodes that left long ago, so it counts only until this node has heard from a voter.
+        """
+        electorates = self.electorates
+        if electorates.for_requests:
+            return []
+        known = {self.me, *self._present, *electorates.members, *electorates.forgotten}
+        return sorted(node for node in self._list_enrolled() if node not in known)
 
     def list_waiting_members(self) -> list[NodeId]:
         """List the live members that should vote but do not yet, as far as this node knows."""

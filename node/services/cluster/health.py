@@ -208,6 +208,16 @@ def list_vote_concerns(core: Core) -> list[Concern]:
             )
         ]
 
+    if leases.list_unmet_nodes() and leases.live <= {core.me}:
+        return [
+            Concern(
+                id="votes unmet",
+                what="this node has never voted, and cannot reach the other members",
+                effect="it grants no locks and no shared rates, and takes over no tasks of other regions",
+                remedy="start them, or repair the network",
+            )
+        ]
+
     waiting = leases.list_waiting_members()
     absent = sorted(leases.electorates.absent - leases.live)
     if not (waiting and absent):

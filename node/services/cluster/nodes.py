@@ -224,7 +224,8 @@ class NodeControl:
 
     def _retire_node(self, node: NodeId) -> None:
         self._host.membership.retire_member(node)
-        self._core.leases.forget_nodes(frozenset([node]))
+        self._core.forget_node(node)
+        self._host.driver.flush_soon()
 
     @delete("/v1/nodes/{id}", role="admin", problems=(404, 409), destroys=False)
     async def forget_node(self, node: PathId) -> Node:
@@ -238,11 +239,11 @@ class NodeControl:
         try:
             node_id = self.overview.find_node(node, also=resigned.union(list_absent_nodes(self._core)))
         except Refused as refused:
-            voter = self._find_voter(node) if refused.problem.status == 404 else None
-            if voter is None:
+            unlisted = self._find_unlisted_node(node) if refused.problem.status == 404 else None
+            if unlisted is None:
                 raise
-            self._retire_node(voter)
-            return _build_placeholder_node(voter)
+            self._retire_node(unlisted)
+            return self._describe_unlisted_node(unlisted)
 
         member = self._core.ownership.members[node_id]
         if member.state in LIVE:
@@ -259,14 +260,23 @@ class NodeControl:
             await asyncio.sleep(0.02)
         return self.overview.describe_node(node_id, None)
 
-    def _find_voter(self, ref: str) -> NodeId | None:
-        """Find a node that gossip has forgotten after a day, but that still counts toward majorities."""
-        matches = [node for node in self._core.leases.electorates.members if node.startswith(ref)]
-        return matches[0] if len(matches) == 1 else None
+    def _find_unlisted_node(self, ref: str) -> NodeId | None:
+        """Find a node that still counts, but that gossip has forgotten after a restart or a day. Raises Refused 409."""
+        leases = self._core.leases
+        counted = (
+            self._core.map_node_regions().keys() | leases.list_unmet_nodes()
+        ) - self._core.ownership.members.keys()
+        names = {entry.id: entry.name for entry in self._host.roster.list_entries()}
+        by_name = [node for node in counted - leases.electorates.forgotten if names.get(node) == ref]
+        matches = by_name or [node for node in counted if node.startswith(ref)]
+        if len(matches) > 1:
+            raise build_refusal(409, "ambiguous", f"more than one node is called {ref!r}: {', '.join(sorted(matches))}")
+        return matches[0] if matches else None
 
-
-def _build_placeholder_node(node: NodeId) -> Node:
-    return Node(
-        id=node, name=node, state=str(MemberState.LEFT), region="", zone="", addresses={}, load={}, slots=0, version="",
-        boot=0, plugins={}, ready=False,
-    )  # fmt: skip
+    def _describe_unlisted_node(self, node: NodeId) -> Node:
+        entry = self._host.roster.get_entry(node)
+        return Node(
+            id=node, name=entry.name if entry else node, state=str(MemberState.LEFT),
+            region=self._core.map_node_regions().get(node, ""), zone="", addresses={}, load={}, slots=0, version="",
+            boot=0, plugins={}, ready=False,
+        )  # fmt: skip

@@ -183,6 +183,7 @@ class ClusterOverview:
         """Check that each slot has a steward. The tasks of a slot without one are neither counted nor scanned."""
         members = [member for member in self.core.ownership.members.values() if member.state is not MemberState.LEFT]
         regions = {member.meta.region for member in members if "store" in (member.meta.roles or NODE_ROLES)}
+        regions.update(voter.region for voter in self.core.list_remembered_voters())
         return all(None not in self.core.list_region_stewards(region) for region in regions)
 
     def describe_node(self, node: NodeId, answer: NodeStatus | None) -> Node:
@@ -191,6 +192,7 @@ class ClusterOverview:
     def _count_stewarded_slots(self) -> Counter[NodeId | None]:
         """Count the slots that each node stewards, in all regions. The key None counts slots without a steward."""
         regions = {member.meta.region for member in self.core.ownership.members.values()}
+        regions |= self.core.ownership.regions.known
         return Counter(steward for region in regions for steward in self.core.list_region_stewards(region))
 
     def _build_node(self, node: NodeId, answer: NodeStatus | None, slot_counts: Mapping[NodeId | None, int]) -> Node:

@@ -68,6 +68,7 @@ class PlacementReport:
 
     def _list_own_slots(self) -> list[int]:
         regions = {member.meta.region for member in self._core.ownership.members.values()}
+        regions |= self._core.ownership.regions.known
         return [
             make_slot(region, number)
             for region in sorted(regions)
