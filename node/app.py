@@ -368,6 +368,7 @@ class NodeApp(LocalNode):
                 failures=self.seeds.failures | membership.failures,
                 admitted_by=membership.admitted_by,
                 refusing=membership.refusing_members,
+                is_cut_off=bool(self.core.ownership.regions.unreachable),
             )
 
             meta = self.health.run_checks(membership.last_heard_at)

@@ -255,7 +255,11 @@ class VerifyMirror(Call[MirrorFindings], name="verify-store"):
 
 
 class ListConcerns(Call[list[Concern]], name="concerns"):
-    """Alerts -> cluster: list what is wrong with members and copies."""
+    """Alerts, doctor -> cluster: list what is wrong with regions, members and copies, in texts that can be stored."""
+
+
+REGION_CONCERN_PREFIX = "region "
+"""Begins the id of the concern about a region that cannot be reached, and the cause of its alert."""
 
 
 class ListConflicts(Call[list[Conflict]], name="conflicts"):

@@ -52,6 +52,8 @@ class Alert(AlertGroup, frozen=True, kw_only=True):
 
     `ends_at` is when it was resolved, or when a manual alert will expire. `resolving`: it still fires, but its cause
     is gone. It is resolved unless that returns within `alerts.resolve_after`.
+
+    For a region that could not be reached, `since` and `ends_at` are when it was lost and when it answered again.
     """
 
     state: Literal["pending", "firing", "resolved"]

@@ -34,6 +34,7 @@ class DrainProgress(msgspec.Struct, kw_only=True):
     - `running`: the jobs that still run on it.
     - `voting`: it still counts towards the majority for locks.
     - `waits_for`: the names of dead nodes that should receive copies.
+    - `waits_for_regions`: the regions that should receive copies, and cannot be reached.
     - `problem`: why the drain cannot continue.
     - `done`: other nodes have all its state. Tasks may still need its files or secrets; see `NodeDependents`.
     """
@@ -44,6 +45,7 @@ class DrainProgress(msgspec.Struct, kw_only=True):
     running: int = 0
     voting: bool = False
     waits_for: list[str] = []
+    waits_for_regions: list[str] = []
     problem: str | None = None
     done: bool = False
 

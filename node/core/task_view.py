@@ -892,6 +892,10 @@ def estimate_time_left(progress: float | None, read: int, rate: float | None) ->
     return round(read * (1.0 - progress) / progress / rate, 1)
 
 
+LOST_REGION_GUIDE = 'if it is gone for good, see "When a region is lost for good" in docs/regions.md'
+"""What a message about an unreachable region offers. It names no command, because the region may still be working."""
+
+
 def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
     """Say why no node can run the task, now or at its next scheduled time, with a code. Only its steward knows."""
     desired = task.desired
@@ -906,6 +910,8 @@ def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:
         return problem, "waiting"
 
     reason = core.steward.eligibility.explain_no_node(task.needs)
+    if reason and task.id.region in core.ownership.regions.unreachable:
+        return f"waits for region {task.id.region}, which cannot be reached; on this side, {reason}", "no-node"
     if reason and task.run is not None and task.run.fingerprint != task.effective.compute_fingerprint():
         remedy = "to use the current one, run `collect task cancel TASK` and then `collect run TASK`"
         return f"{reason}; the run keeps the definition with which it began; {remedy}", "no-node"
@@ -928,7 +934,7 @@ def _explain_unreachable_region(task: LiveTask) -> str:
         return f"waits for region {home}: the task is pinned to it, but none of its nodes can be reached"
     return (
         f'waits for region {home}: none of its nodes can be reached, and on_partition is "pause"; it continues when '
-        "the region is back, or elsewhere after `collect cluster drain NODE --forget` for each node of the region"
+        f"the region is back; {LOST_REGION_GUIDE}"
     )
 
 

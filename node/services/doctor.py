@@ -17,7 +17,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import Diagnosis
 from gossip.identity import NodeId
 from node.api.route import get
-from node.calls import Call, handles
+from node.calls import REGION_CONCERN_PREFIX, Call, ListConcerns, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Service
@@ -198,7 +198,16 @@ class DoctorService(Service):
         results = await asyncio.gather(*map(self._fetch_examination, sorted(self.host.core.ownership.get_live_nodes())))
         examined = [result for result in results if isinstance(result, Examination)]
         unexamined = [result for result in results if isinstance(result, Diagnosis)]
-        return [*unexamined, *diagnose_nodes(examined), *self._diagnose_network()]
+        return [*await self._diagnose_regions(), *unexamined, *diagnose_nodes(examined), *self._diagnose_network()]
+
+    async def _diagnose_regions(self) -> list[Diagnosis]:
+        if len(self.host.core.ownership.regions.known) == 1:
+            return []
+        return [
+            Diagnosis(check="regions", state="problem", what=f"{concern.what}; {concern.effect}", remedy=concern.remedy)
+            for concern in await self.host.rpc.call_local(ListConcerns())
+            if concern.id.startswith(REGION_CONCERN_PREFIX)
+        ]
 
     def _diagnose_network(self) -> Iterator[Diagnosis]:
         """Yield this node's hints. They are warnings only while it is the only member."""

@@ -210,6 +210,7 @@ def _build_alert_row(alert: AlertStatus) -> dict[str, Any]:
         "rule": alert.rule,
         "tenant": alert.tenant,
         "since": _format_time(alert.since),
+        "until": _format_time(alert.ends_at) if alert.ends_at and alert.state == "resolved" else None,
         "note": ", ".join(filter(None, remarks)) or None,
         "summary": alert.summary,
     }

@@ -134,6 +134,8 @@ def format_remaining_work(drain: DrainProgress) -> str:
     if drain.waits_for:
         names = ", ".join(sanitize_text(name) for name in drain.waits_for)
         parts.append(f"waits for dead nodes: {names} (if one will not return: collect cluster drain NAME --forget)")
+    if drain.waits_for_regions:
+        parts.append(f"waits for regions that cannot be reached: {sanitize_text(', '.join(drain.waits_for_regions))}")
     return "  ".join(parts)
 
 

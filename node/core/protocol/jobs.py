@@ -56,6 +56,8 @@ RETRIED_RUN_HINT = "retried_run"
 """In `Job.hints` of a retry with targets: the first of the retried runs."""
 SOURCE_FAILED_HINT = "source_failed"
 """In `Job.hints` of a solo job: its previous attempt has failed in the source."""
+REGION_UNREACHABLE = "region-unreachable"
+"""The code of a run that has stopped because a region out of reach may have written to its sink."""
 UNLEASED_KINDS = (
     "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
     "backlog", "list-targets", "erase-target", "target-slots", "inspect-targets", "take-over", "roll-back", "discard",

@@ -64,12 +64,13 @@ class IsolationCheck:
         failures: Mapping[str, str],
         admitted_by: str = "",
         refusing: Sequence[str] = (),
+        is_cut_off: bool = False,
     ) -> None:
         """Update `warning`.
 
         `others`: number of other live members. `failures`: join address -> why the last attempt there failed.
         `admitted_by`: the join address that last admitted this node. `refusing`: names of members that refused this
-        node's key when last dialled.
+        node's key when last dialled. `is_cut_off`: the health of the mesh already reports unreachable regions.
         """
         self._met = self._met or others > 0
         if admitted_by and self._since is None:
@@ -84,6 +85,8 @@ class IsolationCheck:
         elif admitted_by:
             warning = _describe_unreachable_address(admitted_by, self._address)
             self._set_warning(warning, should_log=self.warning is None)
+        elif is_cut_off:
+            self.warning = None
         else:
             warning = _describe_isolation(self._names, self._seeds, failures)
             self._set_warning(warning, should_log=self.warning is None)

@@ -4,6 +4,9 @@
 
 A pending alert whose cause goes away is dropped without a message. A firing one is marked as resolving first:
 receivers are told only when the cause stays away, but the health of the mesh recovers at once.
+
+The alert about an unreachable region is the record of a partition. So it begins when the region was lost, and ends when
+the region answered again, not when the alert was resolved. Each side has an alert about the other, and both are kept.
 """
 
 from collections import Counter
@@ -14,6 +17,7 @@ from msgspec.structs import asdict, replace
 
 from collect_node.schema.alerts import Alert, AlertDelivery, AlertGroup, AlertStatus
 from collect_node.schema.cluster import CONFLICTS
+from node.calls import REGION_CONCERN_PREFIX
 from node.services.alerts.settings import Receiver
 from node.services.alerts.symptoms import hash_to_id, merge_symptom_groups
 
@@ -44,18 +48,25 @@ def is_alert_shrinking(alert: Alert, group: AlertGroup | None) -> bool:
     return alert.state == "firing" and (group is None or (group.count < alert.count and group.muted <= alert.muted))
 
 
-def update_active_alert(alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float) -> Alert:
-    """Return the next state of an alert whose cause persists."""
-    since = now if alert is None or alert.state == "resolved" else alert.since
+def is_about_region(group: AlertGroup) -> bool:
+    return group.rule == "health" and group.cause.startswith(REGION_CONCERN_PREFIX)
+
+
+def update_active_alert(
+    alert: Alert | None, group: AlertGroup, *, now: datetime, wait: float, began: datetime | None = None
+) -> Alert:
+    """Return the next state of an alert whose cause persists. `began`: when the cause arose, if that is known."""
+    since = (began or now) if alert is None or alert.state == "resolved" else alert.since
     fires = (alert and alert.state == "firing") or (now - since).total_seconds() >= wait
     after = Alert(**asdict(group), state="firing" if fires else "pending", since=since, updated_at=now)
     if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH_INTERVAL:
         return after
 
-    # Most examples contain a time that changes in every round. Dead letters, targets, places and the number
-    # of conflicts must be current.
-    has_counts = group.rule in ("dead_letters", "targets") or group.cause == CONFLICTS
-    compares_examples = has_counts or _list_places(alert) != _list_places(group)
+    # Most examples contain a time that changes in every round. Those of these alerts, and places, must be current.
+    has_stable_examples = (
+        group.rule in ("dead_letters", "targets") or group.cause == CONFLICTS or is_about_region(group)
+    )
+    compares_examples = has_stable_examples or _list_places(alert) != _list_places(group)
     examples = alert.examples if compares_examples else group.examples
     is_unchanged = replace(alert, updated_at=now, examples=examples) == after
     return alert if is_unchanged else after
@@ -76,7 +87,10 @@ def update_absent_alert(alert: Alert, *, now: datetime, settled: bool, complete:
         return None
     has_ended = settled if alert.ends_at is None else now >= alert.ends_at
     if alert.state == "firing" and has_ended:
-        return mark_alert_resolved(alert, now)
+        resolved = mark_alert_resolved(alert, now)
+        return replace(resolved, ends_at=alert.updated_at) if alert.resolving and is_about_region(alert) else resolved
+    if is_about_region(alert) and alert.state == "firing" and not alert.resolving:
+        return replace(alert, resolving=True, updated_at=now)  # the steward itself sees that the region answers
     return replace(alert, resolving=True) if complete and alert.ends_at is None else alert
 
 

@@ -16,6 +16,7 @@ from collect_node.schema.cluster import MAX_LAGGING_TASKS, TaskLag
 from gossip.identity import Boot, NodeId
 from gossip.member import LIVE
 from node.clock import read_wall_ms
+from node.core.protocol.jobs import REGION_UNREACHABLE
 from node.core.scheduling.task import LiveTask
 from node.core.task_view import TaskReader
 from node.error_summary import normalize_error
@@ -41,6 +42,7 @@ from node.services.alerts.symptoms import (
     refutes_differences,
 )
 from node.spec.companions import DIFFERENT, REQUESTED, SCHEDULED, is_companion_name, locate_companion
+from node.spec.tenant_grants import DEFAULT
 from sharding.ids import TaskId, parse_task_id
 from state import merge
 from state.entries import TaskFacts
@@ -138,6 +140,11 @@ class SymptomScanner:
         began = time.thread_time()
         all_symptoms += self.changes.list_symptoms()
         all_symptoms += find_outage_symptoms(self._core.steward.outages)
+        if self._core.ownership.regions.unreachable:
+            all_symptoms = [
+                symptom._replace(alerts=False) if self._repeats_region_alert(symptom) else symptom
+                for symptom in all_symptoms
+            ]
         checked.fresh |= {task.id: task.tenant for task in self.changes.list_fresh_tasks()}
         checked.drop_deleted(self._find_task)
         self.checked = checked
@@ -161,6 +168,25 @@ class SymptomScanner:
             symptom._replace(severity="warning") if symptom.is_one_of_many and symptom.tenant in tolerated else symptom
             for symptom in symptoms
         ]
+
+    def _repeats_region_alert(self, symptom: Symptom) -> bool:
+        """Check whether a task only waits for an unreachable region, which has an alert of its own.
+
+        An isolated tenant does not see that alert, so it keeps those about its tasks.
+        """
+        task_id = parse_task_id(symptom.example.task or "")
+        if task_id is None or symptom.tenant != DEFAULT:
+            return False
+        fault = symptom.example.fault
+        if fault is not None and fault.code == REGION_UNREACHABLE:
+            return True
+        if task_id.region not in self._core.ownership.regions.unreachable:
+            return False
+        if symptom.rule == "blocked":
+            return True
+
+        task = self._find_task(task_id) if symptom.rule in ("stalled", "late") else None
+        return task is not None and not self._core.scheduler.can_run_in_region(task)
 
     def _find_task(self, task_id: TaskId) -> LiveTask | None:
         with contextlib.suppress(Refused):

@@ -101,14 +101,11 @@ class AlertSteward:
 
     # ---- alerts
 
-    async def _gather_symptom_groups(self) -> tuple[dict[str, AlertGroup], bool]:
+    async def _gather_symptom_groups(self, concerns: list[Concern]) -> tuple[dict[str, AlertGroup], bool]:
         """Return the groups of the mesh, and whether they cover all tasks. A silent node's last response counts."""
         answers = await self._host.ask_live_nodes(ListAlertGroups())
         fresh = {node: groups for node, groups in answers.items() if groups is not None}
         self._answers = {node: fresh.get(node, self._answers.get(node, [])) for node in answers}
-        concerns = await self._host.rpc.call_local(ListConcerns())
-        if conflicts := await self._host.rpc.call_local(ReadConflictConcern()):
-            concerns = [*concerns, conflicts]
         sites = find_site_symptoms(await self._host.rpc.call_local(ListSites()))
         parts = [
             group_symptoms(map(_concern_to_symptom, concerns), ()),
@@ -120,7 +117,11 @@ class AlertSteward:
 
     async def _update_alerts(self) -> None:
         """Move each alert to its next state by the groups that the nodes report, and share those that change."""
-        groups, complete = await self._gather_symptom_groups()
+        concerns = await self._host.rpc.call_local(ListConcerns())
+        if conflicts := await self._host.rpc.call_local(ReadConflictConcern()):
+            concerns = [*concerns, conflicts]
+        began = {concern.id: datetime.fromisoformat(concern.since) for concern in concerns if concern.since}
+        groups, complete = await self._gather_symptom_groups(concerns)
         before = self._store.alerts.get_all_values()
         now = datetime.now(UTC)
         groups = lifecycle.limit_causes(groups.values(), self._store.list_open_ids())
@@ -133,7 +134,9 @@ class AlertSteward:
         lingering = {name for name, since in self._smaller_since.items() if since > limit}
 
         after: dict[str, Alert | None] = {
-            name: lifecycle.update_active_alert(before.get(name), group, now=now, wait=self._get_wait_seconds(group))
+            name: lifecycle.update_active_alert(
+                before.get(name), group, now=now, wait=self._get_wait_seconds(group), began=began.get(group.cause)
+            )
             for name, group in groups.items()
             if name not in lingering
         }

@@ -2,10 +2,12 @@
 
 A node that has left without handing over its vote still counts for locks, and for tasks that pause during a network
 partition. That ends when another node replaces it, or an operator forgets it.
+
+The nodes of a region that is out of reach are not reported one by one; see `regions`.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -20,6 +22,7 @@ from node.core.task_view import format_timestamp
 from node.error_summary import normalize_error
 from node.logs import get_logger
 from node.service import ServiceHost
+from node.services.cluster.regions import CHECKS_BEFORE_WARNING, RegionView
 from sharding.slots import make_slot
 from state.replication.copies import MissingCopies
 
@@ -62,19 +65,26 @@ class HealthReport:
         for concern in concerns:
             first = self._seen.get(concern.id, (now, now))[0]
             self._seen[concern.id] = first, now
-            concern.since = format_timestamp(first)
+            concern.since = concern.since or format_timestamp(first)
 
     def list_own_warnings(self) -> list[str]:
         return [warning for service in self._host.services for warning in service.list_warnings()]
 
-    def list_shared_concerns(self, answers: Mapping[NodeId, NodeStatus | None]) -> list[Concern]:
+    def list_shared_concerns(
+        self, answers: Mapping[NodeId, NodeStatus | None], *, for_alerts: bool = False
+    ) -> list[Concern]:
         """List the concerns that every node can detect on its own."""
+        regions = RegionView(self._core, answers)
+        hidden = regions.hidden_nodes
+        if for_alerts:  # one late answer is no reason for an alert
+            answers = {node: answer for node, answer in answers.items() if answer}
         return [
-            *self._check_members(answers),
+            *regions.list_concerns(is_stored=for_alerts),
+            *self._check_members(answers, hidden),
             *self._check_mesh(),
-            *list_absence_concerns(self._core),
-            *list_vote_concerns(self._core),
-            *list_shortage_concerns(self._core, [answer.short for answer in answers.values() if answer]),
+            *list_absence_concerns(self._core, hidden),
+            *list_vote_concerns(self._core, hidden),
+            *list_shortage_concerns(self._core, [answer.short for answer in answers.values() if answer], hidden),
         ]
 
     def _gather_warnings(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
@@ -92,9 +102,13 @@ class HealthReport:
                     seen.add(cause)
                     yield Concern(id=cause, what=f"node {members[node].meta.name}: {warning}")
 
-    def _check_members(self, answers: Mapping[NodeId, NodeStatus | None]) -> Iterator[Concern]:
+    def _check_members(
+        self, answers: Mapping[NodeId, NodeStatus | None], hidden: Collection[NodeId]
+    ) -> Iterator[Concern]:
         """Report each member that is dead, does not answer, is not ready, or is overloaded."""
         for node, member in sorted(self._core.ownership.members.items()):
+            if node in hidden:
+                continue
             name = member.meta.name
             if member.state is MemberState.DEAD:
                 yield Concern(
@@ -181,7 +195,7 @@ def list_absent_nodes(core: Core) -> list[NodeId]:
     return sorted(node for node in counted if node not in members or members[node].state is MemberState.LEFT)
 
 
-def list_absence_concerns(core: Core) -> list[Concern]:
+def list_absence_concerns(core: Core, hidden: Collection[NodeId] = ()) -> list[Concern]:
     members = core.ownership.members
     return [
         Concern(
@@ -192,10 +206,11 @@ def list_absence_concerns(core: Core) -> list[Concern]:
             f"`collect cluster drain {format_node_ref(core, node)} --forget`",
         )
         for node in list_absent_nodes(core)
+        if node not in hidden
     ]
 
 
-def list_vote_concerns(core: Core) -> list[Concern]:
+def list_vote_concerns(core: Core, hidden: Collection[NodeId] = ()) -> list[Concern]:
     """Report the nodes that wait for their vote on locks, and for which absent nodes they wait."""
     leases = core.leases
     if leases.waits_alone:
@@ -219,7 +234,7 @@ def list_vote_concerns(core: Core) -> list[Concern]:
         ]
 
     waiting = leases.list_waiting_members()
-    absent = sorted(leases.electorates.absent - leases.live)
+    absent = sorted(leases.electorates.absent.difference(leases.live, hidden))
     if not (waiting and absent):
         return []
 
@@ -248,19 +263,27 @@ def format_node_ref(core: Core, node: NodeId) -> str:
     return members[node].meta.name if node in members and names.count(members[node].meta.name) == 1 else node
 
 
-CHECKS_BEFORE_WARNING = 2
-"""Consecutive checks, a few seconds apart, before a shortage is logged. A new member briefly lacks copies."""
+def _omit_hidden_nodes(report: MissingCopies, hidden: Collection[NodeId]) -> MissingCopies:
+    """Leave out the copies on these nodes. A slot that lacks several other copies may then count for each of them."""
+    dead = {node: count for node, count in report.dead.items() if node not in hidden}
+    if len(dead) == len(report.dead):
+        return report
+    slots = min(report.slots, sum(dead.values()) + sum(report.copying.values()))
+    return MissingCopies(slots, dead, report.copying)
 
 
-def list_shortage_concerns(core: Core, reports: Iterable[MissingCopies]) -> list[Concern]:
+def list_shortage_concerns(
+    core: Core, reports: Iterable[MissingCopies], hidden: Collection[NodeId] = ()
+) -> list[Concern]:
     """Build the concerns about missing copies from the reports of all nodes that answered."""
     slots = 0
     dead = Counter[NodeId]()
     copying = Counter[NodeId]()
     for report in reports:
-        slots += report.slots
-        dead.update(report.dead)
-        copying.update(report.copying)
+        short = _omit_hidden_nodes(report, hidden)
+        slots += short.slots
+        dead.update(short.dead)
+        copying.update(short.copying)
     if not slots:
         return []
     copies = core.copies.get_wanted_copies(make_slot(core.config.region, 0))
@@ -279,7 +302,7 @@ class CopyWatch:
         self._checks = 0
 
     def check(self) -> None:
-        short = self._core.copies.count_missing_copies()
+        short = _omit_hidden_nodes(self._core.copies.count_missing_copies(), RegionView(self._core).hidden_nodes)
         if short.slots:
             self._checks += 1
             if self._checks == CHECKS_BEFORE_WARNING:
@@ -299,7 +322,7 @@ class VoteWatch:
         self._checks = Counter[str]()
 
     def check(self) -> None:
-        concerns = list_vote_concerns(self._core)
+        concerns = list_vote_concerns(self._core, RegionView(self._core).hidden_nodes)
         self._checks = Counter({concern.what: self._checks[concern.what] + 1 for concern in concerns})
         for concern in concerns:
             if self._checks[concern.what] == CHECKS_BEFORE_WARNING:

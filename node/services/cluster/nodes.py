@@ -11,19 +11,21 @@ from pathlib import Path
 from collect_node.platform.files import path_exists
 from collect_node.schema.cluster import DrainProgress, Node
 from gossip.identity import NodeId
-from gossip.member import LIVE, MemberState
+from gossip.member import LIVE, Member, MemberState
 from node.api.request import PathId
 from node.api.response import Reply
 from node.api.route import delete, post
 from node.calls import Call, handles
 from node.clock import read_boottime
 from node.core.machine import Core
+from node.core.task_view import LOST_REGION_GUIDE
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.cluster.health import CopyWatch, NodeStatus, VoteWatch, format_node_ref, list_absent_nodes
 from node.services.cluster.overview import ClusterOverview, ReadNodeStatus
+from node.services.cluster.regions import RegionView, RegionWatch
 from node.spec.model import RequestBody
 from state.storage.durable import replace_file
 
@@ -92,26 +94,29 @@ class DrainControl:
         unsafe = self._core.copies.list_unsafe_slots()
         left = core.me not in {candidate.id for candidate in core.ownership.placement.candidates}
         total = sum(bool(ledger.heads) for ledger in core.replicator.ledgers.values())
+        awaited = self._list_awaited_nodes(unsafe)
+        hidden = RegionView(core).hidden_nodes
         progress = DrainProgress(
             total=total,
             slots=len(core.scheduler.owned_slots),
             copies=len(unsafe) if left else total,
             running=core.executor.active_count,
             voting=core.leases.is_vote_needed,
-            waits_for=self._list_awaited_nodes(unsafe),
+            waits_for=sorted(member.meta.name for member in awaited if member.id not in hidden),
+            waits_for_regions=sorted({member.meta.region for member in awaited if member.id in hidden}),
             problem=ONLY_NODE_MESSAGE if self._is_only_node() else None,
         )
         has_duties = progress.slots or progress.copies or progress.running or progress.voting
         progress.done = left and not has_duties
         return progress
 
-    def _list_awaited_nodes(self, unsafe: list[int]) -> list[str]:
+    def _list_awaited_nodes(self, unsafe: list[int]) -> list[Member]:
         """List the dead nodes that should have the missing copies."""
         core = self._core
         members = core.ownership.members
         live = core.ownership.get_live_nodes()
         owners = {node for slot in unsafe for node in core.ownership.placement.get_replicas(slot)}
-        return sorted(members[node].meta.name for node in owners if node not in live)
+        return [members[node] for node in owners if node not in live]
 
     def log_completion(self) -> None:
         """Log once when everything has moved to other nodes."""
@@ -159,6 +164,7 @@ class NodeControl:
         self._drain = DrainControl(host.data, host.core)
         self._copies = CopyWatch(host.core)
         self._votes = VoteWatch(host.core)
+        self._regions = RegionWatch(host.core)
         self.overview = ClusterOverview(host, self._drain.measure_progress)
 
     def run_checks(self) -> None:
@@ -166,6 +172,7 @@ class NodeControl:
         self._drain.log_completion()
         self._copies.check()
         self._votes.check()
+        self._regions.check()
         self.overview.record_sample()
 
     @post(
@@ -204,7 +211,10 @@ class NodeControl:
             status = await self._host.rpc.call_node(node_id, order, timeout=TIMEOUT)
         except NoAnswer as error:
             detail = str(error)
-            if order.action == "drain" and self._core.ownership.members[node_id].state is MemberState.DEAD:
+            member = self._core.ownership.members[node_id]
+            if node_id in RegionView(self._core).hidden_nodes:
+                detail += f"; its region {member.meta.region} is down or cut off; {LOST_REGION_GUIDE}"
+            elif order.action == "drain" and member.state is MemberState.DEAD:
                 detail += f"; if it is gone for good: collect cluster drain {node_id} --forget"
             raise build_refusal(503, "no-answer", detail, retry_after=1.0) from None
         return self.overview.describe_node(node_id, status)

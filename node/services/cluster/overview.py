@@ -32,6 +32,7 @@ from node.core.task_view import format_timestamp
 from node.problems import build_not_found, build_refusal
 from node.service import ServiceHost
 from node.services.cluster.health import HealthReport, NodeStatus, format_concern
+from node.services.cluster.regions import RegionView
 
 RATE_WINDOW = 5.0
 HISTORY_STEP = 5.0
@@ -85,7 +86,7 @@ class ClusterOverview:
     @handles
     async def _list_concerns(self, _: ListConcerns) -> list[Concern]:
         answers = await self._host.ask_live_nodes(ReadMissingCopies())
-        return self.report.list_shared_concerns({node: status for node, status in answers.items() if status})
+        return self.report.list_shared_concerns(answers, for_alerts=True)
 
     def measure_load(self) -> dict[str, float]:
         rates = self._measure_rates()
@@ -177,6 +178,7 @@ class ClusterOverview:
             warnings=list(map(format_concern, health.concerns)),
             health=health,
             hints=list(self._host.hints),
+            regions=RegionView(self.core, answers).describe_regions(),
         )
 
     def _has_all_stewards(self) -> bool:

@@ -55,7 +55,11 @@ class PlacementReport:
         for count, slot in enumerate(self._list_own_slots(), 1):
             names = self._list_task_names(slot, call.tenant)
             heir = self._find_heir(slot)
-            shares = [result.work, result.moves_to.setdefault(heir, WorkShare()) if heir else result.stranded]
+            shares = [result.work]
+            if heir:
+                shares.append(result.moves_to.setdefault(heir, WorkShare()))
+            elif get_region(slot) not in self._core.ownership.regions.unreachable:  # else its home may still run it
+                shares.append(result.stranded)
             if (origin := self._find_dead_origin(slot, with_dead)) is not None:
                 shares.append(result.taken_from.setdefault(origin, WorkShare()))
             for share in shares:

@@ -105,6 +105,7 @@ class TenantView:
             history=history,
             history_step=HISTORY_STEP,
             tenant=tenant,
+            regions=mesh.regions,
         )
 
     def _assess_health(self, tenant: str, mesh: MeshHealth | None) -> MeshHealth:

@@ -9,9 +9,11 @@ from msgspec.structs import replace
 from collect_node.schema.cluster import DependentTask, NodeDependents
 from collect_node.schema.tasks import TASK_STATES, TERMINAL
 from gossip.identity import NodeId
+from gossip.member import MemberState
 from node.api.request import PathId
 from node.api.route import get
 from node.calls import TaskSearch, handles
+from node.core.machine import Core
 from node.core.protocol.messages import NodeFacts
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.task import derive_requirements, derive_step_requirements
@@ -75,8 +77,8 @@ class DependentTasks:
         """List what the task needs of this node, and gets from no other."""
         locator = self.locator
         core = locator.core
-        live = core.ownership.get_live_nodes() - {node}
-        others = {other: facts for other, facts in locator.nodes.items() if other in live and not facts.paused}
+        peers = _list_working_nodes(core) - {node}
+        others = {other: facts for other, facts in locator.nodes.items() if other in peers and not facts.paused}
         spec = reader.effective.spec
         home = reader.home
 
@@ -92,12 +94,23 @@ class DependentTasks:
         if spec.steps:
             sides += core.steward.eligibility.split_needs(derive_step_requirements(spec, home))
         candidates = others | {node: replace(locator.nodes[node], paused=False)}
+        # A task stays in its home region while that has a node. Without one, another region takes it over.
+        has_home = any(core.ownership.members[peer].meta.region == reader.id.region for peer in peers)
+        region = reader.id.region if has_home else ""
         is_needed = False
         for side in sides:
-            if _list_able_nodes(side, candidates, reader.id.region) == [node]:
+            if _list_able_nodes(side, candidates, region) == [node]:
                 is_needed = True
-                needs += _list_missing_items(side, others, reader.id.region)
+                needs += _list_missing_items(side, others, region)
         return list(dict.fromkeys(needs)) or (["its placement or roots"] if is_needed else [])
+
+
+def _list_working_nodes(core: Core) -> frozenset[NodeId]:
+    """List the live nodes, and those of unreachable regions, which may only be cut off."""
+    ownership = core.ownership
+    dead = (member for member in ownership.members.values() if member.state is MemberState.DEAD)
+    cut_off = {member.id for member in dead if member.meta.region in ownership.regions.unreachable}
+    return ownership.get_live_nodes() | cut_off
 
 
 def _list_able_nodes(side: TaskRequirements, nodes: dict[NodeId, NodeFacts], region: str) -> list[NodeId]:
