@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Permanent, SinkHistory
 from collect_node.plugin.faults import OTHER_WRITER, Fault
 from collect_node.plugin.remedies import RemedyPart
+from node.core.protocol.jobs import REGION_UNREACHABLE
 from node.core.starts.answers import StartAction, StartReason, TableStart
 from node.core.starts.decide import decide_start
 from node.core.starts.facts import (
@@ -31,6 +32,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.stream_starts import find_known_generation, is_refreshed
 from node.execution.pipeline.failed_refresh import has_failed_refresh, roll_back_refresh
 from node.execution.pipeline.sink_check import read_sink_history
+from node.execution.pipeline.sink_conflicts import explain_unheard_run
 from node.execution.pipeline.task_identity import TaskIdentity
 from node.spec.effective import compute_lower_bound, deletes_rows
 from node.spec.streams import choose_cursor_field, merge_stream_rules, narrow_spec
@@ -259,6 +261,9 @@ class KnownTable:
         self.plugins.notices.warn(f"{name}: {text}" if name else text)
 
     def _build_refusal(self, reason: StartReason) -> Permanent:
+        if text := explain_unheard_run(self._facts.job, reason):
+            return Permanent(text, code=REGION_UNREACHABLE)
+
         refresh = ("to replace its rows, ", self._facts.suggest_rerun())
         match reason:
             case StartReason.MOVED:

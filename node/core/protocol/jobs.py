@@ -111,6 +111,7 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     `later_runs`: runs that ended after `last_run`, and got far enough that a sink may have published them.
     `accept_sink`: the user has decided that the run continues with the sinks as they are.
     `may_take_over`: see `StartRun`.
+    `unheard_regions`: regions that may have run the task too, without the steward's knowledge.
     """
 
     created_ms: tuple[int, ...]
@@ -120,6 +121,7 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
     later_runs: tuple[str, ...] = ()
     accept_sink: bool = False
     may_take_over: bool = False
+    unheard_regions: tuple[str, ...] = ()
 
 
 class TaskBatchMembership(msgspec.Struct, frozen=True, array_like=True):

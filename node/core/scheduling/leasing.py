@@ -306,10 +306,19 @@ class Leasing:
             is_mesh_upgraded=self._scheduler.run_policy.writes_newest_forms,
             batch=_find_batch_membership(task.submission),
         )
+        if job.past is not None and (regions := self._list_unheard_regions(task)):
+            job = msgspec.structs.replace(job, past=msgspec.structs.replace(job.past, unheard_regions=regions))
         select = partial(self._balancer.avoidance.select_nodes, task, shard, side="sink")
         job = self._route_job(job, task.needs, node, select)
         shard.sink_nodes = job.sink_nodes
         self._send_jobs(node, [job])
+
+    def _list_unheard_regions(self, task: LiveTask) -> tuple[str, ...]:
+        """List the regions that may have run the task during a partition, and have not reported that yet."""
+        is_pinned = task.effective.spec.placement.region is not None
+        if is_pinned or task.needs_quorum:  # no other region runs it
+            return ()
+        return tuple(self._scheduler.ownership.regions.list_out_of_step(self._scheduler.now))
 
     # ---- sending
 

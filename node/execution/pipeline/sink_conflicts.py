@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from collect_node.plugin import Permanent, WritesFiles
 from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, REPLACE_SINK, Fault
-from node.core.protocol.jobs import Job
+from node.core.protocol.jobs import REGION_UNREACHABLE, Job
 from node.core.starts.answers import Acceptance, StartReason, TableStart
 from node.execution.host.facts import JobFacts
 from node.execution.pipeline.other_writers import OtherOwners
@@ -15,6 +15,7 @@ from node.execution.pipeline.task_identity import TaskIdentity, is_exclusive
 
 _TAKE_OVER = "take it over and replace its records"
 _MESH_WENT_BACK = "the mesh was probably restored from an older backup, or has lost data"
+_SINK_IS_AHEAD = (StartReason.SINK_AHEAD, StartReason.MISSED_EDIT, StartReason.UNKNOWN_RUN)
 
 
 class SinkConflict(Permanent):
@@ -50,8 +51,26 @@ def build_sink_conflict(facts: JobFacts, index: int, findings: SinkFindings, ref
         assert findings.owners is not None
         return _build_taken_error(facts, index, findings.owners)
 
+    if text := explain_unheard_run(facts.job, refusal.reason):
+        return SinkConflict(text, code=REGION_UNREACHABLE, generation=findings.state.newest_generation)
+
     explanation = _explain_refusal(facts.job, findings, refusal.reason)
     return _add_remedies(facts, explanation, refusal.acceptance, findings.state.newest_generation)
+
+
+def explain_unheard_run(job: Job, reason: StartReason) -> str | None:
+    """Explain a sink that is ahead of the task by a partition, if there is one. The rows are good, so no remedy is
+    offered.
+
+    The run fails instead of waiting, because it has begun at a cursor that the other region has already passed.
+    """
+    if reason not in _SINK_IS_AHEAD or job.past is None or not job.past.unheard_regions:
+        return None
+    return (
+        f"it has a later run, probably from region {' or '.join(job.past.unheard_regions)}, which could not be "
+        "reached; this run has stopped so that no row is stored twice, and the next run after the regions have met "
+        "again continues from there"
+    )
 
 
 def explain_lost_commits(facts: JobFacts) -> SinkConflict:
