@@ -254,6 +254,10 @@ class VerifyMirror(Call[MirrorFindings], name="verify-store"):
     repair: bool
 
 
+class ReadClock(Call[float], name="time"):
+    """Any node -> another: report the time, in Unix seconds. The answer also shows that the node can be reached."""
+
+
 class ListConcerns(Call[list[Concern]], name="concerns"):
     """Alerts, doctor -> cluster: list what is wrong with regions, members and copies, in texts that can be stored."""
 

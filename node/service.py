@@ -6,6 +6,7 @@ nodes, and the attributes of `Service`.
 """
 
 import asyncio
+import contextlib
 import dataclasses
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, NamedTuple, TypeVar, c
 from collect_node.schema.cluster import Concern
 from gossip.identity import NodeId
 from gossip.member import MemberState
-from node.calls import Call, CallHandler, ChangeAuthor, CreatedToken, RecordNewToken, find_handlers
+from node.calls import Call, CallHandler, ChangeAuthor, CreatedToken, ReadClock, RecordNewToken, find_handlers
 from node.clock import read_wall_ms
 from node.config.config import Config
 from node.config.setting import Setting
@@ -28,7 +29,7 @@ from node.execution.host.secrets import Secrets
 from node.execution.workers.watchdog import MemoryLimits
 from node.logs import get_logger
 from node.problems import Refused
-from node.runtime.calls import NoAnswer, Rpc
+from node.runtime.calls import NoAnswer, Rpc, run_concurrently
 from node.runtime.driver import CoreDriver
 from node.runtime.events import EventStream
 from node.runtime.health import NodeHealth
@@ -57,6 +58,7 @@ T = TypeVar("T")
 C = TypeVar("C", bound=SharedRecords[Any])
 
 CANCEL_TIMEOUT = 15.0  # seconds that a cancelled coroutine has to clean up
+REGION_TIMEOUT = 2.0  # seconds that a region has to answer after a change
 
 SubmitCheck = Callable[[str, Sequence[bytes]], Awaitable[None]]
 """(tenant, canonical specs): raises Refused for tasks that may not be submitted now.
@@ -157,9 +159,46 @@ class ServiceHost:
         return await asyncio.gather(*map(ask_node, sorted(nodes)))
 
     def list_dead_nodes(self) -> list[str]:
-        """List the names of the members that are dead."""
+        """List the names of the members that are dead, or in a region that has been unreachable since a restart."""
         members = self.core.ownership.members.values()
-        return [member.meta.name for member in members if member.state is MemberState.DEAD]
+        names = [member.meta.name for member in members if member.state is MemberState.DEAD]
+        return names + [name for name in self.list_cut_off_nodes() if name not in names]
+
+    def list_cut_off_nodes(self) -> list[str]:
+        """List the names of the members in unreachable regions."""
+        ownership = self.core.ownership
+        dead = [member.meta for member in ownership.members.values() if member.state is MemberState.DEAD]
+        voters = [
+            voter for voter in self.core.list_remembered_voters() if voter.region in ownership.regions.unreachable
+        ]
+        entries = filter(None, (self.roster.get_entry(voter.id) for voter in voters))
+        names = [meta.name for meta in dead if meta.region in ownership.regions.unreachable]
+        return names + [entry.name for entry in entries]
+
+    async def list_silent_regions(self) -> list[str]:
+        """List the other regions of which no node answers now. Gossip needs seconds to notice a partition."""
+        regions = self.core.ownership.regions
+        others = sorted(regions.known - {regions.own})
+        answers = await asyncio.gather(*map(self._does_region_answer, others))
+        return [region for region, has_answered in zip(others, answers, strict=True) if not has_answered]
+
+    async def _does_region_answer(self, region: str) -> bool:
+        ownership = self.core.ownership
+        nodes = [node for node in ownership.get_live_nodes() if ownership.members[node].meta.region == region]
+        calls = (self.rpc.call_node(node, ReadClock(), timeout=REGION_TIMEOUT) for node in nodes)
+        async with run_concurrently(*calls) as answers:
+            for answer in asyncio.as_completed(answers):
+                with contextlib.suppress(NoAnswer, Refused):
+                    await answer
+                    return True
+        return False
+
+    async def list_change_warnings(self) -> list[str]:
+        """Name the regions that lack a change of shared records or settings. Call it right after the change."""
+        return [
+            f"region {region} cannot be reached, so it lacks this change; it gets the change when it is back"
+            for region in await self.list_silent_regions()
+        ]
 
     def list_down_nodes(self, *, only_expected: bool = False) -> list[str]:
         """List the names of the members that are dead or stopped, unless an operator has forgotten or revoked them.

@@ -28,17 +28,21 @@ class Secret(msgspec.Struct, kw_only=True):
 class SecretChange(msgspec.Struct, kw_only=True):
     """The `nodes` that have stored or deleted a secret. `failed` maps each other node's name to its error.
 
-    `pending` names the nodes that are away, and get the change when they return.
+    `pending` names the nodes that are away, and get the change when they return. `warnings` name such regions.
     """
 
     name: str
     nodes: list[str]
     failed: dict[str, str]
     pending: list[str] = []
+    warnings: list[str] = []
 
 
 class JoinToken(msgspec.Struct, kw_only=True):
-    """A token with which up to `uses` new nodes can join the mesh. `used` lists those that have joined with it."""
+    """A token with which up to `uses` new nodes can join the mesh. `used` lists those that have joined with it.
+
+    `warnings` name the regions that lack the change which you have just made.
+    """
 
     id: str
     state: Literal["open", "used", "expired", "withdrawn"]
@@ -46,6 +50,7 @@ class JoinToken(msgspec.Struct, kw_only=True):
     used: list[str]
     expires_at: str
     issued_by: str
+    warnings: list[str] = []
 
 
 class IssuedToken(JoinToken, kw_only=True):
@@ -56,19 +61,27 @@ class IssuedToken(JoinToken, kw_only=True):
 
 
 class JoinKey(msgspec.Struct, kw_only=True):
-    """Identifies the key of the mesh, which the API never returns. `generation` counts its rotations."""
+    """Identifies the key of the mesh, which the API never returns. `generation` counts its rotations.
+
+    `warnings` name the regions that lack the change which you have just made.
+    """
 
     mesh: str
     generation: int
+    warnings: list[str] = []
 
 
 class Revocation(msgspec.Struct, kw_only=True):
-    """Whether a node is banned from the mesh. `generation` counts the rotations of the mesh's key."""
+    """Whether a node is banned from the mesh. `generation` counts the rotations of the mesh's key.
+
+    `warnings` name the regions that lack the change which you have just made.
+    """
 
     node: str
     name: str
     revoked: bool
     generation: int
+    warnings: list[str] = []
 
 
 QuotaCount = Annotated[int, Meta(ge=0, le=1 << 60)]
@@ -102,13 +115,17 @@ GRANTS = ("roots", "networks", "secrets")
 
 
 class Tenant(msgspec.Struct, kw_only=True):
-    """A tenant. `used` estimates its usage of each quota. If its shards cannot start now, `held` says why."""
+    """A tenant. `used` estimates its usage of each quota. If its shards cannot start now, `held` says why.
+
+    `warnings` name the regions that lack the change which you have just made.
+    """
 
     name: str
     policy: TenantPolicy
     used: dict[str, int]
     held: str | None = None
     paused: bool = False
+    warnings: list[str] = []
 
 
 class AccessToken(msgspec.Struct, kw_only=True):
@@ -116,6 +133,8 @@ class AccessToken(msgspec.Struct, kw_only=True):
 
     `tenant` is null if it is valid for the whole mesh. `expires_at` is null if it never expires. `last_used_at` is
     accurate to a minute, and null if the token was never used.
+
+    `warnings` name the regions that lack the change which you have just made.
     """
 
     id: str
@@ -126,6 +145,7 @@ class AccessToken(msgspec.Struct, kw_only=True):
     expires_at: str | None
     last_used_at: str | None
     tenant: str | None = None
+    warnings: list[str] = []
 
 
 class CreatedAccessToken(AccessToken, kw_only=True):

@@ -416,7 +416,10 @@ class SettingChange(msgspec.Struct, kw_only=True):
 
 
 class SettingRevision(msgspec.Struct, kw_only=True):
-    """One request that changed settings. Two revisions can share a number if their nodes were out of contact."""
+    """One request that changed settings. Two revisions can share a number if their nodes were out of contact.
+
+    `warnings` name the regions that lack the change which you have just made.
+    """
 
     revision: int
     who: str
@@ -424,6 +427,7 @@ class SettingRevision(msgspec.Struct, kw_only=True):
     at: str
     until: str | None
     changes: list[SettingChange]
+    warnings: list[str] = []
 
 
 class ResourceUse(msgspec.Struct):

@@ -196,6 +196,20 @@ class SlotRouter:
         live = self.core.ownership.get_live_nodes()
         return not placement.is_region_empty(slot) and live.isdisjoint(placement.get_replicas(slot))
 
+    def is_outside_home(self, slot: int, node: NodeId) -> bool:
+        """Check whether a write on this node misses the slot's home region, which may go on without knowing of it."""
+        ownership = self.core.ownership
+        home = get_region(slot)
+        member = ownership.members.get(node)
+        if member is None or member.meta.region == home:
+            return False
+
+        if ownership.placement.is_region_empty(slot):
+            # A region that was drained or forgotten runs no tasks. One that has been away for long still has voters.
+            return home not in ownership.regions.alive and not self.core.leases.electorates.is_region_empty(slot)
+        # After a partition, the steward that has taken over keeps the slot for a while, and passes the write on.
+        return not (home in ownership.regions.answering and node == self.core.find_steward(slot))
+
     def list_regions(self) -> list[str]:
         """Return the regions that have members or tasks, as far as this node knows."""
         if self.core.now - self._region_cache[0] > REGION_CACHE_TTL:

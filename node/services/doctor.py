@@ -17,7 +17,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import Diagnosis
 from gossip.identity import NodeId
 from node.api.route import get
-from node.calls import REGION_CONCERN_PREFIX, Call, ListConcerns, handles
+from node.calls import REGION_CONCERN_PREFIX, Call, ListConcerns, ReadClock, handles
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
 from node.service import Service
@@ -174,10 +174,6 @@ def diagnose_nodes(nodes: Examinations) -> Iterator[Diagnosis]:
 
 class ExamineNode(Call[Examination], name="examine"):
     """Any node -> all nodes: examine the host and the connections to the other members."""
-
-
-class ReadClock(Call[float], name="time"):
-    """An examined node -> the others: report the time, in Unix seconds."""
 
 
 class DoctorService(Service):

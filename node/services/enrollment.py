@@ -85,6 +85,7 @@ class EnrollmentService(Service):
         log.info("a join token was made", token=record.id, uses=body.uses, life=body.expires)
         fields = msgspec.structs.asdict(_describe_token(record))
         issued = IssuedToken(**fields, token=token.to_text(), command=f"collect-node --join {token.to_text()}")
+        issued.warnings = await self.host.list_change_warnings()
         return Reply(issued, {"Location": f"/v1/join-tokens/{issued.id}"})
 
     @get("/v1/join-tokens", role="admin", problems=(503,))
@@ -100,7 +101,7 @@ class EnrollmentService(Service):
         if record is None:
             raise build_not_found(f"there is no join token {token!r}; `collect token list` names them")
         log.info("a join token was withdrawn", token=token)
-        return _describe_token(record)
+        return msgspec.structs.replace(_describe_token(record), warnings=await self.host.list_change_warnings())
 
     @post("/v1/join-key/rotate", role="admin", problems=(503,), destroys=False)
     async def rotate_join_key(self) -> JoinKey:
@@ -109,7 +110,7 @@ class EnrollmentService(Service):
         Members keep running, and offline members get the new key on return. Old key files and tokens stop working.
         """
         key = await run_enrollment(self.host.membership, lambda enrollment: enrollment.rotate_key())
-        return JoinKey(mesh=key.mesh_id, generation=key.generation)
+        return JoinKey(mesh=key.mesh_id, generation=key.generation, warnings=await self.host.list_change_warnings())
 
     @post("/v1/nodes/{id}/revoke", role="admin", problems=(404, 409, 503), destroys=False)
     async def revoke_node(self, node: PathId, body: RevokeBody) -> Revocation:
@@ -126,8 +127,10 @@ class EnrollmentService(Service):
             self.host.membership, lambda enrollment: enrollment.set_node_revoked(entry.id, revoked=True)
         )
         if not body.keep_key:
-            await self.rotate_join_key()
-        return self._describe_revocation(entry)
+            await run_enrollment(self.host.membership, lambda enrollment: enrollment.rotate_key())
+        return msgspec.structs.replace(
+            self._describe_revocation(entry), warnings=await self.host.list_change_warnings()
+        )
 
     @post("/v1/nodes/{id}/readmit", role="admin", problems=(404, 409, 503), destroys=False)
     async def readmit_node(self, node: PathId) -> Revocation:
@@ -136,7 +139,9 @@ class EnrollmentService(Service):
         await run_enrollment(
             self.host.membership, lambda enrollment: enrollment.set_node_revoked(entry.id, revoked=False)
         )
-        return self._describe_revocation(entry)
+        return msgspec.structs.replace(
+            self._describe_revocation(entry), warnings=await self.host.list_change_warnings()
+        )
 
     @get("/v1/revocations", role="admin")
     async def list_revocations(self) -> list[Revocation]:

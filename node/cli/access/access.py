@@ -8,7 +8,7 @@ from cyclopts import Parameter
 from collect_node import AsyncClient
 from collect_node.schema.access import AccessToken, Role
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, call_mesh
-from node.terminal.output import print_items, print_result
+from node.terminal.output import print_items, print_result, print_warnings
 
 
 def create_token(
@@ -35,6 +35,7 @@ def create_token(
     created = call_mesh(
         endpoint, lambda client: client.create_access_token(name, role=role, expires=expires, tenant=tenant)
     )
+    print_warnings(created.warnings)
     if output == "table":
         print(created.token)
         where = f" of the tenant {created.tenant}" if created.tenant else ""
@@ -65,7 +66,9 @@ def revoke_token(
 
         collect access revoke deploy
     """
-    print_items(call_mesh(endpoint, lambda client: client.revoke_access_token(name)), _build_token_row, output)
+    revoked = call_mesh(endpoint, lambda client: client.revoke_access_token(name))
+    print_items(revoked, _build_token_row, output)
+    print_warnings(revoked[0].warnings)
 
 
 def _build_token_row(token: AccessToken) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from collect_node.schema.access import Secret, SecretChange
 from collect_node.schema.connections import ConnectionChange
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, RepeatedOption, call_mesh, combine_exit_codes
 from node.terminal.failures import UsageError
-from node.terminal.output import print_items, print_result, print_warning
+from node.terminal.output import print_items, print_result, print_warning, print_warnings
 from plugins.shared.options.masking import MIN_LENGTH_IN_DATA
 
 Name = Annotated[str, Parameter(name="name", help="The name of the secret, as tasks write it.")]
@@ -92,4 +92,5 @@ def print_node_results(change: SecretChange | ConnectionChange, done: str, outpu
     rows += [{"node": node, "result": f"not {done}: {reason}"} for node, reason in change.failed.items()]
     rows += [{"node": node, "result": f"away; {done} when it returns"} for node in change.pending]
     print_result(change, rows, output)
+    print_warnings(change.warnings)
     return combine_exit_codes(list(change.failed), len(change.nodes) + len(change.failed))

@@ -13,7 +13,7 @@ from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Output, Yes, call_mesh,
 from node.spec.tenant_grants import get_tenant_folder
 from node.terminal.failures import UsageError
 from node.terminal.inputs import parse_value
-from node.terminal.output import format_pairs, print_item, print_items, print_warning
+from node.terminal.output import format_pairs, print_item, print_items, print_warning, print_warnings
 
 KEYS = TenantPolicy.__struct_fields__
 Name = Annotated[str, Parameter(name="name", help="The name of the tenant.")]
@@ -100,6 +100,7 @@ def delete_tenant(name: Name, *, yes: Yes = False, endpoint: Endpoint = DEFAULT_
     """
     deleted = call_mesh(endpoint, lambda client: send_confirmed(partial(client.delete_tenant, name), yes=yes))
     print(f"{deleted.name}: deleted")
+    print_warnings(deleted.warnings)
 
 
 def _parse_policy(changes: tuple[str, ...], current: Callable[[], TenantPolicy]) -> dict[str, Any]:
@@ -127,6 +128,7 @@ def _print_tenant(tenant: Tenant, output: Output) -> None:
         print(format_pairs({**_build_tenant_row(tenant), "folder": folder, **grants, "held": held}))
     else:
         print_item(tenant, _build_tenant_row, output)
+    print_warnings(tenant.warnings)
 
 
 def _build_tenant_row(tenant: Tenant) -> dict[str, Any]:

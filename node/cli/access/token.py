@@ -10,7 +10,7 @@ from collect_node.client import tokens
 from collect_node.schema.access import JoinToken, Revocation
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh, resolve_endpoint
 from node.terminal.failures import CommandError
-from node.terminal.output import print_item, print_items, print_result
+from node.terminal.output import print_item, print_items, print_result, print_warnings
 
 Name = Annotated[str, Parameter(name="node", help="The node: its name, its id, or a unique prefix of the id.")]
 
@@ -46,6 +46,7 @@ def create_join_token(
         collect token join --expires 1d --uses 3
     """
     issued = call_mesh(endpoint, lambda client: client.create_join_token(expires=expires, uses=uses))
+    print_warnings(issued.warnings)
     if output == "table":
         print(issued.command)
         nodes = "one node" if issued.uses == 1 else f"{issued.uses} nodes"
@@ -76,7 +77,9 @@ def withdraw_join_token(
 
         collect token withdraw 4f1c
     """
-    print_item(call_mesh(endpoint, lambda client: client.withdraw_join_token(token)), _build_token_row, output)
+    withdrawn = call_mesh(endpoint, lambda client: client.withdraw_join_token(token))
+    print_item(withdrawn, _build_token_row, output)
+    print_warnings(withdrawn.warnings)
 
 
 def rotate_key(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
@@ -88,6 +91,7 @@ def rotate_key(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOIN
     """
     key = call_mesh(endpoint, AsyncClient.rotate_key)
     print_result(key, [{"mesh": key.mesh, "generation": key.generation}], output)
+    print_warnings(key.warnings)
 
 
 def revoke_node(
@@ -103,9 +107,9 @@ def revoke_node(
 
         collect token revoke-node berlin
     """
-    print_item(
-        call_mesh(endpoint, lambda client: client.revoke_node(node, keep_key=keep_key)), _build_revocation_row, output
-    )
+    revocation = call_mesh(endpoint, lambda client: client.revoke_node(node, keep_key=keep_key))
+    print_item(revocation, _build_revocation_row, output)
+    print_warnings(revocation.warnings)
 
 
 def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
@@ -115,7 +119,9 @@ def readmit_node(node: Name, *, output: Output = "table", endpoint: Endpoint = D
 
         collect token readmit-node berlin
     """
-    print_item(call_mesh(endpoint, lambda client: client.readmit_node(node)), _build_revocation_row, output)
+    revocation = call_mesh(endpoint, lambda client: client.readmit_node(node))
+    print_item(revocation, _build_revocation_row, output)
+    print_warnings(revocation.warnings)
 
 
 def list_revoked_nodes(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:

@@ -12,7 +12,7 @@ from collect_node.plurals import format_count
 from collect_node.schema.cluster import SettingRevision, SettingValue
 from node.cli.session import DEFAULT_ENDPOINT, Endpoint, Flag, Output, call_mesh
 from node.terminal.failures import UsageError, format_json, sanitize_text
-from node.terminal.output import OutputFormat, format_pairs, print_result
+from node.terminal.output import OutputFormat, format_pairs, print_result, print_warnings
 
 Key = Annotated[str, Parameter(help="A key of `collect config list`.")]
 Plan = Annotated[Flag, Parameter(help="Check the change and show it, but do not make it.")]
@@ -143,6 +143,7 @@ def list_revisions(
 
 
 def _print_revision(revision: SettingRevision, output: OutputFormat, *, plan: bool) -> None:
+    print_warnings(revision.warnings)
     if output != "table":
         print_result(revision, _build_revision_rows(revision), output)
         return

@@ -41,7 +41,7 @@ from node.logins.passwords import name_password_sources, prompt_password
 from node.spec.problems import redact_value
 from node.terminal.failures import FAILED, OK, CommandError, NoNodeError, UsageError, sanitize_text
 from node.terminal.inputs import load_node_config, parse_value
-from node.terminal.output import print_items, print_result, print_warning, print_warnings
+from node.terminal.output import print_items, print_result, print_warning
 from node.terminal.text_files import read_text_file
 from plugins.files.stores.schemes import get_store_option
 from plugins.shared.network.policy import CALLER_POLICY
@@ -417,5 +417,4 @@ def _print_local_change(info: ConnectionInfo, done: str, output: Output) -> int:
 
 
 def _print_change(change: ConnectionChange, done: str, output: Output) -> int:
-    print_warnings(change.warnings)
     return print_node_results(change, done, output)

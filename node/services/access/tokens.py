@@ -109,6 +109,7 @@ class TokenManager:
         )
         await self._host.record_new_token(caller, CreatedToken("access", token.id, token.name, token.tenant))
         record_change(request, None, {key: getattr(token, key) for key in ("id", "role", "tenant", "expires_at")})
+        token.warnings = await self._host.list_change_warnings()
         return Reply(token, {"Location": f"/v1/access-tokens/{token.name}"})
 
     async def create_token(
@@ -195,7 +196,8 @@ class TokenManager:
             await self._host.rpc.call_local(RecordRevocation(record.id, self._host.identify_author(caller)))
         await self._host.ask_live_nodes(AwaitTokens(revoked))
         log.info("an access token was revoked", name=name, ids=[record.id for record in revoked])
-        return list(map(self._describe_token, revoked))
+        warnings = await self._host.list_change_warnings()
+        return [msgspec.structs.replace(self._describe_token(record), warnings=warnings) for record in revoked]
 
     @handles
     async def _await_tokens(self, call: AwaitTokens) -> None:

@@ -257,7 +257,11 @@ class ConnectionRoutes:
             raise build_refusal(503, "not-stored", f"no node has stored it: {'; '.join(change.failed.values())}")
         info = replace(info, nodes=tuple(change.nodes))
         return ConnectionChange(
-            connection=info, nodes=change.nodes, failed=change.failed, pending=change.pending, warnings=warnings
+            connection=info,
+            nodes=change.nodes,
+            failed=change.failed,
+            pending=change.pending,
+            warnings=[*warnings, *change.warnings],
         )
 
     async def _compare_with_last_version(
@@ -312,7 +316,11 @@ class ConnectionRoutes:
         change = await self._distribution.publish_change(key, None, info=replace(info, nodes=()), who=caller.name)
         warnings = [f"these tasks cannot run until the connection is added again: {tasks}"] if tasks else []
         return ConnectionChange(
-            connection=info, nodes=change.nodes, failed=change.failed, pending=change.pending, warnings=warnings
+            connection=info,
+            nodes=change.nodes,
+            failed=change.failed,
+            pending=change.pending,
+            warnings=[*warnings, *change.warnings],
         )
 
     async def _list_dependent_tasks(self, key: str) -> str:

@@ -216,7 +216,11 @@ class SettingService(Service):
             before = {edit.key: edit.before for edit in edits}
             after = {edit.key: edit.after for edit in edits}
             record_change(change.request, before, after)
-        return self._add_etag(self._open_view(change.caller).describe_revision(revision))
+
+        reply = self._add_etag(self._open_view(change.caller).describe_revision(revision))
+        if revision.edits and not change.plan:
+            reply.value.warnings = await self.host.list_change_warnings()
+        return reply
 
     def _restore_secret(self, key: str, value: Any) -> Any:
         """Let a client send a value back as it was shown, with a mask in place of its secret."""

@@ -228,7 +228,9 @@ class TenantService(Service):
         policy = _parse_policy(name, given)
         await self.host.settings.update({TENANTS.prefix + name: policy}, who=who)
         await self._usage.refresh_usage()
-        return self._describe_tenant(name, policy)
+        stored = self._describe_tenant(name, policy)
+        stored.warnings = await self.host.list_change_warnings()
+        return stored
 
     @delete(PATH, role="admin", problems=(404, 409, 412, 422, 503), destroys=True)
     async def delete_tenant(
@@ -249,6 +251,7 @@ class TenantService(Service):
             require_confirmation([Loss(effect=effect, rows=0)], confirmed=confirmed)
             await self._deletions.delete_tenant(tenant, caller.name)
         record_change(request, deleted.policy, None)
+        deleted.warnings = await self.host.list_change_warnings()
         return deleted
 
     def _check_deletion(self, tenant: str) -> None:

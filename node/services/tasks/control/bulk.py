@@ -32,7 +32,7 @@ from node.services.tasks.storage.store import require_disks
 from node.spec.companions import is_companion_name, parse_companion_name
 from node.spec.tenant_grants import UPSTREAM
 from sharding.ids import TaskId
-from sharding.slots import make_slot
+from sharding.slots import get_region, make_slot
 from state import merge
 from state.commands import Command, Requeue, SetPriority
 from state.entries import SubmissionFacts
@@ -82,12 +82,16 @@ class ControlSubmissions(Call[SlotChanges], name="control-submissions", kw_only=
 
 @dataclass
 class BulkResult:
-    """The sum of all `SlotChanges`. `silent`: nodes that did not answer. `missing`: slots that no node has changed."""
+    """The sum of all `SlotChanges`. `silent`: nodes that did not answer. `missing`: slots that no node has changed.
+
+    `missed_homes`: the regions whose slots were changed only in another region.
+    """
 
     changed: int = 0
     separate: list[str] = field(default_factory=list)
     silent: set[NodeId] = field(default_factory=set)
     missing: list[int] = field(default_factory=list)
+    missed_homes: set[str] = field(default_factory=set)
 
 
 @dataclass(eq=False, repr=False)
@@ -138,6 +142,10 @@ class BulkSender:
             except NoAnswer:
                 result.silent.add(node)
                 break
+            one_of_each_region = {get_region(slot): slot for slot in slots}
+            for region, slot in one_of_each_region.items():
+                if self.replicas.routes.is_outside_home(slot, node):
+                    result.missed_homes.add(region)
             result.changed += answer.changed
             result.separate += answer.separate
             slots = answer.remaining

@@ -36,7 +36,7 @@ from node.services.tasks.control.options import ControlOptions
 from node.services.tasks.control.routes import CHANGE_WITH_BODY, DESTROY_WITH_BODY, read_control_options
 from node.services.tasks.control.tenants import TenantPauses
 from node.services.tasks.queries.listing import QueryFilter, TaskLists, TaskSelector, build_empty_filter_error
-from node.services.tasks.storage.replicas import ReadTask, Replicas, TaskRef
+from node.services.tasks.storage.replicas import ReadTask, Replicas, TaskRef, explain_unconfirmed_command
 from node.spec.tenant_grants import UPSTREAM
 from sharding.slots import format_slot
 
@@ -120,6 +120,8 @@ class BulkControls:
             changed = await self._change_matching_tasks(action, options, TaskSelector(tenant=tenant), key)
             result.told = changed.told
             result.warnings += changed.warnings
+        elif regions := await self._host.list_silent_regions():
+            result.warnings.append(explain_unconfirmed_command(action, regions, "the tenant's tasks"))
         return self._build_reply(request, action, result, key)
 
     @post("/v1/tenants/{tenant}/{action:cancel}", name="cancel_tenant", body=Nothing, **CHANGE_WITH_BODY)
@@ -144,7 +146,9 @@ class BulkControls:
         record_change(request, None, {"tasks": result.told})
         if action == "pause":
             result.unconfirmed = sorted({*result.unconfirmed, *self._host.list_dead_nodes()})
-        if names := ", ".join(result.unconfirmed):
+        # An unreachable region has a warning of its own.
+        cut_off = self._host.list_cut_off_nodes()
+        if names := ", ".join(name for name in result.unconfirmed if name not in cut_off):
             result.warnings.append(f"the pause is not confirmed by {names}: tasks may run there until it arrives")
         return Reply(result, {"Idempotency-Key": key})
 
@@ -160,9 +164,12 @@ class BulkControls:
         # Without a further filter, the request is for all tasks of each batch that it touches.
         options.whole_batch = action in ("cancel", "delete") and not any(selection._replace(tenant=None, batch=None))
         result = MatchCount(told=0)
+        # An unreachable region may also have matching tasks that this side has never heard of.
+        missed_homes = set(self._host.core.ownership.regions.unreachable)
         if self._bulk.can_send(action, options, selection):
             bulk = await self._bulk.send_to_mesh(_build_bulk_call(action, options, selection, key))
             result.told = bulk.changed
+            missed_homes |= bulk.missed_homes
             if action == "pause":
                 result.unconfirmed = [self._host.core.ownership.members[node].meta.name for node in bulk.silent]
             pages = self._read_separate_tasks(bulk)
@@ -175,12 +182,14 @@ class BulkControls:
             if page.partial and page.explain_missing() not in result.warnings:
                 result.warnings.append(page.explain_missing())
             tasks = [task for task in page.items if is_selected(task, action, selection.state)]
-            changed, refusals = await self._change_each_task(tasks, action, options, key, result.warnings)
+            changed, refusals = await self._change_each_task(tasks, action, options, key, result.warnings, missed_homes)
             result.told += len(changed)
             refused.update(refusals)
             if action == "cancel":
                 ended_schedules += sum(bool(explain_ended_schedule(task)) for task in changed)
 
+        if missed_homes:
+            result.warnings.append(explain_unconfirmed_command(action, missed_homes, "matching tasks"))
         result.warnings += _explain_skipped_retries(refused)
         if ended_schedules:
             count = format_count(ended_schedules, "task")
@@ -190,9 +199,15 @@ class BulkControls:
         return result
 
     async def _change_each_task(
-        self, tasks: list[Task], action: str, options: ControlOptions, key: str, warnings: list[str]
+        self,
+        tasks: list[Task],
+        action: str,
+        options: ControlOptions,
+        key: str,
+        warnings: list[str],
+        missed_homes: set[str],
     ) -> tuple[list[Task], list[str]]:
-        """Change the tasks with one call each. Adds to `warnings`.
+        """Change the tasks with one call each. Adds to `warnings`, and to the regions in `missed_homes`.
 
         Returns the tasks that have changed, and the codes with which the others have refused because of their state.
         """
@@ -200,7 +215,10 @@ class BulkControls:
 
         async def change_task(task: Task) -> Task:
             slot = (await self._replicas.find_task_id(TaskRef(task.id))).slot
-            after = await self._replicas.write(slot, ControlTask(task.id, single_action, options, f"{key}/{task.id}"))
+            call = ControlTask(task.id, single_action, options, f"{key}/{task.id}")
+            after, missed_home = await self._replicas.write_and_locate(slot, call)
+            if missed_home:
+                missed_homes.add(missed_home)
             texts = await self._releases.settle_source(single_action, task, after)
             warnings.extend(f"{task.name or task.id}: {text}" for text in texts)
             return after

@@ -42,7 +42,7 @@ from node.services.tasks.control.targets import CheckTargets
 from node.services.tasks.create.inheritance import ReadInheritance, WriteInheritance
 from node.services.tasks.create.submit import TaskSubmits
 from node.services.tasks.queries.read import LetterCause
-from node.services.tasks.storage.replicas import PathTask, ReadTask, Replicas, TaskRef
+from node.services.tasks.storage.replicas import PathTask, ReadTask, Replicas, TaskRef, explain_unconfirmed_command
 from node.sites.protocol.service_calls import CheckSiteRunsTask
 from node.spec.masks import hides_values
 from node.spec.model import RequestBody
@@ -267,8 +267,10 @@ class TaskControls:
             confirmed_losses = await self._losses.fetch_replica_losses(str(task_id), action, options)
 
         call = ControlTask(str(task_id), action, options, change.key, change.if_match)
-        write = self._replicas.write_at_steward if action == "cancel-run" else self._replicas.write
-        task = await write(task_id.slot, call)
+        write = self._replicas.write_at_steward if action == "cancel-run" else self._replicas.write_and_locate
+        task, missed_home = await write(task_id.slot, call)
+        if missed_home:
+            task.warnings.append(explain_unconfirmed_command(action, [missed_home]))
         task.warnings += [f"confirmed: {describe_losses([loss])}" for loss in confirmed_losses]
         if action == "cancel" and (ended := explain_ended_schedule(task)):
             task.warnings.append(f"{ended}. To cancel only one run, use `collect task cancel TASK --run current`")
@@ -289,7 +291,9 @@ class TaskControls:
         task = await self._replicas.read_about(change.task, ReadTask)
         inheritance = await self._replicas.read_about(TaskRef(predecessor, task.tenant), ReadInheritance)
         task_id = await self._replicas.find_task_id(change.task)
-        task = await self._replicas.write(task_id.slot, WriteInheritance(task.id, inheritance))
+        task, missed_home = await self._replicas.write_and_locate(task_id.slot, WriteInheritance(task.id, inheritance))
+        if missed_home:
+            task.warnings.append(explain_unconfirmed_command("state", [missed_home]))
         record_change(change.request, None, {"from_task": predecessor})
         return Reply(task, {"ETag": f'"{task.revision}"', "Idempotency-Key": change.key})
 

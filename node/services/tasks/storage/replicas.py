@@ -3,14 +3,17 @@
 A write goes to this node if it is a replica of the task's slot, else to the steward, else to the other replicas one
 after the other. A read goes to the steward, or to a copy in this region. If the first node does not know the task, all
 others are asked at once: a replica may have heard of it already.
+
+If no replica in the task's home region answers, the copy in another region stores the write. The user is told so.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Annotated, Any, NamedTuple, TypeVar
 
 from collect_node.schema.spec import MAX_SINKS
 from collect_node.schema.tasks import ProblemItem, Task
+from gossip.identity import NodeId
 from node.api.request import PathId, TenantFilter
 from node.api.signature import From
 from node.calls import Call, R, TaskSearch
@@ -133,6 +136,11 @@ class Replicas:
 
     async def write(self, slot: int, call: Call[R]) -> R:
         """Ask one replica after the other. This node comes first if it is one."""
+        answer, _ = await self.write_and_locate(slot, call)
+        return answer
+
+    async def write_and_locate(self, slot: int, call: Call[R]) -> tuple[R, str | None]:
+        """Like `write`, but also return the slot's home region if the write has not reached it."""
         nodes = self.routes.list_replicas(slot)
         me = self.core.me
         is_first = nodes[:1] == [me]
@@ -141,18 +149,18 @@ class Replicas:
         misses: list[NoAnswer | Refused] = []
         for node in nodes:
             try:
-                return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
+                return await self._write_at_node(node, slot, call)
             except (NoAnswer, Refused) as error:
                 _record_miss(misses, error)
         raise self._build_no_replica_error(slot, misses)
 
-    async def write_at_steward(self, slot: int, call: Call[R]) -> R:
-        """Like `write`, but the steward comes first, because only it knows a run that has just begun or ended."""
+    async def write_at_steward(self, slot: int, call: Call[R]) -> tuple[R, str | None]:
+        """Like `write_and_locate`, but the steward comes first: only it knows a run that has just begun or ended."""
         misses: list[NoAnswer | Refused] = []
         has_older_replica = False
         for node in self.routes.list_replicas(slot):
             try:
-                return await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
+                return await self._write_at_node(node, slot, call)
             except (NoAnswer, Refused) as error:
                 is_unknown_action = isinstance(error, Refused) and error.problem.type == PROBLEM_TYPE_PREFIX + "action"
                 if is_unknown_action:
@@ -164,6 +172,10 @@ class Replicas:
             detail = "all nodes that hold this task run an older version, which cannot do this; upgrade one of them"
             raise build_refusal(409, "outdated", detail)
         raise self._build_no_replica_error(slot, misses)
+
+    async def _write_at_node(self, node: NodeId, slot: int, call: Call[R]) -> tuple[R, str | None]:
+        answer = await self._rpc.call_node(node, call, timeout=CALL_TIMEOUT)
+        return answer, get_region(slot) if self.routes.is_outside_home(slot, node) else None
 
     def _build_no_replica_error(self, slot: int, misses: list[NoAnswer | Refused]) -> Refused:
         """Build the refusal for a call that no replica has carried out."""
@@ -279,6 +291,15 @@ class Replicas:
         task = parse_task_id(ids[0])
         assert task is not None
         return task
+
+
+def explain_unconfirmed_command(action: str, regions: Iterable[str], subject: str = "the task") -> str:
+    """Warn that a command is stored, but has not reached the home regions of its tasks."""
+    command = "pause" if action == "pause" else "command"
+    return (
+        f"the {command} is stored, but not confirmed by region {', '.join(sorted(regions))}, which cannot be reached: "
+        f"{subject} may go on there as before until the {command} arrives"
+    )
 
 
 def _record_miss(misses: list[NoAnswer | Refused], error: NoAnswer | Refused) -> None:

@@ -9,9 +9,9 @@ import pytest
 
 from collect_node import AsyncClient
 from collect_node.schema.cluster import Diagnosis
-from node.calls import handles
+from node.calls import ReadClock, handles
 from node.execution.host.roots import MARKER
-from node.services.doctor import Examination, ReadClock, _count_days_left, diagnose_nodes
+from node.services.doctor import Examination, _count_days_left, diagnose_nodes
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
 
