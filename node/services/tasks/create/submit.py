@@ -352,6 +352,8 @@ class TaskSubmits:
             submitted.warnings = await self._paused_batches.list_warnings(terms.tenant, terms.batch)
             for task in submitted.tasks:
                 task.warnings += submitted.warnings
+        if not submitted.tasks and region in self._host.core.ownership.regions.unreachable:  # a bulk submit
+            submitted.warnings.append(_explain_missed_home(region, is_pinned=get_pinned_region(specs) is not None))
         if choice.users:
             await self._add_path_warnings(submitted, specs, choice)
         return submitted
@@ -415,12 +417,16 @@ class TaskSubmits:
             message_id=terms.message_id, awaited=terms.awaited, who=terms.who,
         )  # fmt: skip
         try:
-            answer = await self._replicas.write(groups[0].slot, call)
+            answer, missed_home = await self._replicas.write_and_locate(groups[0].slot, call)
         except Refused as refused:
             self._host.quotas.release_tasks(terms.tenant, 0 if refused.problem.state_changed else reserved)
             raise
         if not answer.created:
             self._host.quotas.release_tasks(terms.tenant, reserved)
+        if missed_home:
+            for task in answer.tasks:
+                is_pinned = bool(task.spec.get("placement", {}).get("region"))
+                task.warnings.append(_explain_missed_home(missed_home, is_pinned=is_pinned))
         return answer
 
     async def _write_group(self, terms: SubmitTerms, key: str, specs: list[bytes]) -> StoredTasks:
@@ -818,3 +824,10 @@ def _format_value(value: Any) -> str:
     if value is None:
         return "nothing here"
     return "another value" if (redacted := redact_value(value)) is None else msgspec.json.encode(redacted).decode()
+
+
+def _explain_missed_home(region: str, *, is_pinned: bool) -> str:
+    text = f"the task is stored, but not in its home region {region}, which cannot be reached"
+    if is_pinned:
+        return f"{text}; it is pinned to that region, so it waits until the region is back"
+    return f"{text}; `collect cluster` shows when another region takes over"

@@ -2,7 +2,7 @@
 
 1. The task names a region.
 2. A task of this name exists in a region.
-3. The source names a host, and all files are on shared roots: the region nearest to that host.
+3. The source names a host, and all files are on shared roots: the region nearest to that host, if it answers.
 4. The region of the node that was asked.
 
 A task with `on_partition = "pause"` goes only to a region with enough replicas for it.
@@ -136,7 +136,9 @@ class HomeRegions:
 
         server = None if tied else find_common_server(specs)
         nearest_region = own if server is None else self.nearest.get_region(server)
-        return nearest_region if self._has_enough_voters(nearest_region, specs) else own
+        # The measurement may be minutes old, and the region may have been cut off since.
+        is_answering = nearest_region in self.core.ownership.regions.answering
+        return nearest_region if is_answering and self._has_enough_voters(nearest_region, specs) else own
 
     def _has_enough_voters(self, region: str, specs: Sequence[CheckedSpec]) -> bool:
         """Check whether the region has the replicas that its tasks with `on_partition = "pause"` need."""

@@ -11,7 +11,7 @@ import pytest
 
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
-from gossip.member import Member
+from gossip.member import Member, MemberState
 from node.calls import CallHandler
 from node.problems import Refused, build_refusal
 from node.runtime.calls import run_concurrently
@@ -140,6 +140,17 @@ async def test_a_task_goes_to_the_region_nearest_its_target() -> None:
     mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
     assert await mesh.choose_home(make_http_spec()) == "local", "the first does not wait for the measurement"
     await mesh.wait_for_nearest("eu")
+    assert await mesh.choose_home(make_http_spec()) == "eu"
+
+
+@pytest.mark.parametrize("state", [MemberState.SUSPECT, MemberState.DEAD])
+async def test_the_nearest_region_gets_no_tasks_while_it_does_not_answer(state: MemberState) -> None:
+    mesh = RegionMesh({"local": 0.2, "eu": 0.02, "us": 0.1})
+    await mesh.wait_for_nearest("eu")
+    eu, us = make_regional_member("b", "eu"), make_regional_member("c", "us")
+    mesh.harness.set_members(make_member("a"), msgspec.structs.replace(eu, state=state), us)
+    assert await mesh.choose_home(make_http_spec()) == "local"
+    mesh.harness.set_members(make_member("a"), eu, us)
     assert await mesh.choose_home(make_http_spec()) == "eu"
 
 
