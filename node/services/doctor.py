@@ -4,6 +4,7 @@ Each live node examines its host and its connections, and the node that was aske
 """
 
 import asyncio
+import contextlib
 import shutil
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,14 +14,19 @@ from pathlib import Path
 import msgspec
 
 from collect_node.platform.processes import read_open_file_limits
+from collect_node.plugin.faults import split_remedy
 from collect_node.plurals import format_count
 from collect_node.schema.cluster import Diagnosis
 from gossip.identity import NodeId
+from gossip.member import MemberState
 from node.api.route import get
 from node.calls import REGION_CONCERN_PREFIX, Call, ListConcerns, ReadClock, handles
+from node.clock import read_boottime
+from node.logs import get_logger
 from node.problems import Refused
 from node.runtime.calls import NoAnswer
-from node.service import Service
+from node.security.roster import RosterEntry
+from node.service import Service, ServiceHost
 from node.spec.functions import CODE_OFFER, is_sent_offer
 from plugins.extras import find_missing_modules
 
@@ -34,6 +40,13 @@ PROBE_TIMEOUT = 3.0
 """Seconds that a node has to report its time."""
 ROOT_RETRY_INTERVAL = 5.0
 """Seconds between attempts to use a dropped root again."""
+JOIN_CHECK_INTERVAL = 1.0
+MAX_JOIN_TIME = 10.0
+"""Seconds from its admission within which a node that can be reached has answered, even on a busy host."""
+MAX_HELLO_PAUSE = 90.0
+"""Seconds without a hello after which a node has given up or stopped. It repeats its hello every 30 s at least."""
+
+log = get_logger(__name__)
 
 
 class Examination(msgspec.Struct, kw_only=True):
@@ -42,6 +55,7 @@ class Examination(msgspec.Struct, kw_only=True):
     `unreached`: name -> address of each member that did not answer it. `skew`: name -> seconds by which that member's
     clock is at least ahead. `certificate_days`: days until expiry. `finds_others`: the node has seeds or uses mDNS.
     `root_errors`: root -> why the node cannot use it. `missing_modules`: extra -> its modules that the node lacks.
+    `blocked`: a problem and its remedy for each node that it has admitted, but cannot talk to.
     """
 
     name: str
@@ -57,6 +71,7 @@ class Examination(msgspec.Struct, kw_only=True):
     shared_roots: dict[str, str] = {}
     root_errors: dict[str, str] = {}
     missing_modules: dict[str, list[str]] = {}
+    blocked: list[str] = []
 
 
 Examinations = Sequence[Examination]
@@ -68,6 +83,8 @@ def _check_ports(nodes: Examinations) -> Findings:
     for node in nodes:
         for name, address in node.unreached.items():
             yield f"{node.name} gets no answer from {name}", f"allow TCP to {address} and the next two ports"
+        for text in node.blocked:
+            yield split_remedy(text, None)
 
 
 def _check_clocks(nodes: Examinations) -> Findings:
@@ -176,14 +193,74 @@ class ExamineNode(Call[Examination], name="examine"):
     """Any node -> all nodes: examine the host and the connections to the other members."""
 
 
+class NewcomerWatch:
+    """Finds nodes that get through to this node's join port, but not to its mesh ports, or it not to theirs.
+
+    Such a node meets no member, so it repeats its hello. One that has merely stopped after its admission does not.
+    """
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._host = host
+        self._first_hello_at: dict[RosterEntry, float] = {}
+        """An entry names its boot, so the time begins again when the node restarts."""
+        self._answered: set[NodeId] = set()
+        self.blocked: list[RosterEntry] = []
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(JOIN_CHECK_INTERVAL)
+            await asyncio.gather(*(self._probe_node(entry.id) for entry in self._find_last_hellos()))
+
+            hellos = self._find_last_hellos()
+            self._first_hello_at = {entry: self._first_hello_at.get(entry, at) for entry, at in hellos.items()}
+            blocked = [entry for entry, at in hellos.items() if at - self._first_hello_at[entry] >= MAX_JOIN_TIME]
+            for entry in blocked:
+                if entry not in self.blocked:
+                    log.warning(self.explain_blocked_node(entry))
+            self.blocked = blocked
+
+    def _find_last_hellos(self) -> dict[RosterEntry, float]:
+        """Return the time of the last hello of each node that still tries to join, and has never answered."""
+        hellos = {}
+        for node, at in self._host.membership.welcomed_at.items():
+            entry = self._host.roster.get_entry(node)
+            is_trying = node not in self._answered and read_boottime() - at < MAX_HELLO_PAUSE
+            if is_trying and entry is not None and not entry.revoked:
+                hellos[entry] = at
+        return hellos
+
+    async def _probe_node(self, node: NodeId) -> None:
+        """Ask for an answer. Being listed proves nothing: gossip lists a node whose messages pass only one way."""
+        member = self._host.core.ownership.members.get(node)
+        if member is not None and member.state is MemberState.ALIVE:
+            with contextlib.suppress(NoAnswer, Refused):
+                await self._host.rpc.call_node(node, ReadClock(), timeout=PROBE_TIMEOUT)
+                self._answered.add(node)
+
+    def explain_blocked_node(self, entry: RosterEntry) -> str:
+        return (
+            f"node {entry.name} was admitted, but does not answer at {entry.gossip}: a firewall probably blocks the "
+            f"mesh ports; allow TCP to that address, to {self._host.membership.address}, and to the next two ports of "
+            "each, and check that mesh.advertise (else mesh.bind) of both is an address that the other can dial"
+        )
+
+
 class DoctorService(Service):
     tag = "mesh"
+
+    def __init__(self, host: ServiceHost) -> None:
+        super().__init__(host)
+        self._newcomers = NewcomerWatch(host)
 
     def list_warnings(self) -> Iterable[str]:
         for root, cause in self.host.health.root_errors.items():
             yield f"the root {root} cannot be used: {cause}; {ROOT_REMEDY}"
+        yield from map(self._newcomers.explain_blocked_node, self._newcomers.blocked)
 
     async def run(self) -> None:
+        await asyncio.gather(self._recover_roots(), self._newcomers.run())
+
+    async def _recover_roots(self) -> None:
         while self.host.health.root_errors:
             await asyncio.sleep(ROOT_RETRY_INTERVAL)
             await self.host.health.recover_roots()
@@ -246,6 +323,7 @@ class DoctorService(Service):
             shared_roots=shared_roots,
             root_errors=facts.root_errors,
             missing_modules=find_missing_modules(),
+            blocked=list(map(self._newcomers.explain_blocked_node, self._newcomers.blocked)),
         )
 
         peers = host.core.ownership.get_live_nodes() - {host.core.me}

@@ -83,6 +83,7 @@ class FakeMembership:
 
     def __init__(self, retire: Callable[[NodeId], None] | None = None) -> None:
         self.retire_member = retire
+        self.welcomed_at: dict[NodeId, float] = {}
 
     async def run_enrollment(self, act: Callable[["FakeMembership"], Any]) -> Any:
         return await act(self)

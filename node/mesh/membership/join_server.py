@@ -130,6 +130,7 @@ class JoinHooks:
     `me`: returns this node's entry. `on_joined`: called with each entry that changed the roster.
     `on_redeemed`: called with the record of a one-time token after each use. `save`: writes the records to
     disk; it blocks and runs on a thread. `answer_challenge`: returns the answer, if any, and its signature.
+    `on_welcomed`: called with the entry of each hello that is accepted, even if the roster has it already.
     """
 
     me: Callable[[], RosterEntry]
@@ -137,6 +138,7 @@ class JoinHooks:
     on_redeemed: Callable[[JoinTokenRecord], None]
     save: Callable[[], None]
     answer_challenge: Callable[[ProcessReport], tuple[ProcessReport | None, bytes]] = lambda _: (None, b"")
+    on_welcomed: Callable[[RosterEntry], None] = lambda _: None
 
 
 class JoinServer:
@@ -257,6 +259,7 @@ class JoinServer:
             return JoinRefusal(JoinReason.REFUSED, str(error))
         if changed:
             self._hooks.on_joined(entry)
+        self._hooks.on_welcomed(entry)
         return Welcome(VERSION, self._hooks.me(), self._records.roster.list_entries())
 
     async def _redeem_token(self, route: bytes, hello: Hello) -> None:

@@ -121,6 +121,11 @@ class Membership:
         return self._driver.join_attempts.admission
 
     @property
+    def welcomed_at(self) -> dict[NodeId, float]:
+        """When each running node last asked this one to let it join, and was admitted (`read_boottime`)."""
+        return self._driver.welcomed_at
+
+    @property
     def refusing_members(self) -> list[str]:
         """Names of the members that refused this node's key when last dialled."""
         entries = map(self._credentials.roster.get_entry, sorted(self._driver.refusing))

@@ -94,7 +94,9 @@ class MembershipConfig:
 
 
 class SwimDriver:
-    """Created and used on the membership loop. Any thread may read `members`, `last_heard_at`, `refusing`, `left`."""
+    """Created and used on the membership loop. Any thread may read `members`, `last_heard_at`, `refusing`, `left`
+    and `welcomed_at`.
+    """
 
     def __init__(
         self, context: SyncContext, credentials: NodeCredentials, settings: MembershipConfig, on_effect: OnEffect
@@ -163,6 +165,7 @@ class SwimDriver:
         self.left = threading.Event()
         self.members: dict[NodeId, Member] = dict(self._swim.members)
         self.refusing: frozenset[NodeId] = frozenset()
+        self.welcomed_at: dict[NodeId, float] = {}
 
     def start(self) -> None:
         if self._guard:
@@ -178,6 +181,7 @@ class SwimDriver:
                 on_redeemed=self._on_token_redeemed,
                 save=self._save_records,
                 answer_challenge=self._answer_challenge,
+                on_welcomed=self._on_node_welcomed,
             )
         )
         self._credentials.ring.subscribe(self._on_key_changed)
@@ -423,6 +427,10 @@ class SwimDriver:
         self._sync.broadcast_entries([entry.id])
         if self._settings.follows_network and entry.join:  # if it cannot reach this node, find an address that it can
             self._loop.call_later(CALL_BACK_DELAY, self.propose_addresses, (entry.join,))
+
+    def _on_node_welcomed(self, entry: RosterEntry) -> None:
+        if entry.gossip:  # a node that only redeems its token, or looks for clones, has not opened its ports yet
+            self.welcomed_at = self.welcomed_at | {entry.id: read_boottime()}
 
     def _on_token_redeemed(self, join_token: JoinTokenRecord) -> None:
         log.info("a join token was used", token=join_token.id, uses=len(join_token.used), of=join_token.uses)
