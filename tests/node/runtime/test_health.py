@@ -12,6 +12,7 @@ from gossip.effects import Conflict
 from gossip.identity import Boot, NodeId
 from gossip.member import MemberState, Meta
 from node.clock import read_boottime
+from node.core.protocol.leases import ElectorateState
 from node.files import FORMAT_PROTOCOL, OLDEST_FORMAT
 from node.problems import Refused
 from node.runtime.health import (
@@ -26,6 +27,7 @@ from node.runtime.stop_conditions import StopConditions
 from node.security.keys import BOOT_FILE
 from node.security.roster import RosterEntry
 from node.service import ServiceHost
+from sharding.ownership import OwnershipConfig
 from tests.node.core.harness import CoreHarness, make_member, make_spec
 from tests.node.host import open_host
 
@@ -290,6 +292,26 @@ async def test_a_restarted_node_waits_for_the_versions_of_absent_members(tmp_pat
         host.roster.merge_entries([absent])
         assert check_upgrade(host) == (["b"], False)
         host.roster.merge_entries([absent.with_verdicts(1)])
+        assert check_upgrade(host) == ([], True)
+
+
+@pytest.mark.usefixtures("new_protocol")
+@pytest.mark.parametrize(("zone", "holds_back"), [("eu/", True), ("", False)])
+async def test_a_restarted_node_waits_for_an_unreachable_region_without_limit(
+    tmp_path: Path, zone: str, *, holds_back: bool
+) -> None:
+    (tmp_path / ".a").mkdir()
+    (tmp_path / ".a/format").write_text(f"format = {OLDEST_FORMAT}\nversion = 3.0.0\n")
+    absent = RosterEntry(public_key=b"0" * 40, name="b")
+    harness = CoreHarness(ownership=OwnershipConfig(replace_after=0.0))
+    electorate = [("a", 1.0, ""), (str(absent.id), 1.0, zone)]
+    harness.core.leases.electorates.load_state(ElectorateState([electorate], True, [], {}))
+    harness.set_members()
+    async with open_host(harness, tmp_path) as host:
+        harness.submit(make_spec())
+        host.roster.merge_entries([absent])
+        assert check_upgrade(host) == ((["b"], False) if holds_back else ([], True))
+        harness.core.forget_node(absent.id)
         assert check_upgrade(host) == ([], True)
 
 
