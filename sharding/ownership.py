@@ -261,6 +261,7 @@ class RegionTracker:
         self._takeover = takeover
         self._began: float | None = None
         self._last_alive_at: dict[str, float] = {}
+        self._last_answering_at: dict[str, float] = {}
         self._returned_at: dict[str, float] = {}
 
     @property
@@ -278,11 +279,13 @@ class RegionTracker:
         if self._began is None:
             self._began = now
         before = self.alive
+        answering_before = self.answering
         unreachable_before = self.unreachable
         self.alive = self._collect_regions(members, LIVE)
         self.answering = self._collect_regions(members, {MemberState.ALIVE})
         self.known = self._collect_regions(members, set(MemberState) - {MemberState.LEFT}).union(remembered)
         self._last_alive_at.update(dict.fromkeys(before | self.alive, now))
+        self._last_answering_at.update(dict.fromkeys(answering_before | self.answering, now))
         self._returned_at.update(dict.fromkeys(unreachable_before & self.alive, now))
 
     def list_out_of_step(self, now: float) -> list[str]:
@@ -307,6 +310,16 @@ class RegionTracker:
         if region in self.alive or self._began is None:
             return None
         return self._last_alive_at.get(region, self._began)
+
+    def find_silence_time(self, region: str) -> float | None:
+        """Return since when all nodes of the region have been suspected or dead. None if one of them answers.
+
+        This is nearer to the beginning of a partition than `find_loss_time`: a lone node takes half a minute to
+        declare others dead.
+        """
+        if region in self.answering or self._began is None:
+            return None
+        return self._last_answering_at.get(region, self._began)
 
     def _collect_regions(self, members: Mapping[NodeId, Member], states: Container[MemberState]) -> frozenset[str]:
         """Return the regions of the members in these states, and this node's own region."""

@@ -90,7 +90,7 @@ class RegionView:
         )
 
     def _format_loss_time(self, region: str) -> str:
-        lost_at = self._tracker.find_loss_time(region)
+        lost_at = self._tracker.find_silence_time(region)
         seconds_ago = 0.0 if lost_at is None else read_boottime() - lost_at
         return format_timestamp(read_wall_ms() - round(seconds_ago * 1000))
 
