@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from collect_node.schema.alerts import AlertStatus
-from collect_node.schema.cluster import Cluster
+from collect_node.schema.cluster import Cluster, MeshOverview
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_until
 from tests.scenarios.net import DROP, NetMesh
 from tests.scenarios.rights import needs_networks
@@ -154,31 +154,34 @@ async def test_a_cut_is_reported_once_and_stays_in_the_history(tmp_path: Path) -
             assert not any(advice in node.log.read_text() for advice in HARMFUL_ADVICE)
 
 
+def run_sql(file: Path, statement: str) -> list[Any]:
+    with closing(sqlite3.connect(file)) as db, db:
+        return db.execute(statement).fetchall()
+
+
+async def append_row(node: Node, root: Path) -> None:
+    run_sql(root / "source.db", "INSERT INTO events DEFAULT VALUES")
+    async with node.open_client() as client:
+        await client.control_task("events", "run")
+
+
+async def wait_for_rows(node: Node, root: Path, count: int) -> None:
+    async def has_rows() -> bool:
+        task = await fetch_task(node, "events")
+        return task.state == "succeeded" and len(run_sql(root / "copy.db", "SELECT id FROM copy")) >= count
+
+    await wait_until(has_rows, f"{count} rows")
+    assert run_sql(root / "copy.db", "SELECT id FROM copy ORDER BY id") == [(n,) for n in range(1, count + 1)]
+
+
 @pytest.mark.core
 async def test_an_append_waits_for_the_region_that_is_ahead_and_a_restart_forgets_nothing(tmp_path: Path) -> None:
     async with make_local_mesh(tmp_path, "eu", "us") as mesh:
         eu, us = mesh.nodes
         await wait_until_voting(eu, us)
 
-        def run_sql(file: str, statement: str) -> list[Any]:
-            with closing(sqlite3.connect(mesh.root / file)) as db, db:
-                return db.execute(statement).fetchall()
-
-        async def append_row(node: Node) -> None:
-            run_sql("source.db", "INSERT INTO events DEFAULT VALUES")
-            async with node.open_client() as client:
-                await client.control_task("events", "run")
-
-        async def wait_for_rows(node: Node, count: int) -> None:
-            async def has_rows() -> bool:
-                task = await fetch_task(node, "events")
-                return task.state == "succeeded" and len(run_sql("copy.db", "SELECT id FROM copy")) >= count
-
-            await wait_until(has_rows, f"{count} rows")
-            assert run_sql("copy.db", "SELECT id FROM copy ORDER BY id") == [(n,) for n in range(1, count + 1)]
-
-        run_sql("source.db", "CREATE TABLE events (id INTEGER PRIMARY KEY)")
-        run_sql("source.db", "INSERT INTO events DEFAULT VALUES")
+        run_sql(mesh.root / "source.db", "CREATE TABLE events (id INTEGER PRIMARY KEY)")
+        run_sql(mesh.root / "source.db", "INSERT INTO events DEFAULT VALUES")
         spec = {
             "name": "events",
             "mode": "incremental",
@@ -187,17 +190,21 @@ async def test_an_append_waits_for_the_region_that_is_ahead_and_a_restart_forget
             "sink": {"plugin": "sql", "url": "sqlite:default:copy.db", "table": "copy", "mode": "append"},
         }
         await submit_task(eu, spec)
-        await wait_for_rows(eu, 1)
+        await submit_task(eu, make_nightly_spec("pinned", placement={"region": "eu"}))
+        await wait_for_rows(eu, mesh.root, 1)
         await wait_for_copies(eu, us)
+        async with us.open_client() as client:
+            await client.change_settings({"alerts.wait": 1})
+            assert [task.name for task in (await client.list_node_dependents(eu.id)).tasks] == ["pinned"]
         await us.kill()
-        await append_row(eu)
-        await wait_for_rows(eu, 2)
+        await append_row(eu, mesh.root)
+        await wait_for_rows(eu, mesh.root, 2)
 
         await eu.kill()
         await us.start()
         await mesh.wait_until_ready([us])
         assert list_concern_ids(await wait_for_takeover(us, "eu")) == ["region eu"]
-        await append_row(us)
+        await append_row(us, mesh.root)
 
         async def fetch_error() -> str | None:
             task = await fetch_task(us, "events")
@@ -207,14 +214,21 @@ async def test_an_append_waits_for_the_region_that_is_ahead_and_a_restart_forget
         assert "region eu" in error
         assert not any(advice in error for advice in HARMFUL_ADVICE)
         async with us.open_client() as client:
+
+            async def is_failure_scanned() -> bool:
+                overview = await client.request("GET", "/v1/overview", MeshOverview)
+                return any(problem.rule == "failed" for problem in overview.problems)
+
+            await wait_until(is_failure_scanned, "the overview shows the failure")
+            assert LACKS in (await run_collect(us, "access", "create", "robot", "--role", "viewer")).stderr
             assert (await client.store_secret("KEY", "a long secret value")).pending == ["eu"]
-        assert LACKS in (await run_collect(us, "access", "create", "robot", "--role", "viewer")).stderr
+            assert "failed" not in [alert.rule for alert in await client.list_alerts()], "the region's alert says it"
 
         await eu.start()
         await mesh.wait_until_ready()
         await wait_for_copies(eu, us)
-        await append_row(eu)
-        await wait_for_rows(eu, 4)
+        await append_row(eu, mesh.root)
+        await wait_for_rows(eu, mesh.root, 4)
 
         # After a restart, only the roster knows the name of a node that is lost for good.
         await asyncio.gather(eu.kill(), us.kill())
