@@ -1,7 +1,7 @@
 """The admins of the regions eu and us change the same things during a partition. Checks the result of the merge."""
 
-import asyncio
 import json
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -78,14 +78,12 @@ class OpposingChanges:
             await us.delete_secret("EQUAL")
             await eu.store_secret("EQUAL", "made-up-old")
 
-            async def is_copied() -> bool:
+            async def has_copies() -> bool:
                 lags = [region.lag_s for region in (await us.get_cluster()).regions]
-                return all(lag is not None and lag < loop.time() - prepared_at for lag in lags)
+                return all(lag is not None and lag < time.monotonic() - prepared_at - 1 for lag in lags)
 
-            loop = asyncio.get_running_loop()
-            prepared_at = loop.time()
-            await asyncio.sleep(12)
-            await wait_until(is_copied, "us has the copies of the tasks", every=0.5)
+            prepared_at = time.monotonic()
+            await wait_until(has_copies, "us has the copies of the tasks", every=0.5)
             assert await us.list_conflicts() == []
 
     async def make_changes(self) -> None:
@@ -107,7 +105,10 @@ class OpposingChanges:
             await us.store_secret("DELETED", "made-up-us")
             await us.add_connection("removed", make_connection("us"), yes=True)
             self._tokens["backdoor"] = (await leaked.create_access_token("backdoor", role="admin")).token
-            await us.control_task("paused", "resume")
+            assert "not confirmed by region eu" in " ".join((await us.control_task("paused", "resume")).warnings)
+            verdict = (await us.get_cluster()).verdict
+            assert verdict is not None
+            assert "Region eu cannot be reached" in verdict.headline + verdict.detail
             await self._change_shared_things(us, "us", 2)
 
     async def _change_shared_things(self, client: AsyncClient, region: str, number: int) -> None:

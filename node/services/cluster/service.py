@@ -21,7 +21,7 @@ from node.services.cluster.nodes import NodeControl
 from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
-from node.services.cluster.verdict import judge_data, mention_conflicts, merge_scans
+from node.services.cluster.verdict import judge_data, mention_conflicts, mention_regions, merge_scans
 from node.sites.protocol.service_calls import CountSites, ListSiteProblems
 from node.systems import describe_installation, load_systems
 from plugins.registry import PluginInfo
@@ -74,15 +74,21 @@ class ClusterService(Service):
         cluster, (scan, is_scanned) = await asyncio.gather(self._fetch_cluster(caller), self._fetch_scan(caller))
         cluster.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
         cluster.verdict = judge_data(cluster.tasks, scan, is_scanned=is_scanned and cluster.complete)
-        await self._add_conflicts(cluster, caller)
+        await self._add_partitions(cluster, caller)
         return cluster
 
-    async def _add_conflicts(self, cluster: Cluster, caller: Caller) -> None:
+    async def _add_partitions(self, cluster: Cluster, caller: Caller) -> None:
+        """Add the conflicts, and let the verdict mention them and the regions that cannot be reached."""
+        assert cluster.verdict is not None
+        assert cluster.health is not None
         conflicts = await self.host.rpc.call_local(ListConflicts(caller.role, caller.tenant))
         cluster.conflicts = conflicts[:MAX_CLUSTER_CONFLICTS]
         cluster.conflict_count = len(conflicts)
-        if conflicts and cluster.verdict is not None:
-            is_new = any(concern.code == CONFLICTS for concern in (cluster.health.concerns if cluster.health else ()))
+
+        if unreachable := [region.name for region in cluster.regions if region.state == "unreachable"]:
+            cluster.verdict = mention_regions(cluster.verdict, unreachable)
+        if conflicts:
+            is_new = any(concern.code == CONFLICTS for concern in cluster.health.concerns)
             cluster.verdict = mention_conflicts(cluster.verdict, len(conflicts), is_new=is_new)
 
     async def _fetch_cluster(self, caller: Caller) -> Cluster:
@@ -112,7 +118,7 @@ class ClusterService(Service):
         overview.problems = scan.problems
         overview.verdict = judge_data(overview.tasks, scan, is_scanned=overview.scanned)
         overview.sites = await self.host.rpc.call_local(CountSites(caller.tenant))
-        await self._add_conflicts(overview, caller)
+        await self._add_partitions(overview, caller)
         return overview
 
     @get("/v1/health", role="viewer", scope="tenant", answers={200: MeshHealth, 503: MeshHealth})

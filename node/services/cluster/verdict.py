@@ -61,6 +61,7 @@ or an older list is used.
 """
 _NOT_SCANNED = "Not all nodes have reported."
 _NO_OTHER_PROBLEM = "No other problem is known."
+_WITHOUT_FINDINGS = ("good", "idle")
 
 
 def merge_scans(scans: Iterable[TaskScan]) -> TaskScan:
@@ -99,13 +100,27 @@ def judge_data(tasks: Mapping[str, int], scan: TaskScan, *, is_scanned: bool) ->
     return replace(verdict, checks=checks, fresh_tasks=scan.fresh, compared_tasks=scan.compared)
 
 
+def mention_regions(verdict: DataVerdict, unreachable: Sequence[str]) -> DataVerdict:
+    """Add the regions that cannot be reached. Nothing is known of what their tasks do meanwhile."""
+    subject = f"Region {unreachable[0]}" if len(unreachable) == 1 else f"Regions {', '.join(unreachable)}"
+    sentence = f"{subject} cannot be reached"
+    if verdict.tone in _WITHOUT_FINDINGS:
+        detail = "What runs there is not known here. No problem is known on this side."
+        return replace(verdict, tone="warning", label="Region unreachable", headline=sentence, detail=detail)
+    return _add_sentence(verdict, sentence)
+
+
 def mention_conflicts(verdict: DataVerdict, count: int, *, is_new: bool) -> DataVerdict:
     """Add the number of changes that have lost. While they are new, they come before a verdict without findings."""
     sentence = f"{format_count(count, 'change has', 'changes have')} lost against a concurrent change"
-    detail = verdict.detail.replace(_NO_OTHER_PROBLEM, "").strip()
-    if is_new and verdict.tone in ("good", "idle"):
-        detail = f"All nodes agree on the result, so nothing has to be resolved. {detail}"
+    if is_new and verdict.tone in _WITHOUT_FINDINGS:
+        detail = f"All nodes agree on the result, so nothing has to be resolved. {verdict.detail}"
         return replace(verdict, tone="warning", label=format_count(count, "conflict"), headline=sentence, detail=detail)
+    return _add_sentence(verdict, sentence)
+
+
+def _add_sentence(verdict: DataVerdict, sentence: str) -> DataVerdict:
+    detail = verdict.detail.replace(_NO_OTHER_PROBLEM, "").strip()
     return replace(verdict, detail=f"{detail} {sentence}.".strip())
 
 

@@ -173,13 +173,10 @@ class ConflictService(Service):
 
     def _locate_change(self, change: RecordedChange) -> RecordedChange:
         """Add the name and the region of the author's node, which may have left when somebody reads the list."""
-        core = self.host.core
         node = NodeId(change.author.node)
-        regions = {voter.id: voter.region for voter in core.list_remembered_voters()}
-        regions |= {member.id: member.meta.region for member in core.ownership.members.values()}
         entry = self.host.roster.get_entry(node)
         name = entry.name if entry and entry.name else node
-        return replace(change, node_name=name, region=regions.get(node, change.region))
+        return replace(change, node_name=name, region=self.host.core.map_node_regions().get(node, change.region))
 
     # ---- showing them
 
@@ -235,7 +232,7 @@ class ConflictService(Service):
                 what=f"{changes} lost a conflict with a concurrent change",
                 effect="all nodes agree on the result",
                 remedy="`collect cluster` shows what was kept; nothing has to be resolved",
-                since=format_timestamp(records[-1].found_ms),
+                since=format_timestamp(records[0].found_ms),
                 tenant=tenant,
                 code=CONFLICTS,
             )
