@@ -104,9 +104,10 @@ class Backlog:
                 assert not (await client.submit_bulk(b"\n".join(lines))).rejected
                 self.size += TASKS_PER_SUBMIT
 
-    def find_coordinator(self) -> Node:
-        """Return the node that grants the turns while all nodes are alive."""
-        return self._mesh.get_node(rank_nodes(self._key, [NodeId(node.id) for node in self._mesh.nodes])[0])
+    def rank_nodes(self) -> list[Node]:
+        """Return the nodes in the order in which they get the key while nobody holds its lock."""
+        ranking = rank_nodes(self._key, [NodeId(node.id) for node in self._mesh.nodes])
+        return list(map(self._mesh.get_node, ranking))
 
     async def _count_turns(self, node: Node) -> float:
         headers = {"Authorization": f"Bearer {self._monitor_token}"}
@@ -115,9 +116,9 @@ class Backlog:
         metric = re.search(rf'^collect_rate_turns_total{{.*"{self._key}".*}} (\S+)', metrics, re.MULTILINE)
         return float(metric[1]) if metric else 0
 
-    async def check_progress(self, coordinator: Node) -> None:
-        """Wait until each node has sent requests, and check that `coordinator` has granted them."""
-        turns = await self._count_turns(coordinator)
+    async def check_progress(self) -> Node:
+        """Wait until each node has sent requests. Check that one node has granted them, and return that node."""
+        turns_before = {node: await self._count_turns(node) for node in self._mesh.nodes}
         first_request = len(self.arrivals)
         started_at = time.monotonic()
 
@@ -128,11 +129,15 @@ class Backlog:
 
         await wait_until(have_all_sent, "each node has sent requests", every=0.5)
         sent = len(self.arrivals) - first_request
-        granted = await self._count_turns(coordinator) - turns
+        turns = {node: await self._count_turns(node) - before for node, before in turns_before.items()}
+        coordinator = max(turns, key=turns.__getitem__)
+        granted = turns[coordinator]
         senders = dict(self._count_senders(first_request))
-        print(f"{sent} requests in {time.monotonic() - started_at:.0f} s, {senders}; {granted:g} turns")
+        seconds = time.monotonic() - started_at
+        print(f"{sent} requests in {seconds:.0f} s, {senders}; {granted:g} turns of {coordinator.name}")
         # The first requests may have had their turns already, but these are fewer than those of a single node.
         assert granted > sent - MIN_REQUESTS_PER_NODE
+        return coordinator
 
     async def wait_for_states(self, *states: str) -> None:
         async def have_states() -> bool:

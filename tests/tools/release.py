@@ -451,15 +451,15 @@ async def test_upgrade_with_backlogs(tmp_path: Path, programs: tuple[Path, Path]
         requests_before_pause = len(paused.arrivals)
         await paused.set_rate("100/s")  # from now on, only the pause holds it back
 
-        # The coordinator goes second. So it serves a new node while it is old, and then an old one while it is new.
-        coordinator = active.find_coordinator()
-        first, last = (node for node in mesh.nodes if node is not coordinator)
-        await active.check_progress(coordinator)
-        for node in (first, coordinator):
-            await replace_program(mesh, node, new)
-            await active.check_progress(coordinator)
+        # A key in use stays with its coordinator. When that node stops, the key goes to the best ranked of the others.
+        coordinator = await active.check_progress()
+        first, last = (node for node in active.rank_nodes() if node is not coordinator)
+        await replace_program(mesh, first, new)
+        assert (await active.check_progress()).program == old, "an old coordinator serves a new node"
+        await replace_program(mesh, coordinator, new)
+        assert (await active.check_progress()).program == new, "a new coordinator serves an old node"
         await finish_upgrade(mesh, last, new)
-        await active.check_progress(coordinator)
+        await active.check_progress()
 
         await active.check_rows()
         active.check_rate(rate)
