@@ -1,10 +1,11 @@
 """Named locks of users and plugins. Each request asks the voters of the lock's slot; any node can ask."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 
 from collect_node.schema.cluster import Lock
 from collect_node.schema.tasks import ProblemItem
+from gossip.identity import NodeId
 from node.calls import handles
 from node.clock import read_boottime, read_wall_ms
 from node.core.machine import Core
@@ -15,7 +16,7 @@ from node.execution.host.plugin_calls import AcquireLock, ReleaseLock, RenewLock
 from node.problems import Refused, build_refusal
 from node.runtime.driver import CoreDriver
 from node.spec.tenant_grants import qualify_tenant
-from sharding.slots import digest_to_slot, hash_name
+from sharding.slots import DEFAULT_REGION, digest_to_slot, hash_name, make_slot
 
 EMPTY_TOKEN: LeaseToken = (0, "", 0)
 
@@ -37,16 +38,20 @@ class Locks:
         self._driver = driver
         self._get_tenant_epoch = get_tenant_epoch
 
-    async def acquire(self, tenant: str, name: str, *, holder: str, ttl: float, key: str) -> Lock:
+    async def acquire(
+        self, tenant: str, name: str, *, holder: str, ttl: float, key: str, region: str = DEFAULT_REGION
+    ) -> Lock:
         """Take the lock. Repeating a request with the same `key` succeeds again, perhaps with a larger token.
-        Raises Refused 409 while another holder has the lock, and 503 without a majority.
+
+        `region`: the region whose nodes vote. It must be the same in all requests for a lock, and the other operations
+        know only the default. Raises Refused 409 while another holder has the lock, and 503 without a majority.
         """
-        return await self._hold_lease("take", tenant, name, (0, key, 0), ttl, holder)
+        return await self._hold_lease("take", tenant, name, (0, key, 0), ttl=ttl, holder=holder, region=region)
 
     async def renew(self, tenant: str, name: str, *, token: int, holder: str, ttl: float) -> Lock:
         """Hold the lock for `ttl` seconds from now. Raises Refused 409 if it is no longer held under this token."""
         lease_token, current_holder = await self._resolve_token(tenant, name, token)
-        return await self._hold_lease("renew", tenant, name, lease_token, ttl, holder or current_holder)
+        return await self._hold_lease("renew", tenant, name, lease_token, ttl=ttl, holder=holder or current_holder)
 
     async def release(self, tenant: str, name: str, *, token: int) -> Lock:
         """Release the lock. Raises Refused 409 if it is not held under this token."""
@@ -81,16 +86,24 @@ class Locks:
         return result.grant, result.note
 
     async def _require_majority(self, kind: str, tenant: str, name: str, token: LeaseToken) -> LeaseResult:
-        result = await self._request_vote(kind, tenant, name, token, 0.0, "")
+        result = await self._request_vote(kind, tenant, name, token)
         if not result.won:
             raise self._build_no_majority_error(result)
         return result
 
     async def _request_vote(
-        self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str
+        self,
+        kind: str,
+        tenant: str,
+        name: str,
+        token: LeaseToken,
+        *,
+        ttl: float = 0.0,
+        holder: str = "",
+        region: str = DEFAULT_REGION,
     ) -> LeaseResult:
         future: asyncio.Future[LeaseResult] = asyncio.get_running_loop().create_future()
-        slot = digest_to_slot(hash_name(tenant, name), self._core.config.slots)
+        slot = make_slot(region, digest_to_slot(hash_name(tenant, name), self._core.config.slots))
 
         def on_result(result: LeaseResult) -> None:
             if not future.done():
@@ -110,9 +123,19 @@ class Locks:
         self._driver.flush_soon()
         return await future
 
-    async def _hold_lease(self, kind: str, tenant: str, name: str, token: LeaseToken, ttl: float, holder: str) -> Lock:
+    async def _hold_lease(
+        self,
+        kind: str,
+        tenant: str,
+        name: str,
+        token: LeaseToken,
+        *,
+        ttl: float,
+        holder: str,
+        region: str = DEFAULT_REGION,
+    ) -> Lock:
         """Take or renew the lease of a lock. Raises Refused 409, 503."""
-        result = await self._request_vote(kind, tenant, name, token, ttl, holder)
+        result = await self._request_vote(kind, tenant, name, token, ttl=ttl, holder=holder, region=region)
         left = result.until - read_boottime()
         if result.won and left > 0:
             return Lock(
@@ -128,16 +151,37 @@ class Locks:
 
     def _build_no_majority_error(self, result: LeaseResult) -> Refused:
         """Build the error for a request that no majority of the voters answered, or that this node cannot make yet."""
-        if self._core.leases.waits_alone:
+        unreachable = self._core.ownership.regions.unreachable
+        if not result.ready and unreachable:
+            detail = f"this node has not heard from a node that votes on locks yet; {_describe_regions(unreachable)}"
+        elif self._core.leases.waits_alone:
             detail = f"this node is alone, and waits for other nodes before it grants locks; {ALONE_REMEDY}"
         elif not result.ready:
             detail = "this node has not heard from a node that votes on locks yet; `collect cluster` shows the nodes"
         else:
-            members = self._core.ownership.members
-            names = [members[node].meta.name if node in members else node for node in result.silent]
-            silent = f"; no answer from {', '.join(names)}" if names else "; others asked at the same time"
-            detail = f"a lock needs a majority of the replicas of its slot{silent}"
-            for node, name in zip(result.silent, names, strict=True):
-                if node not in self._core.leases.live:
-                    detail += f"; if {name} will not return: `collect cluster drain {node} --forget`"
+            detail = f"a lock needs a majority of the replicas of its slot; {self._describe_silence(result.silent)}"
         return build_refusal(503, "no-majority", detail, retry_after=1.0)
+
+    def _describe_silence(self, silent: Sequence[NodeId]) -> str:
+        """Say which voters did not answer, and what an operator can do."""
+        if not silent:
+            return "others asked at the same time"
+
+        ownership = self._core.ownership
+        names = {node: ownership.members[node].meta.name if node in ownership.members else node for node in silent}
+        regions = {voter.id: voter.region for voter in self._core.list_remembered_voters()}
+        regions.update((node, member.meta.region) for node, member in ownership.members.items())
+        unreachable = ownership.regions.unreachable.intersection(regions[node] for node in silent if node in regions)
+
+        parts = [f"no answer from {', '.join(names.values())}"]
+        if unreachable:
+            parts.append(_describe_regions(unreachable))
+        for node, name in names.items():
+            # The nodes of an unreachable region may still run. Forgetting them would give a lock to both sides.
+            if node not in self._core.leases.live and regions.get(node) not in unreachable:
+                parts.append(f"if {name} will not return: `collect cluster drain {node} --forget`")
+        return "; ".join(parts)
+
+
+def _describe_regions(unreachable: Iterable[str]) -> str:
+    return "; ".join(f"region {region} cannot be reached, and is down or cut off" for region in sorted(unreachable))
