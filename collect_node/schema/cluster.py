@@ -433,6 +433,7 @@ class SettingRevision(msgspec.Struct, kw_only=True):
 class ResourceUse(msgspec.Struct):
     """One limit and its usage. Memory is in bytes, and a rate is in requests per second.
 
+    - `limit`: for a rate key, only the share of the regions that can be reached.
     - `setting`: the key of the setting that changes the limit.
     - `node`: the node on which it applies, or null for the whole mesh.
     - `holders`: the clients that hold permits.

@@ -8,7 +8,7 @@ import os
 import re
 import time
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping, Sequence
 
 import aiohttp
 import psutil
@@ -17,7 +17,7 @@ from aiohttp import web
 from collect_node import AsyncClient
 from collect_node.schema.connections import ConnectionSpec
 from gossip.identity import NodeId
-from node.services.resources.rates import GRANT_AHEAD
+from node.services.resources.key_locks import GRANT_AHEAD
 from sharding.placement import rank_nodes
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase
@@ -37,11 +37,13 @@ class Backlog:
     Attributes:
         size: The number of submitted tasks.
         arrivals: The time of each request, in monotonic seconds.
+        regions: The regions that the tasks are pinned to in turn, if any.
 
     """
 
-    def __init__(self, mesh: Mesh, tenant: str, postgresql: str) -> None:
+    def __init__(self, mesh: Mesh, tenant: str, postgresql: str, regions: Sequence[str] = ()) -> None:
         self.tenant = tenant
+        self.regions = regions
         self.size = 0
         self.arrivals: list[float] = []
         self._mesh = mesh
@@ -100,9 +102,31 @@ class Backlog:
         """Submit tasks until enough of them wait. So a backlog remains, however long the steps of a test take."""
         async with self._open_client() as client:
             while self.size - len(self.arrivals) < MIN_WAITING_TASKS:
-                lines = map(_encode_task, range(self.size, self.size + TASKS_PER_SUBMIT))
+                lines = map(self._encode_task, range(self.size, self.size + TASKS_PER_SUBMIT))
                 assert not (await client.submit_bulk(b"\n".join(lines))).rejected
                 self.size += TASKS_PER_SUBMIT
+
+    def _encode_task(self, number: int) -> bytes:
+        task = {
+            "source": {"connection": "api", "url": f"items/{number}"},
+            "sink": {"connection": "db", "table": "items", "mode": "append"},
+            "limits": {"rate_key": "api"},
+        }
+        if self.regions:
+            task["placement"] = {"region": self.regions[number % len(self.regions)]}
+        return json.dumps(task).encode()
+
+    async def wait_for_requests(self, *nodes: Node, fills: bool = True) -> None:
+        """Wait until each of these nodes has sent more requests. `fills`: submit tasks meanwhile."""
+        first_request = len(self.arrivals)
+
+        async def have_all_sent() -> bool:
+            if fills:
+                await self.fill()
+            senders = self._count_senders(first_request)
+            return all(senders[node.name] >= MIN_REQUESTS_PER_NODE for node in nodes)
+
+        await wait_until(have_all_sent, f"{[node.name for node in nodes]} have sent requests", every=0.5)
 
     def rank_nodes(self) -> list[Node]:
         """Return the nodes in the order in which they get the key while nobody holds its lock."""
@@ -122,12 +146,7 @@ class Backlog:
         first_request = len(self.arrivals)
         started_at = time.monotonic()
 
-        async def have_all_sent() -> bool:
-            await self.fill()
-            senders = self._count_senders(first_request)
-            return all(senders[node.name] >= MIN_REQUESTS_PER_NODE for node in self._mesh.nodes)
-
-        await wait_until(have_all_sent, "each node has sent requests", every=0.5)
+        await self.wait_for_requests(*self._mesh.nodes)
         sent = len(self.arrivals) - first_request
         turns = {node: await self._count_turns(node) - before for node, before in turns_before.items()}
         coordinator = max(turns, key=turns.__getitem__)
@@ -149,7 +168,7 @@ class Backlog:
 
     def check_rate(self, per_second: int) -> None:
         """Check each period of five seconds. A busy host may hold up requests that have their turn."""
-        peak = max(bisect.bisect(self.arrivals, start + 5) - index for index, start in enumerate(self.arrivals))
+        peak = count_peak(self.arrivals, 5)
         print(f"{len(self.arrivals)} requests for {self.size} tasks; at most {peak} in 5 s")
         assert peak <= per_second * (5 + GRANT_AHEAD)
 
@@ -159,10 +178,16 @@ class Backlog:
         assert self._database.fetch_rows("SELECT id FROM items ORDER BY id") == [{"id": n} for n in range(self.size)]
 
 
-def _encode_task(number: int) -> bytes:
-    task = {
-        "source": {"connection": "api", "url": f"items/{number}"},
-        "sink": {"connection": "db", "table": "items", "mode": "append"},
-        "limits": {"rate_key": "api"},
-    }
-    return json.dumps(task).encode()
+def count_peak(arrivals: Sequence[float], seconds: float) -> int:
+    """Count the requests in the busiest period of this length."""
+    return max(bisect.bisect(arrivals, start + seconds) - index for index, start in enumerate(arrivals))
+
+
+async def wait_for_limits(node: Node, limits: Mapping[str, float]) -> None:
+    """Wait until the node shows these limits for the rate keys. `limits`: by resource, "rate" or "permits"."""
+
+    async def has_limits() -> bool:
+        async with node.open_client() as client:
+            return {use.resource: use.limit for use in await client.list_resources() if use.scope == "target"} == limits
+
+    await wait_until(has_limits, f"{node.name} shows the limits {limits}", every=0.5)

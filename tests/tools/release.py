@@ -29,7 +29,7 @@ from node.backup.objects import generate_keys
 from tests.docs.blocks import DEPLOY_README, INSTALL_PAGES, read_blocks, read_commands
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.http_server import serve_api
-from tests.scenarios.backlog import TASKS_PER_SUBMIT, Backlog
+from tests.scenarios.backlog import TASKS_PER_SUBMIT, Backlog, wait_for_limits
 from tests.scenarios.continuity import EventsApi, Shop, ShopTasks, SlowCopies, TargetsTask, run_task, select_rows
 from tests.scenarios.load import Load, check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
@@ -469,6 +469,37 @@ async def test_upgrade_with_backlogs(tmp_path: Path, programs: tuple[Path, Path]
             await owner.control_tenant(paused.tenant, "resume")
         await paused.check_rows()
         check_nodes(mesh.nodes)
+
+
+async def test_upgrade_with_a_rate_in_two_regions(
+    tmp_path: Path, programs: tuple[Path, Path], postgresql_logical: str
+) -> None:
+    """A shared rate holds while each region is upgraded. Afterwards a region keeps its share without the other."""
+    old, new = programs
+    rate = 10
+    mesh = Mesh(tmp_path, ("eu", "us"), place=lambda name: NodeSetup(flags=("--region", name)))
+    mesh.config.write_text(mesh.config.read_text() + '[network]\nallow = ["127.0.0.0/8"]\n')
+    eu, us = mesh.nodes
+    eu.program = us.program = old
+    backlog = Backlog(mesh, "shop", postgresql_logical, regions=("eu", "us"))
+
+    async with mesh, backlog.serve(f"{rate}/s"):
+        await backlog.fill()
+        await backlog.wait_for_requests(us)
+        await replace_program(mesh, us, new)
+        await backlog.wait_for_requests(eu, us)
+        await finish_upgrade(mesh, eu, new)
+        await backlog.wait_for_requests(eu, us)
+
+        await backlog.fill()
+        us.send_signal(signal.SIGSTOP, workers=True)
+        await wait_for_limits(eu, {"rate": rate / 2})
+        await backlog.wait_for_requests(eu, fills=False)
+        us.send_signal(signal.SIGCONT, workers=True)
+        await wait_for_limits(eu, {"rate": rate})
+
+        await backlog.check_rows()
+        backlog.check_rate(rate)
 
 
 async def test_upgrade_during_sql_runs(pair: Mesh, programs: tuple[Path, Path], postgresql_logical: str) -> None:

@@ -2,6 +2,8 @@
 
     limits           the settings that limit shards and memory
     rates            the turns of a server, over the whole mesh
+    shares           how the regions divide a key, so that each goes on during a partition
+    key_locks        the locks that give a node its share of a key
     permits          the requests that are open at a server, over the whole mesh
     admissions       when the tasks that wait for a server in the backlog may start
     adaptive_limit   how many permits a server gets, by its latency and errors

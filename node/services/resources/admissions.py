@@ -201,7 +201,7 @@ class AdmissionControl:
         return room if is_worth_a_lease else 0
 
     def _count_room_by_permits(self, call: AdmitJobs, now: float) -> int:
-        setting = self._permits.get_setting(call.key)
+        setting = self._permits.find_share(call.key)
         if setting is None:
             return call.jobs
 
@@ -221,7 +221,11 @@ class AdmissionControl:
             self._permits.ensure_queue(call.key, now).starting.add(call.priority, jobs, now + MAX_START_TIME / 2)
 
     def _find_rate(self, call: AdmitJobs) -> float | None:
-        return self._host.settings.get(RATES, call.key) or call.rate
+        """Return the part of the key's rate that this node grants."""
+        rate = self._host.settings.get(RATES, call.key) or call.rate
+        if rate is None:
+            return None
+        return self._rates.schedules[call.key].locks.share.divide_rate(rate)
 
 
 def _compute_window(rate: float) -> int:

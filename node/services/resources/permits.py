@@ -2,7 +2,8 @@
 
 The node that grants the rate tokens of a key also grants its permits, under the same lock, first come first served. A
 shard renews its permit while its request is open. So the permit of a dead shard expires, and a node that takes over
-learns of the open requests before it grants the first permit.
+learns of the open requests before it grants the first permit. During a partition, each side grants its share of the
+permits; see `shares`.
 """
 
 import asyncio
@@ -20,7 +21,9 @@ from node.execution.host.plugin_calls import ReadKeyLimits, RequestPermit
 from node.execution.host.shared_rate import RENEWAL_INTERVAL
 from node.service import ServiceHost
 from node.services.resources.adaptive_limit import AdaptiveLimit
-from node.services.resources.rates import GRANT_AHEAD, LOCK_TTL, RATES, PriorityTally, SharedRates
+from node.services.resources.key_locks import GRANT_AHEAD, LOCK_TTL, KeyLocks
+from node.services.resources.rates import RATES, PriorityTally, SharedRates
+from node.services.resources.shares import MAX_REQUEST_TIME
 
 
 class Concurrency(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -63,9 +66,11 @@ class PermitQueue:
     """The permits of one key, by request id. `opens`: no permit is given before this time.
 
     `starting`: the tasks that were just admitted, less one for each request that has come since.
+    `locks`: the locks of the key, which tell whether requests may be open beyond a partition.
     """
 
-    def __init__(self, opens: float = 0.0) -> None:
+    def __init__(self, opens: float = 0.0, locks: KeyLocks | None = None) -> None:
+        self.locks = locks or KeyLocks()
         self.opens = opens
         self.open: dict[str, _PermitLease] = {}
         self.waiting: dict[str, _PermitLease] = {}
@@ -99,7 +104,9 @@ class PermitQueue:
         return lease.granted
 
     def renew_permit(self, request: str, now: float) -> None:
-        self.open.setdefault(request, _PermitLease()).until = now + LOCK_TTL
+        lease = self.open.setdefault(request, _PermitLease())
+        lease.until = now + LOCK_TTL
+        lease.granted.set()  # an API client extends its permit with a claim, also after the key has moved
 
     def release(self, request: str, setting: Concurrency, outcome: tuple[float, bool] | None, now: float) -> None:
         """End a request. `outcome`: its duration in seconds, and whether the server was overloaded."""
@@ -107,22 +114,32 @@ class PermitQueue:
         lease = self.open.pop(request, None)
         if setting.adaptive and outcome and lease:
             # An unused limit must not grow.
+            ceiling = setting.max if self.waiting else min(self._adaptive.value, setting.max)
             self._adaptive.record_response(
                 outcome[0],
                 overloaded=outcome[1],
                 began=lease.round,
-                ceiling=setting.max if self.waiting else min(self._adaptive.value, setting.max),
+                ceiling=max(1, ceiling),  # a share may have no permits
                 now=now,
             )
 
     def drop_expired_leases(self, now: float) -> None:
-        for leases in (self.open, self.waiting):
-            for request in [request for request, lease in leases.items() if lease.until <= now]:
-                del leases[request]
+        self._drop_expired_permits(now)
+        self.waiting = {request: lease for request, lease in self.waiting.items() if lease.until > now}
+
+    def _drop_expired_permits(self, now: float) -> None:
+        # A request beyond a partition stays open, although its renewals no longer arrive.
+        if now >= self.locks.divided_at + MAX_REQUEST_TIME:
+            self.open = {request: lease for request, lease in self.open.items() if lease.until > now}
 
     def grant_waiting_requests(self, setting: Concurrency, now: float) -> None:
-        self.open = {request: lease for request, lease in self.open.items() if lease.until > now}
-        while self.waiting and now >= self.opens and len(self.open) < self.compute_limit(setting):
+        self._drop_expired_permits(now)
+        opens = max(
+            self.opens,
+            self.locks.taken_over_at + TAKEOVER_DELAY,  # until then the renewals went to the former holder
+            self.locks.unknown_until + MAX_REQUEST_TIME,
+        )
+        while self.waiting and now >= opens and len(self.open) < self.compute_limit(setting):
             request = next(iter(self.waiting))
             if (lease := self.waiting.pop(request)).until > now:
                 self.open[request] = lease
@@ -140,17 +157,28 @@ class SharedPermits:
     def ensure_queue(self, key: str, now: float) -> PermitQueue:
         if key not in self.permits:  # the lock may be free at once, long before the next renewals arrive
             alone = len(self._host.core.ownership.members) == 1
-            self.permits[key] = PermitQueue(now if alone else now + TAKEOVER_DELAY)
+            opens = now if alone else now + TAKEOVER_DELAY
+            self.permits[key] = PermitQueue(opens, self._rates.ensure_schedule(key).locks)
         return self.permits[key]
 
-    def drop_unused_queues(self, now: float) -> None:
+    def maintain_queues(self, now: float) -> None:
+        """Renew the locks of the keys with open permits, and drop the queues that are unused."""
         for key, permits in list(self.permits.items()):
+            if permits.open and self._rates.holds_lock(key):
+                # If all their holders are cut off, no call would show the partition before the permits expire.
+                self._rates.ensure_lock(key, now)
             permits.drop_expired_leases(now)
             if not (permits.open or permits.waiting or (self.get_setting(key) and self._rates.is_coordinator(key))):
                 del self.permits[key]
 
     def get_setting(self, key: str) -> Concurrency | None:
         return self._host.settings.get(KEY_CONCURRENCY, key)
+
+    def find_share(self, key: str) -> Concurrency | None:
+        """Return the setting of the key, reduced to the part that this node grants."""
+        if (setting := self.get_setting(key)) is None:
+            return None
+        return msgspec.structs.replace(setting, max=self._rates.find_share(key).divide_concurrency(setting.max))
 
     @handles
     async def read_limits(self, call: ReadKeyLimits) -> tuple[bool, bool]:
@@ -167,13 +195,11 @@ class SharedPermits:
         """Return False if the caller must acquire it again. Raises Refused 503 without the lock."""
         key = call.key
         now = read_boottime()
-        if (setting := self.get_setting(key)) is None:
+        if (setting := self.find_share(key)) is None:
             return True
 
         permits = self.ensure_queue(key, now)
-        lock = self._rates.ensure_lock(key, now)
-        # The queue may date from a time at which the renewals still went to the former holder.
-        permits.opens = max(permits.opens, lock.taken_over_at + TAKEOVER_DELAY)
+        schedule = self._rates.ensure_lock(key, now)
 
         given = None
         match call.action:
@@ -185,8 +211,8 @@ class SharedPermits:
                 permits.release(call.request, setting, call.outcome, now)
                 self.on_release(key)
 
-        if lock.until <= now:
-            raise lock.build_lock_refusal()
+        if schedule.locks.until <= now:
+            raise schedule.build_lock_refusal()
         permits.grant_waiting_requests(setting, now)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(GRANT_AHEAD / 2):

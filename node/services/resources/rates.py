@@ -3,7 +3,8 @@
 One node, the coordinator of a key, grants its tokens, evenly spaced. It holds a majority lock meanwhile, and grants no
 token for a time after the lock expires. So the tokens of two nodes never mix, and a node that is cut off gets none.
 The requests that a worker has ready at one moment cost a call to that node. In return no part of the rate lies unused
-on an idle node, as it would if nodes leased shares of it.
+on an idle node, as it would if nodes leased shares of it. With several regions there is a lock for each, and during a
+partition a coordinator on each side; see `shares`.
 
 A key that is in use stays with the holder of its lock, so a node that joins or returns interrupts nothing. Any other
 node names the holder in its refusal, and the caller goes there. An unused key belongs to the node that ranks first for
@@ -26,7 +27,7 @@ import msgspec
 from collect_node.schema.spec import PerSecond
 from gossip.identity import NodeId
 from node.calls import Call, R, handles
-from node.clock import read_boottime
+from node.clock import read_boottime, read_wall_ms
 from node.config.setting import Setting, drop_qualified_value
 from node.core.scheduling.closed_keys import PROBE_POLL_INTERVAL, KeyClosure
 from node.execution.host.plugin_calls import ReportResponse, RequestTurns, Turns
@@ -34,7 +35,10 @@ from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.runtime.locks import describe_lock_holder, find_lock_holder
 from node.service import ServiceHost
+from node.services.resources.key_locks import GRANT_AHEAD, LOCK_TTL, KeyLocks, LockAnswer
+from node.services.resources.shares import MESH_LOCK, LockPlan, Share, plan_locks
 from sharding.placement import choose_node
+from sharding.slots import DEFAULT_REGION
 
 RATES: Setting[float | None] = Setting(
     "rates.*",
@@ -44,10 +48,6 @@ RATES: Setting[float | None] = Setting(
     title="Shared rate limit",
     drop_tenant=drop_qualified_value,
 )
-LOCK_TTL = 4.0
-"""The lock's lifetime in seconds. After its holder dies, no request is sent for about this long."""
-GRANT_AHEAD = 1.0
-"""Seconds for which tokens are granted in advance. A new rate takes effect after this long."""
 LOCK_WAIT = GRANT_AHEAD / 2
 """Seconds for which a call waits for the lock."""
 RETRY_LATENCY = 0.1
@@ -55,7 +55,11 @@ RETRY_LATENCY = 0.1
 USABLE_SHARE = 0.975
 """The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench ONLY=rate-limits`."""
 LOCK_TENANT = "_rates"
-"""The tenant of the locks. No real tenant has such a name."""
+"""The tenant of the mesh locks. No real tenant has such a name. The locks of a region have its name after an `@`."""
+TURN_TOLERANCE = 0.02
+"""The part of a turn by which a token may come early, so that a rounding error does not skip the turn."""
+MAX_CLOCK_JITTER = 0.01
+"""Seconds by which two readings of the time of day may disagree before the turns follow the new one."""
 
 
 class GiveTurns(RequestTurns, name="rate.give-many"):
@@ -106,21 +110,16 @@ class PriorityTally:
 
 @dataclasses.dataclass
 class TokenSchedule:
-    """One key's tokens. `last`: time of the last token. `until`: when the lock ends. `trouble`: why it is not held.
+    """One key's tokens. `last`: time of the last token.
 
     `waiting`: the requests that wait for the time of their token, or to ask again.
-    `other_holder`: the node that was last seen to hold the lock; "" once this node has got it.
-    `lock_epoch`: the fencing token with which this node last got the lock.
-    `taken_over_at`: when this node last got the lock after it had seen another holder.
+    `clock_offset`: the time of day minus this node's clock, in seconds.
     """
 
+    locks: KeyLocks = dataclasses.field(default_factory=KeyLocks)
     last: float = -math.inf
-    until: float = 0.0
+    clock_offset: float = 0.0
     granted: float = 0
-    trouble: str = "its lock is not held yet"
-    other_holder: str = ""
-    lock_epoch: int = 0
-    taken_over_at: float = -math.inf
     renewal: asyncio.Task[None] | None = None
     per_second: float = 0.0
     waiting: PriorityTally = dataclasses.field(default_factory=PriorityTally)
@@ -128,8 +127,8 @@ class TokenSchedule:
 
     def build_lock_refusal(self) -> Refused:
         """Build the refusal of a call that needs the lock."""
-        errors = [describe_lock_holder(self.other_holder)] if self.other_holder else []
-        return build_refusal(503, "no-turn", self.trouble, errors=errors)
+        errors = [describe_lock_holder(self.locks.other_holder)] if self.locks.other_holder else []
+        return build_refusal(503, "no-turn", self.locks.trouble, errors=errors)
 
     def measure_rate(self, now: float) -> None:
         """Set `per_second` from the tokens since the last call."""
@@ -140,15 +139,15 @@ class TokenSchedule:
     def take_tokens(self, call: RequestTurns, rate: float, now: float) -> tuple[list[float], float]:
         """Return the seconds until each token that is granted, and until the other requests ask again.
 
-        Raises Refused 503 if the lock ends before the first token.
+        `rate` is that of the whole key. Raises Refused 503 if the lock ends before the first token.
         """
         self.waiting.drop_ended(now)
         delays: list[float] = []
         while len(delays) < call.count:
-            start = max(now, self.last + call.amount / rate)
-            if start > now + GRANT_AHEAD or (delays and start >= self.until):
+            start = self._find_next_token(call.amount, rate, now)
+            if start > now + GRANT_AHEAD or (delays and start >= self.locks.until):
                 break
-            if start >= self.until:
+            if start >= self.locks.until:
                 raise self.build_lock_refusal()
             self.last = start
             self.granted += call.amount
@@ -160,6 +159,25 @@ class TokenSchedule:
         retry_after = _choose_retry_delay()
         self.waiting.add(call.priority, call.count - len(delays), now + retry_after + RETRY_LATENCY)
         return delays, retry_after
+
+    def _find_next_token(self, amount: float, rate: float, now: float) -> float:
+        """Return the time of the next token. Turns are numbered from the epoch, so that all regions agree on them."""
+
+        def find_first_turn(not_before: float) -> int:
+            return math.ceil((not_before + self.clock_offset) * rate - TURN_TOLERANCE)
+
+        share = self.locks.share
+        if share.is_whole:
+            start = max(now, self.last + amount / rate)
+            if self.locks.enlarged_at > now - 1 / rate:  # the other side may have used the turn that is still running
+                start = max(start, find_first_turn(self.locks.enlarged_at) / rate - self.clock_offset)
+            return start
+
+        turn = share.find_turn(find_first_turn(now))
+        last = max(self.last, self.locks.unknown_until)
+        if last > -math.inf:
+            turn = max(turn, share.find_turn(find_first_turn(last) + 1, math.ceil(amount)))
+        return max(now, turn / rate - self.clock_offset)
 
 
 def _choose_retry_delay() -> float:
@@ -174,7 +192,7 @@ class SharedRates:
         self.schedules: dict[str, TokenSchedule] = {}
         self._closures: dict[str, KeyClosure] = {}
         self._last_answers: dict[str, tuple[NodeId, float]] = {}
-        """Key -> the coordinator that last answered this node, and when."""
+        """Key -> the coordinator that last answered this node or stands in for a silent one, and since when."""
 
     def get_rate(self, key: str, task_rate: float | None) -> float:
         """Return the setting, or else the rate of the task. Raises Refused 409."""
@@ -225,7 +243,18 @@ class SharedRates:
         return choose_node(key, dict.fromkeys(self._list_candidates(), 0.0)) or self._host.core.me
 
     def holds_lock(self, key: str) -> bool:
-        return key in self.schedules and self.schedules[key].until > read_boottime()
+        return key in self.schedules and self.schedules[key].locks.until > read_boottime()
+
+    def find_share(self, key: str) -> Share:
+        """Return the part of the key that this node grants. Without a lock, that of the regions that it can reach."""
+        if self.holds_lock(key):
+            return self.schedules[key].locks.share
+        regions = self._plan_locks().regions
+        return Share(regions, self._host.core.ownership.regions.alive.intersection(regions))
+
+    def _plan_locks(self) -> LockPlan:
+        electorates = self._host.core.leases.electorates.for_requests
+        return plan_locks(electorates, is_upgrade_final=self._host.health.is_upgrade_final)
 
     def is_coordinator(self, key: str) -> bool:
         """Check whether this node grants the tokens of the key, or would unless another node holds its lock."""
@@ -245,9 +274,20 @@ class SharedRates:
         try:
             answer = await self._host.rpc.call_node(node, call, timeout=timeout)
         except NoAnswer as error:
+            self._prefer_own_region(key, node)
             raise build_refusal(503, "no-turn", str(error)) from None
         self._last_answers[key] = (node, read_boottime())
         return answer
+
+    def _prefer_own_region(self, key: str, silent: NodeId) -> None:
+        """If a node of another region is silent, ask in this region next. Gossip is slow to report a partition."""
+        members = self._host.core.ownership.members
+        own_region = self._host.core.config.region
+        if silent not in members or members[silent].meta.region == own_region:
+            return
+        near = [node for node in self._list_candidates() if members[node].meta.region == own_region]
+        if substitute := choose_node(key, dict.fromkeys(near, 0.0)):
+            self._last_answers[key] = (substitute, read_boottime())
 
     @handles
     async def give_turns(self, call: GiveTurns) -> Turns:
@@ -284,39 +324,64 @@ class SharedRates:
     async def require_lock(self, key: str) -> TokenSchedule:
         """Wait briefly for the lock of the key, unless this node holds it. Raises Refused 503."""
         schedule = self.ensure_lock(key, read_boottime())
-        if schedule.until <= read_boottime() and schedule.renewal is not None:
+        if schedule.locks.until <= read_boottime() and schedule.renewal is not None:
             await asyncio.wait([schedule.renewal], timeout=LOCK_WAIT)
-        if schedule.until <= read_boottime():
+        if schedule.locks.until <= read_boottime():
             raise schedule.build_lock_refusal()
         return schedule
 
-    def ensure_lock(self, key: str, now: float) -> TokenSchedule:
-        """Begin to take or renew the lock of the key, if that is due."""
+    def ensure_schedule(self, key: str) -> TokenSchedule:
         if key not in self.schedules:
             self.schedules[key] = TokenSchedule()
-        schedule = self.schedules[key]
-        if schedule.until < now + LOCK_TTL - GRANT_AHEAD and (schedule.renewal is None or schedule.renewal.done()):
-            schedule.renewal = asyncio.create_task(self._acquire_lock(key, schedule))
+        return self.schedules[key]
+
+    def ensure_lock(self, key: str, now: float) -> TokenSchedule:
+        """Begin to take or renew the locks of the key, if that is due."""
+        schedule = self.ensure_schedule(key)
+        schedule.locks.follow_plan(self._plan_locks())
+        is_due = schedule.locks.until < now + LOCK_TTL - GRANT_AHEAD
+        if is_due and (schedule.renewal is None or schedule.renewal.done()):
+            schedule.renewal = asyncio.create_task(self._acquire_locks(key, schedule))
         return schedule
 
-    async def _acquire_lock(self, key: str, schedule: TokenSchedule) -> None:
+    async def _acquire_locks(self, key: str, schedule: TokenSchedule) -> None:
+        """Take or renew the locks of the key in one round."""
+        locks = schedule.locks
+        plan = locks.plan
+        answers: dict[str, LockAnswer] = {}
+        for names in locks.list_steps():
+            results = await asyncio.gather(*(self._request_lock(key, name) for name in names))
+            answers.update(zip(names, results, strict=True))
+            if locks.should_end_round(answers, read_boottime()):
+                break
+
+        if locks.may_have_moved(answers):
+            await self._adopt_last_token(key, schedule)
+        if locks.plan != plan:  # the next round asks for the right locks
+            return
+
+        now = read_boottime()
+        tracker = self._host.core.ownership.regions
+        lost_at = {region: at for region in plan.regions if (at := tracker.find_loss_time(region)) is not None}
+        locks.record_round(answers, now, lost_at)
+        clock_offset = read_wall_ms() / 1000 - now
+        if abs(clock_offset - schedule.clock_offset) > MAX_CLOCK_JITTER:
+            schedule.clock_offset = clock_offset
+
+    async def _request_lock(self, key: str, name: str) -> LockAnswer:
+        """Ask for the mesh lock of the key, or for its lock in the region with this name."""
+        tenant, region = (LOCK_TENANT, DEFAULT_REGION) if name == MESH_LOCK else (f"{LOCK_TENANT}@{name}", name)
         sent_at = read_boottime()
         me = self._host.core.me
         try:
-            lock = await self._host.locks.acquire(LOCK_TENANT, key, holder=me, ttl=LOCK_TTL, key=self._lock_key)
+            lock = await self._host.locks.acquire(
+                tenant, key, holder=me, ttl=LOCK_TTL, key=self._lock_key, region=region
+            )
         except Refused as refused:
-            schedule.trouble = str(refused)
-            schedule.other_holder = find_lock_holder(refused) or schedule.other_holder
-            return
-
-        if schedule.other_holder:
-            schedule.taken_over_at = sent_at
-        schedule.other_holder = ""
-        may_have_moved = schedule.until <= sent_at and lock.token != schedule.lock_epoch + 1
-        if may_have_moved:
-            await self._adopt_last_token(key, schedule)
-        schedule.lock_epoch = lock.token or 0
-        schedule.until = sent_at + lock.expires_in
+            holder = find_lock_holder(refused)
+            is_live = holder != me and self._can_keep_key(holder)
+            return LockAnswer(sent_at, trouble=str(refused), holder=holder, is_holder_live=is_live)
+        return LockAnswer(sent_at, lock.expires_in, lock.token or 0)
 
     async def _adopt_last_token(self, key: str, schedule: TokenSchedule) -> None:
         """Continue after the last token of the former coordinator. At a low rate, the next one is not due yet."""

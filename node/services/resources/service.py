@@ -59,7 +59,7 @@ class ResourceService(Service):
         ] + [
             Metric("collect_target_allowed_requests", "gauge", limit_help, permits.compute_limit(setting), {"key": key})
             for key, permits in self._permits.permits.items()
-            if (setting := self._permits.get_setting(key))
+            if (setting := self._permits.find_share(key))
         ]
 
     async def run(self) -> None:
@@ -71,6 +71,6 @@ class ResourceService(Service):
         while True:
             for schedule in self._rates.schedules.values():
                 schedule.measure_rate(read_boottime())
-            self._permits.drop_unused_queues(read_boottime())
+            self._permits.maintain_queues(read_boottime())
             self._admissions.drop_unused_gates(read_boottime())
             await asyncio.gather(self._allocations.renew_all_permits(), asyncio.sleep(RENEWAL_INTERVAL))

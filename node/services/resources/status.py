@@ -84,8 +84,9 @@ class ResourceStatus:
         for key, load in loads.items():
             if load.backlog and key not in listed:
                 rate = self.host.settings.get(RATES, key) or load.task_rate or 0
+                share = self.rates.find_share(key).divide_rate(rate)
                 uses.append(
-                    ResourceUse("target", key, "rate", load.used, rate, RATES.prefix + key, backlog=load.backlog)
+                    ResourceUse("target", key, "rate", load.used, share, RATES.prefix + key, backlog=load.backlog)
                 )
 
     @handles
@@ -126,9 +127,11 @@ class ResourceStatus:
         for key, rate in self.host.settings.get_all_values(RATES).items():
             if self.rates.is_coordinator(key):
                 used = self.rates.schedules.get(key, TokenSchedule()).per_second
-                yield ResourceUse("target", key, "rate", used, rate, RATES.prefix + key)
-        for key, setting in self.host.settings.get_all_values(KEY_CONCURRENCY).items():
-            if self.rates.is_coordinator(key):
+                share = self.rates.find_share(key).divide_rate(rate)
+                yield ResourceUse("target", key, "rate", used, share, RATES.prefix + key)
+        for key in self.host.settings.get_all_values(KEY_CONCURRENCY):
+            setting = self.permits.find_share(key)
+            if setting and self.rates.is_coordinator(key):
                 queue = self.permits.permits.get(key, PermitQueue())
                 limit = queue.compute_limit(setting)
                 name = KEY_CONCURRENCY.prefix + key

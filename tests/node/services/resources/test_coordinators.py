@@ -16,8 +16,8 @@ from node.execution.host.plugin_calls import ListResources, ReportResponse, Requ
 from node.runtime.calls import Rpc
 from node.runtime.health import INITIAL_SYNC_TIMEOUT
 from node.service import ServiceHost, make_services
+from node.services.resources.key_locks import LOCK_TTL
 from node.services.resources.permits import TAKEOVER_DELAY
-from node.services.resources.rates import LOCK_TTL
 from node.services.resources.service import ResourceService
 from node.services.resources.status import ReadKeyLoads
 from sharding.placement import rank_nodes
@@ -163,6 +163,7 @@ async def test_a_node_that_has_redirected_permits_waits_for_renewals_when_it_tak
     await voting.use_key(FIRST)
     ask = voting.hosts[THIRD].rpc.call_local
     assert await ask(RequestPermit(KEY, "open", "renew"))
+    await voting.use_key(FIRST)  # the request for the lock that the renewal has begun must end before time passes
 
     voting.announce(dead=SECOND)
     voting.advance(LOCK_TTL + 1)

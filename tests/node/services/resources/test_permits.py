@@ -20,8 +20,8 @@ from node.execution.host.plugin_calls import RequestTurns, Turns
 from node.execution.host.plugin_context import Unlimited
 from node.execution.host.shared_rate import KeyClient, SharedRate
 from node.services.resources.adaptive_limit import AdaptiveLimit
+from node.services.resources.key_locks import LOCK_TTL
 from node.services.resources.permits import Concurrency, PermitQueue
-from node.services.resources.rates import LOCK_TTL
 from plugins.http.session import CONNECTIONS_PER_HOST
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios import mesh
@@ -96,6 +96,7 @@ def test_a_node_that_takes_over_waits_for_the_renewals() -> None:
     permits.renew_permit("old", 1)
     permits.grant_waiting_requests(setting, 2)
     assert list(permits.open) == ["old"]
+    assert permits.acquire_permit("old", 2).is_set()
 
 
 def test_permits_are_given_in_order_and_end_unless_they_are_renewed() -> None:

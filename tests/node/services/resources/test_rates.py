@@ -15,13 +15,14 @@ from node.execution.host.plugin_calls import ReadKeyLimits, RequestTurns, Turns
 from node.execution.host.plugin_context import Unlimited
 from node.execution.host.shared_rate import KeyClient, SharedRate
 from node.problems import Refused
+from node.services.resources.key_locks import KeyLocks
 from node.services.resources.rates import TokenSchedule
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.support.waiting import wait_until
 
 
 def test_tokens_are_evenly_spaced_and_end_with_the_lock() -> None:
-    turns = TokenSchedule(until=10.0)
+    turns = TokenSchedule(KeyLocks(until=10.0))
     assert turns.take_tokens(RequestTurns("key", 1), 2, 0) == ([0], 0)
     delays, retry_after = turns.take_tokens(RequestTurns("key", 3, priority=7), 2, 0)
     assert delays == [0.5, 1]
