@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
 
 
 class RegionMesh(NetMesh):
-    """Each node in its region; a dead one is taken over after five seconds. `regions`: of each node; `delay`,
+    """Each node in its region; a dead one is taken over after `takeover`. `regions`: of each node; `delay`,
     `loss`: between regions, see `WanConfig`.
     """
 
@@ -44,12 +44,13 @@ class RegionMesh(NetMesh):
         delay: float = 0.0,
         loss: float = 0.0,
         profile: str = "local",
+        takeover: str = "5s",
     ) -> None:
         far = WanConfig(regions, delay, loss) if delay or loss else None
         super().__init__(folder, list(regions), far, profile)
         self.regions = regions
         with self.config.open("a") as config:
-            config.write('[state]\nregion_takeover = "5s"\n[network]\nallow = ["10.0.0.0/8"]\n')
+            config.write(f'[state]\nregion_takeover = "{takeover}"\n[network]\nallow = ["10.0.0.0/8"]\n')
         for node in self.nodes:
             place = node.place
             node.use_setup(
