@@ -125,9 +125,10 @@ async def test_a_new_option_cannot_be_added_beside_an_outdated_node(
 ) -> None:
     monkeypatch.setattr(host.app.health, "_list_outdated_nodes", lambda _: ["old"])
     monkeypatch.setattr(host.app.health, "outdated_nodes", ["old"])
-    api = {"source": {"plugin": "http", "url": "http://127.0.0.1:9/a"}, "schedule": "0 0 1 1 *"}
+    source = {"plugin": "http", "url": "http://127.0.0.1:9/a"}
+    spec = project.build_task(0) | {"source": source, "schedule": "0 0 1 1 *"}
     async with AsyncClient(host.url) as client:
-        task = await client.submit_task(project.build_task(0) | api)
+        task = await client.submit_task(spec)
         await client.request("PATCH", f"/v1/tasks/{task.id}", dict, json={"limits": {"rate": 5}})
         with pytest.raises(ProblemError, match="upgrade old"):
-            await client.request("PATCH", f"/v1/tasks/{task.id}", dict, json={"source": {"timezone": "UTC"}})
+            await client.replace_task(task.id, spec | {"source": source | {"timezone": "UTC"}})
