@@ -169,8 +169,7 @@ class Locks:
 
         ownership = self._core.ownership
         names = {node: ownership.members[node].meta.name if node in ownership.members else node for node in silent}
-        regions = {voter.id: voter.region for voter in self._core.list_remembered_voters()}
-        regions.update((node, member.meta.region) for node, member in ownership.members.items())
+        regions = self._core.map_node_regions()
         unreachable = ownership.regions.unreachable.intersection(regions[node] for node in silent if node in regions)
 
         parts = [f"no answer from {', '.join(names.values())}"]
