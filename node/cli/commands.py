@@ -25,7 +25,7 @@ OVERVIEW = {
         "alert": "List, acknowledge and silence alerts.",
     },
     "Operate a mesh": {
-        "cluster": "Show the nodes; drain a node, and verify stored data.",
+        "cluster": "Show nodes and conflicts; drain a node; verify stored data.",
         "sites": "Add, list and revoke sites: nodes that only dial out.",
         "doctor": "Check the ports, clocks, disks and versions of all nodes.",
         "config": "Show and change the settings of the whole mesh.",

@@ -28,6 +28,8 @@ COLOURS = {
     "late": 33,
     "alive": 32,
     "online": 32,
+    "reachable": 32,
+    "unreachable": 33,
     **dict.fromkeys(("offline", "not delivering", "buffer nearly full", "dead letters", "warning"), 33),
     **dict.fromkeys(("buffer full", "blocked", "refused", "failing"), 31),
     "partial": 33,

@@ -15,7 +15,9 @@ from collect_node.client.contexts import ConnectionTarget, get_current_context, 
 from collect_node.platform.processes import replace_process
 from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import abbreviate_names, format_count
-from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node
+from collect_node.region_status import choose_node_state, describe_takeover
+from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node, Region
+from node.cli.cluster.conflicts import dismiss_conflicts, print_conflicts, print_dismissed, print_newest_conflicts
 from node.cli.session import (
     DEFAULT_ENDPOINT,
     SLOW_NODE_REMEDY,
@@ -26,30 +28,70 @@ from node.cli.session import (
     call_mesh,
     resolve_endpoint,
 )
-from node.terminal.failures import FAILED, OK, UNREACHABLE, sanitize_text
-from node.terminal.output import format_pairs, format_table, print_result, print_warnings, should_use_colour
+from node.spec.units import format_duration
+from node.terminal.failures import FAILED, OK, UNREACHABLE, UsageError, sanitize_text
+from node.terminal.output import (
+    OutputFormat,
+    format_pairs,
+    format_table,
+    print_result,
+    print_warnings,
+    should_use_colour,
+)
 
 CONNECT_TIMEOUT = 3.0
 
 
-def show_cluster(*, output: Output = "table", endpoint: Endpoint = DEFAULT_ENDPOINT) -> None:
-    """Show the nodes of the mesh and its current load.
+def show_cluster(
+    *,
+    conflicts: Flag = False,
+    dismiss: RepeatedOption = (),
+    output: Output = "table",
+    endpoint: Endpoint = DEFAULT_ENDPOINT,
+) -> None:
+    """Show the regions and nodes of the mesh, its current load, and its newest conflicts.
 
     For example:
 
         collect cluster
+        collect cluster --conflicts
+        collect cluster --dismiss all
+
+    Args:
+        conflicts: List all changes that have lost against concurrent ones.
+        dismiss: Remove the conflict with this id from the list, or `all`. Nothing else changes.
     """
+    if conflicts and dismiss:
+        raise UsageError("use --conflicts or --dismiss, but not both")
+    if dismiss:
+        print_dismissed(call_mesh(endpoint, lambda client: dismiss_conflicts(client, dismiss)), output)
+    elif conflicts:
+        listed = call_mesh(endpoint, AsyncClient.list_conflicts)
+        print_conflicts(listed, output, total=len(listed))
+    else:
+        _print_cluster(output, endpoint)
+
+
+def _print_cluster(output: OutputFormat, endpoint: Endpoint) -> None:
     answer = call_mesh(endpoint, AsyncClient.get_cluster)
-    rows = [build_node_row(node) for node in answer.nodes]
+    rows = [_build_node_row(node, answer) for node in answer.nodes]
     if output == "table":
         has_problems = answer.verdict is not None and any(check.problems for check in answer.verdict.checks)
         print(_format_cluster_summary(answer, call_mesh(endpoint, _list_affected_tasks) if has_problems else []))
+        if len(answer.regions) > 1:
+            regions = [_build_region_row(region) for region in answer.regions]
+            print(f"\n{format_table(regions, colour=should_use_colour())}\n")
+
         has_unique_names = len({node.name for node in answer.nodes}) == len(answer.nodes)
         if has_unique_names:
             rows = [{**row, "id": None} for row in rows]
         print(format_table(rows, colour=should_use_colour()))
         for hint in answer.hints:
             print(sanitize_text(f"hint: {hint.what}; {hint.remedy}"))
+
+        if answer.conflicts:
+            print()
+            print_newest_conflicts(answer)
     else:
         print_result(answer, rows, output)
     print_warnings(answer.warnings)
@@ -97,7 +139,19 @@ def watch_meshes(
     replace_process(command, environ)
 
 
-def build_node_row(node: Node) -> dict[str, Any]:
+def _build_region_row(region: Region) -> dict[str, Any]:
+    return {
+        "region": region.name,
+        "state": region.state,
+        "nodes": f"{region.live_nodes} of {region.nodes} answer",
+        "lag": None if region.lag_s is None else format_duration(round(region.lag_s, 1)),
+        "note": describe_takeover(region),
+    }
+
+
+def _build_node_row(node: Node, cluster: Cluster) -> dict[str, Any]:
+    state = choose_node_state(node, cluster)
+    is_unreachable = state == "unreachable"
     load = node.load
     cpu = f"{load['cpu']:.0%}" if "cpu" in load else None
     rss_mb = round(load["rss"] / 2**20) if "rss" in load else None
@@ -106,15 +160,15 @@ def build_node_row(node: Node) -> dict[str, Any]:
     return {
         "id": node.id,
         "name": node.name,
-        "state": node.state,
+        "state": state,
         "region": node.region,
         "zone": node.zone or None,
-        "slots": node.slots,
+        "slots": None if is_unreachable else node.slots,
         "cpu": cpu,
         "rss_mb": rss_mb,
         **jobs,
         "http": node.addresses.get("http"),
-        "note": describe_node_problem(node),
+        "note": None if is_unreachable else describe_node_problem(node),
         "roles": ",".join(node.roles) if has_only_some_roles else None,
     }
 
