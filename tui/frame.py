@@ -9,6 +9,7 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from collect_node.plurals import format_count
+from collect_node.region_status import choose_node_state
 from collect_node.schema.cluster import Node
 from collect_node.schema.tasks import Task
 from tui import runs, task_batches, view
@@ -219,14 +220,14 @@ def _render_page(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
 
 def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[RenderableType]:
     node = next((node for node in snapshot.nodes if node.id == ui.ref), None)
-    if node is None:
+    if node is None or snapshot.cluster is None:
         yield Text(f"node {ui.ref} is not in the mesh any more", style="yellow")
         return
 
     free, total = (view.format_size(node.load.get(name)) for name in ("disk_free", "disk_total"))
     facts = {
         "id": node.id,
-        "state": render_state(node.state),
+        "state": render_state(choose_node_state(node, snapshot.cluster)),
         "addresses": "  ".join(f"{k} {v}" for k, v in sorted(node.addresses.items())),
         "slots": f"{view.format_number(node.slots)}   version {node.version}   boot {node.boot}",
         "cpu": render_bar(node.load.get("cpu")),

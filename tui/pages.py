@@ -9,6 +9,7 @@ from rich.cells import cell_len, set_cell_size
 from collect_node import AsyncClient
 from collect_node.plugin.faults import name_host
 from collect_node.plurals import format_count
+from collect_node.region_status import format_conflict
 from collect_node.schema.targets import format_cursors, format_states
 from collect_node.schema.tasks import FailureGroup, Run
 from collect_node.site_status import describe_task_state
@@ -93,6 +94,14 @@ async def _fetch_alerts(client: AsyncClient, _: str) -> list[str]:
     ]
 
 
+async def _fetch_conflicts(client: AsyncClient, _: str) -> list[str]:
+    conflicts = await client.list_conflicts()
+    lines = [line for conflict in conflicts for line in format_conflict(conflict)]
+    if any(conflict.may_dismiss for conflict in conflicts):
+        lines.append("`collect cluster --dismiss ID` removes a conflict from this list")
+    return lines or ["no conflicts"]
+
+
 async def _fetch_tenants(client: AsyncClient, _: str) -> list[str]:
     lines = []
     for tenant in await client.list_tenants():
@@ -128,6 +137,7 @@ MESH_PAGES: dict[str, PageFetcher] = {
     "failures": _fetch_failures,
     "rates": _fetch_rate_keys,
     "alerts": _fetch_alerts,
+    "conflicts": _fetch_conflicts,
     "tenants": _fetch_tenants,
     "doctor": _fetch_diagnoses,
 }

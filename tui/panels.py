@@ -51,6 +51,7 @@ COLOURS = {
     "online": "green",
     "alive": "green",
     "suspect": "yellow",
+    "unreachable": "yellow",
     "dead": "red",
     "left": "bright_black",
     "running": "cyan",

@@ -9,8 +9,9 @@ import msgspec
 
 from collect_node.plugin.faults import name_host, put_reason_first
 from collect_node.plurals import format_count
+from collect_node.region_status import choose_node_state, describe_takeover, list_unreachable_regions
 from collect_node.schema.batches import BatchStatus
-from collect_node.schema.cluster import Cluster, Node, ResourceUse
+from collect_node.schema.cluster import CONFLICTS, Cluster, Node, ResourceUse
 from collect_node.schema.sites import Site
 from collect_node.schema.targets import format_states
 from collect_node.schema.tasks import (
@@ -310,6 +311,12 @@ def _add_cluster(header: Header, cluster: Cluster) -> Header:
 
 def _name_problem(cluster: Cluster) -> str:
     """Say what is unwell, so that the problem of a task is not taken for one of the nodes."""
+    unreachable = list_unreachable_regions(cluster)
+    if len(unreachable) == 1:
+        return f"{unreachable[0].name} unreachable"
+    if unreachable:
+        return f"{len(unreachable)} regions unreachable"
+
     health = cluster.health
     if health is None or health.state == "good":
         return ""
@@ -317,9 +324,12 @@ def _name_problem(cluster: Cluster) -> str:
     if cluster.verdict is not None and cluster.verdict.tone == "failed":
         return cluster.verdict.label.lower()
 
-    of_nodes = [concern for concern in health.concerns if not concern.id.startswith("alert ")]
-    if health.concerns and not of_nodes:
-        return format_count(len(health.concerns), "alert")
+    concerns = [concern for concern in health.concerns if concern.code != CONFLICTS]
+    if health.concerns and not concerns:  # the mesh has decided its conflicts, and the line of states counts them
+        return ""
+    of_nodes = [concern for concern in concerns if not concern.id.startswith("alert ")]
+    if concerns and not of_nodes:
+        return format_count(len(concerns), "alert")
     return "mesh failing" if any(concern.failing for concern in of_nodes) else "mesh impaired"
 
 
@@ -329,7 +339,12 @@ def _format_states(cluster: Cluster) -> str:
         counts.insert(0, f"{cluster.verdict.headline}.")
     if cluster.sites:
         counts.append(f"{format_count(cluster.sites, 'site')} (:sites)")
-    return "  ".join(counts)
+
+    # These come first, because a narrow screen cuts off the end of the line.
+    news = [f"Region {region.name}: {describe_takeover(region)}." for region in list_unreachable_regions(cluster)]
+    if cluster.conflict_count:
+        news.append(f"{format_count(cluster.conflict_count, 'conflict')} (:conflicts)")
+    return "  ".join([*news, *counts])
 
 
 def build_tab(number: int, name: str, snapshot: Snapshot, now: float, *, active: bool) -> Tab:
@@ -350,7 +365,10 @@ def _format_backlog_eta(snapshot: Snapshot) -> str:
 
 def build_member_rows(snapshot: Snapshot) -> list[MemberRow]:
     """Return a row for every member, sorted by name."""
-    return [_build_member_row(node) for node in sorted(snapshot.nodes, key=lambda node: (node.name, node.id))]
+    cluster = snapshot.cluster
+    if cluster is None:
+        return []
+    return [_build_member_row(node, cluster) for node in sorted(cluster.nodes, key=lambda node: (node.name, node.id))]
 
 
 def _describe_drain(node: Node) -> str | None:
@@ -365,26 +383,33 @@ def _describe_drain(node: Node) -> str | None:
     return "drained" if node.drain.done else left
 
 
-def _build_member_row(node: Node) -> MemberRow:
+def _build_member_row(node: Node, cluster: Cluster) -> MemberRow:
     load = node.load
+    state = choose_node_state(node, cluster)
     remarks = [
         _describe_drain(node),
         "paused" if node.paused else None,
         None if node.ready else "not ready",
         node.reason,
     ]
+    slots = format_number(node.slots)
+    rate = format_number(load.get("written_per_s", load.get("records_per_s", 0)))
+    if state == "unreachable":  # it may be working, so zeros and "not ready" would be guesses
+        remarks = []
+        slots = "-"
+        rate = "-"
 
     return MemberRow(
         id=node.id,
         name=node.name,
-        state=node.state,
+        state=state,
         region=f"{node.region}/{node.zone}" if node.zone else node.region,
-        slots=format_number(node.slots),
+        slots=slots,
         cpu=min(1.0, max(0.0, load["cpu"])) if "cpu" in load else None,
         memory=f"{load['rss'] / 2**20:,.0f} MB" if "rss" in load else "-",
         running=format_number(load.get("running")),
         queued=format_number(load.get("queued")),
-        rate=format_number(load.get("written_per_s", load.get("records_per_s", 0))),
+        rate=rate,
         note=", ".join(filter(None, remarks)),
         disk_free=format_size(load.get("disk_free")),
         is_disk_low=load.get("disk_free", 0) < LOW_DISK_SHARE * load.get("disk_total", 0),

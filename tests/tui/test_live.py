@@ -264,7 +264,7 @@ async def test_every_page_has_its_text(node: RunningNode) -> None:
         await client.request("POST", "/v1/alerts", dict, body=b'{"text": "room 711"}')
         for name in TASK_PAGES | MESH_PAGES:
             await watcher.refresh_snapshot(UiState(page=TextPage(name, task.id)), rows=1)
-            expected = {"doctor": "clocks", "targets": "has no [targets]"}.get(name, "711")
+            expected = {"conflicts": "no conflicts", "doctor": "clocks", "targets": "has no [targets]"}.get(name, "711")
             assert expected in "".join(watcher.snapshot.lines), name
 
 
