@@ -2,7 +2,7 @@
 
 import { Problem, amend, hasRole, onLosses, post, taskPath } from './api.js';
 import { h } from './dom.js';
-import { count, prose } from './show.js';
+import { capitalize, count, prose } from './show.js';
 
 const MESSAGE_MS = { plain: 8000, bad: 20000, undo: 60000 };
 const PAST_TENSE = { run: 'started', pause: 'paused', resume: 'resumed', retry: 'retried', cancel: 'cancelled' };
@@ -30,6 +30,11 @@ export const say = (text, { bad = false, undo } = {}) => {
   document.getElementById('messages').append(message);
   setTimeout(close, undo ? MESSAGE_MS.undo : MESSAGE_MS[bad ? 'bad' : 'plain']);
   return close;
+};
+
+/** Show the warnings in the answer to a change, such as that a region lacks it. */
+export const sayWarnings = ({ warnings = [] }) => {
+  for (const warning of warnings) say(capitalize(warning), { bad: true });
 };
 
 /** Run `work`, show a refusal of the API as a message, and refresh the view. */

@@ -1,6 +1,6 @@
 // The other parts of the settings: tenants, access tokens, the audit log, and the backup.
 
-import { button, confirmed } from './act.js';
+import { button, confirmed, sayWarnings } from './act.js';
 import { get, hasRole, post, remove } from './api.js';
 import { h } from './dom.js';
 import { amount, bar, bytes, card, duration, emptyState, facts, number, prose, state, table, when } from './show.js';
@@ -31,7 +31,9 @@ export const renderTenants = async () => [
 
 const revokeToken = async ({ id, name }) => {
   const isConfirmed = await confirmed(`Revoke the token ${name}? That cannot be undone.`, 'Revoke it', 'Keep it');
-  if (isConfirmed) await remove(`/v1/access-tokens/${id}`);
+  if (!isConfirmed) return;
+  const [revoked] = await remove(`/v1/access-tokens/${id}`);
+  sayWarnings(revoked);
 };
 
 const toTokenRow = (token) => ({

@@ -6,6 +6,7 @@ import { h, patch } from './dom.js';
 import { pressed } from './keys.js';
 import { finishLogin, renderSignIn, signInWithCode } from './login.js';
 import { formatDocumentTitle, renderNavigation, revealCurrentLink } from './navigation.js';
+import { chooseNodeState } from './regions.js';
 import { card, duration, emptyState, prose } from './show.js';
 
 /**
@@ -16,6 +17,7 @@ const VIEWS = {
   '': ['./overview.js', 'overview'],
   alerts: ['./alerts.js', 'alerts'],
   batches: ['./batches.js', 'batches'],
+  conflicts: ['./conflicts.js', 'conflicts'],
   connections: ['./connections.js', 'connections'],
   'dead-letters': ['./dead-letters.js', 'deadLetters'],
   mesh: ['./nodes.js', 'nodes'],
@@ -45,8 +47,10 @@ const parseAddress = () => {
 };
 
 const readMesh = async () => {
-  mesh = await get('/v1/overview');
+  // Behind a load balancer, a node of the previous version may answer, which reports no regions.
+  mesh = { regions: [], ...(await get('/v1/overview')) };
   mesh.nodes.sort((one, other) => one.name.localeCompare(other.name, 'en', { numeric: true }));
+  for (const node of mesh.nodes) node.state = chooseNodeState(node, mesh);
   meshReadAt = Date.now();
   setRole(mesh.role);
 };

@@ -1,6 +1,6 @@
 // The Connections view: all connections with the tasks that use them, and one connection in detail.
 
-import { button, confirmed, control, say } from './act.js';
+import { button, confirmed, control, say, sayWarnings } from './act.js';
 import { Problem, get, hasRole, remove } from './api.js';
 import { CONNECTION_KINDS, drawLogo, findKind, loadSystems } from './catalog.js';
 import { hasPassword, openEditor, openNewConnection, openPasswordChange } from './connection-dialogs.js';
@@ -219,8 +219,9 @@ async function deleteConnection(connection) {
     ? `These tasks cannot run until you add it again: ${users.join(', ')}.`
     : 'Its credentials are removed from all nodes. No data is deleted.';
   if (!(await confirmed(`Delete the connection ${connection.name}? ${effect}`, 'Delete the connection'))) return;
-  await remove(locateConnection(connection, '', { force: users.length > 0 }));
+  const deletion = await remove(locateConnection(connection, '', { force: users.length > 0 }));
   tests.delete(identify(connection));
   location.hash = '#/connections';
   say(`The connection ${connection.name} was deleted.`);
+  sayWarnings(deletion);
 }

@@ -1,10 +1,13 @@
-// Draws where the work of a node goes if it dies, or where it has gone since it died.
+// Draws where the work of a node goes if it dies, or where it has gone since it died or became unreachable.
 
 import { h, svg } from './dom.js';
 import { card, count } from './show.js';
 
 const SOURCE_HEIGHT = 44; // of the ribbons together, in percent of the diagram
 const NO_WORK = { slots: 0, tasks: 0, examples: [] };
+
+/** Whether a node does not answer, so that other nodes take over its work. */
+export const isAbsent = (node) => node.state === 'dead' || node.state === 'unreachable';
 
 const sumOver = (flows, key) => flows.reduce((sum, { work }) => sum + work[key], 0);
 
@@ -15,7 +18,7 @@ export const formatShare = (part, whole) => `${Math.round((100 * part) / Math.ma
 const listFlows = (node, nodes, placements) => {
   const own = placements.get(node.id);
   const findWork = (target) =>
-    (node.state === 'dead' ? placements.get(target.id)?.taken_from[node.id] : own?.moves_to[target.id]) ?? NO_WORK;
+    (isAbsent(node) ? placements.get(target.id)?.taken_from[node.id] : own?.moves_to[target.id]) ?? NO_WORK;
   const flows = nodes.map((target) => ({ target, work: findWork(target) }));
   return [...flows, { target: null, work: own?.stranded ?? NO_WORK }].filter(({ work }) => work.slots > 0);
 };
@@ -38,37 +41,65 @@ const renderExamples = ({ tasks, examples }) => examples.length > 0 && h('p.note
   examples.toSorted().join(', '),
   tasks > examples.length && ` and ${count(tasks - examples.length, 'other')}`);
 
-const renderTarget = ({ target, work }, node, total) =>
+const describeTarget = (target, node, isCut) => {
+  // Nodes behind the cut may hold copies and take the work, but this side cannot know that.
+  if (!target && isCut) return 'No node on this side of the cut could take this work.';
+  if (!target) return 'This work waits until the node is back. Add a node to prevent that.';
+  if (target.region === node.region) return null;
+  const delay = isAbsent(node) ? '' : ', after about a minute';
+  return `In the region ${target.region}${delay}. Pinned tasks do not move.`;
+};
+
+const renderTarget = ({ target, work }, node, total, isCut) =>
   h('div', { class: `flow-end ${target?.color ?? ''}`, 'data-state': !target && 'failed' },
     h('h3', null, target?.name ?? 'No node'),
     h('p', null, `${formatShare(work.slots, total)} of its work, ${count(work.tasks, 'task')}`),
     renderExamples(work),
-    !target && h('p.note', null, 'This work waits until the node is back. Add a node to prevent that.'),
-    target && target.region !== node.region
-      && h('p.note', null, `In the region ${target.region}, after about a minute.`));
+    h('p.note', null, describeTarget(target, node, isCut)));
 
-const renderDiagram = (node, flows) => h('div.flow', null,
+const renderDiagram = (node, flows, isCut) => h('div.flow', null,
   h('div', { class: `flow-end ${node.color}` },
     h('h3', null, node.name),
     h('p', null, count(sumOver(flows, 'tasks'), 'task'))),
   drawRibbons(flows),
-  h('div.flow-targets', null, flows.map((flow) => renderTarget(flow, node, sumOver(flows, 'slots')))));
+  h('div.flow-targets', null, flows.map((flow) => renderTarget(flow, node, sumOver(flows, 'slots'), isCut))));
 
 const renderNodeChoice = (nodes, chosen) => h('nav.choice', { 'aria-label': 'Node that dies' },
   nodes.map(({ id, name }) => h('a', { href: `#/mesh?node=${id}`, 'aria-current': id === chosen.id && 'true' }, name)));
 
-/** Show the diagram for `node`. `placements`: node id -> its entry of /v1/placement. */
-export const renderFailover = (node, nodes, placements) => {
-  const isDead = node.state === 'dead';
+const describeDiagram = ({ name, state }) => {
+  if (state === 'unreachable') {
+    return {
+      title: `What moved since ${name} became unreachable`,
+      explanation: 'These nodes run its tasks until it can be reached. If it is only cut off, it runs them too.',
+    };
+  }
+  if (state === 'dead') {
+    return {
+      title: `What moved when ${name} died`,
+      explanation: 'These nodes have taken over its tasks. They hand them back when it returns.',
+    };
+  }
+  return {
+    title: `What moves if ${name} dies`,
+    explanation: 'Its tasks go to nodes that already hold their state, and continue from their last checkpoints.',
+  };
+};
+
+/**
+ * Show the diagram for `node`.
+ * @param placements Node id -> its entry of /v1/placement.
+ * @param isCut Whether a region is unreachable.
+ */
+export const renderFailover = (node, nodes, placements, isCut) => {
   const flows = listFlows(node, nodes, placements);
-  const title = isDead ? `What moved when ${node.name} died` : `What moves if ${node.name} dies`;
-  const explanation = isDead
-    ? 'These nodes have taken over its tasks. They hand them back when it returns.'
-    : 'Its tasks go to nodes that already hold their state, and continue from their last checkpoints.';
-  const nothing = isDead ? 'No node has taken over its work yet.' : 'This node schedules nothing, or did not answer.';
+  const { title, explanation } = describeDiagram(node);
+  const nothing = isAbsent(node)
+    ? 'No node has taken over its work yet.'
+    : 'This node schedules nothing, or did not answer.';
   return card(null,
     h('div.title', null,
       h('div', null, h('h2', null, title), h('p.quiet', null, flows.some(({ target }) => target) && explanation)),
       nodes.length > 1 && h('div.actions', null, renderNodeChoice(nodes, node))),
-    flows.length ? renderDiagram(node, flows) : h('p.quiet', null, nothing));
+    flows.length ? renderDiagram(node, flows, isCut) : h('p.quiet', null, nothing));
 };

@@ -13,9 +13,10 @@ const LINKS = [
   { page: 'connections', title: 'Connections', symbol: 'connections' },
   { page: 'dead-letters', title: 'Dead letters', symbol: 'letters' },
   { page: 'mesh', title: 'Mesh', symbol: 'mesh', apart: true },
-  { page: 'sites', title: 'Sites', symbol: 'sites', needsSites: true },
+  { page: 'sites', title: 'Sites', symbol: 'sites', isShown: (mesh) => mesh.sites > 0 },
+  { page: 'conflicts', title: 'Conflicts', symbol: 'warning', isShown: (mesh) => mesh.conflict_count > 0 },
   { page: 'alerts', title: 'Alerts', symbol: 'alerts' },
-  { page: 'settings', title: 'Settings', symbol: 'settings', hiddenFromTenants: true },
+  { page: 'settings', title: 'Settings', symbol: 'settings', isShown: (mesh) => !mesh.tenant },
   { href: '/docs', title: 'API', symbol: 'api' },
 ];
 
@@ -35,7 +36,7 @@ const renderHealth = (mesh) => {
 /** Build the navigation with the link to `page` marked. `mesh` is the last overview, or null if nobody is signed in. */
 export const renderNavigation = (page, mesh) => {
   if (!mesh) return [renderBrand()];
-  const links = LINKS.filter((link) => !(link.hiddenFromTenants && mesh.tenant) && (!link.needsSites || mesh.sites));
+  const links = LINKS.filter(({ isShown }) => !isShown || isShown(mesh));
   return [
     renderBrand(mesh.tenant),
     renderHealth(mesh),

@@ -3,7 +3,8 @@
 import { button, confirmed, openDialog, say } from './act.js';
 import { get, hasRole, post, remove } from './api.js';
 import { h, svg } from './dom.js';
-import { formatShare, renderFailover } from './failover.js';
+import { formatShare, isAbsent, renderFailover } from './failover.js';
+import { findRegionConcern, isAboutRegion, listUnreachableRegions, renderRegionState } from './regions.js';
 import { bar, bytes, capitalize, card, count, facts, lasting, number, pageTitle, prose, state } from './show.js';
 import { renderAddButton } from './sites.js';
 import { judgeNodes } from './verdict.js';
@@ -37,6 +38,8 @@ const renderControls = (node) => {
   const drain = makeOrder('drain', 'hands its work and data to other nodes.', { label: 'Undo', work: undrain });
   const resume = makeOrder('resume', 'takes work again.');
   const pause = makeOrder('pause', 'takes no new work.', { label: 'Undo: resume', work: resume });
+  // Orders do not reach it, and to forget a node that is only cut off would do harm.
+  if (node.state === 'unreachable') return null;
   if (node.state === 'dead') return button('Forget', () => forgetNode(node, path), { kind: 'small danger' });
   if (node.draining) return button('Take it back into work', undrain, { kind: 'small' });
   return [
@@ -61,7 +64,8 @@ const describeDrain = ({ done, copies, slots, running }) => (done
   ? 'Other nodes hold the state of all tasks.'
   : `Still to hand over: ${count(copies, 'copy', 'copies')}, ${count(slots, 'slot')}, ${count(running, 'job')}.`);
 
-const renderNode = (node, work, mesh) => {
+/** `regionSlots`: the slots that all nodes of its region manage. */
+const renderNode = (node, work, regionSlots, mesh) => {
   const { load, drain } = node;
   const ifKnown = (value, format) => (value === undefined ? null : format(value));
   return h('article.node', { 'data-key': node.id },
@@ -74,8 +78,8 @@ const renderNode = (node, work, mesh) => {
     drain && h('p', null, describeDrain(drain)),
     node.dependents && renderDependents(node.dependents, drain?.done),
     drain?.problem && h('p.error', null, prose(drain.problem)),
-    facts([
-      ['share of the work', formatShare(node.slots, mesh.slots)],
+    node.state !== 'unreachable' && facts([
+      ['share of the work', formatShare(node.slots, regionSlots)],
       ['active tasks', ifKnown(work?.tasks, number)],
       ['running', ifKnown(load.running, (jobs) => count(jobs, 'job'))],
       ['throughput', ifKnown(load.written_per_s ?? load.records_per_s, (rate) => `${number(rate)} rows/s`)],
@@ -98,14 +102,23 @@ const drawShares = (members) => {
   return svg('svg', { ...attributes, 'aria-label': 'Shares of the work' }, members.map(drawShare));
 };
 
-const renderRegion = (region, members, placements, mesh) => {
+const renderRegion = (name, members, placements, mesh) => {
+  const region = mesh.regions.length > 1 && mesh.regions.find((each) => each.name === name);
+  const isOwn = members.some(({ id }) => id === mesh.node);
   const alive = members.filter((node) => node.state === 'alive').length;
+  // A region that has taken over another manages more than its own slots.
+  const slots = Math.max(mesh.slots, members.reduce((sum, node) => sum + node.slots, 0));
+  const isUnreachable = region?.state === 'unreachable';
+  const attendance = isUnreachable
+    ? `0 of ${count(region.nodes, 'node')} answer`
+    : `${alive} of ${count(members.length, 'node')} up`;
   return card(null,
     h('div.title', null,
-      h('h2', null, `Region ${region}`),
-      h('span.quiet', null, `${alive} of ${count(members.length, 'node')} up`)),
-    drawShares(members),
-    h('div.nodes', null, members.map((node) => renderNode(node, placements.get(node.id)?.work, mesh))));
+      h('h2', null, `Region ${name}`),
+      h('span.quiet', null, attendance),
+      region && h('div.actions', null, renderRegionState(region, isOwn))),
+    isUnreachable ? renderConcerns([findRegionConcern(region, mesh)]) : drawShares(members),
+    h('div.nodes', null, members.map((node) => renderNode(node, placements.get(node.id)?.work, slots, mesh))));
 };
 
 const explainJoining = () => openDialog('Add a node', [
@@ -114,23 +127,24 @@ const explainJoining = () => openDialog('Add a node', [
   h('p', null, 'Then run the command that it prints on the new host. The node takes its share of the work by itself.'),
 ]);
 
-/** The view `#/mesh`. The query `node` chooses the node whose failover is drawn; by default a dead one. */
+/** The view `#/mesh`. The query `node` chooses the node whose failover is drawn; by default an absent one. */
 export const nodes = async ({ mesh, query }) => {
   const placements = new Map((await get('/v1/placement')).map((placement) => [placement.node, placement]));
   const all = await Promise.all(mesh.nodes.map(async (node, index) => ({
     ...node,
     color: `s${index % COLORS}`,
-    dependents: !mesh.tenant && (node.draining || node.state === 'dead') && await fetchDependents(node),
+    dependents: !mesh.tenant && (node.draining || isAbsent(node)) && await fetchDependents(node),
   })));
-  const regions = [...new Set(all.map(({ region }) => region))].sort();
-  const chosen = all.find(({ id }) => id === query.get('node')) ?? all.find((node) => node.state === 'dead') ?? all[0];
+  // A node that has restarted during a cut remembers the other regions, but may list none of their nodes.
+  const regions = [...new Set([...all.map(({ region }) => region), ...mesh.regions.map(({ name }) => name)])].sort();
+  const chosen = all.find(({ id }) => id === query.get('node')) ?? all.find(isAbsent) ?? all[0];
   return [
     pageTitle('Mesh', 'The nodes share all work. If one dies, the others take over its tasks.',
       !mesh.sites && renderAddButton(),
       !mesh.tenant && button('Add a node', explainJoining, { role: 'admin' })),
-    renderConcerns(judgeNodes(mesh).concerns),
+    renderConcerns(judgeNodes(mesh).concerns.filter((concern) => !isAboutRegion(concern))),
     renderHints(mesh),
     regions.map((region) => renderRegion(region, all.filter((node) => node.region === region), placements, mesh)),
-    renderFailover(chosen, all, placements),
+    renderFailover(chosen, all, placements, listUnreachableRegions(mesh).length > 0),
   ];
 };

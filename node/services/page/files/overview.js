@@ -4,9 +4,11 @@ import { button, controlMatching } from './act.js';
 import { renderAlertHeadline } from './alerts.js';
 import { get, taskPath } from './api.js';
 import { renderBacklog } from './batches.js';
+import { renderNewestConflicts } from './conflicts.js';
 import { h } from './dom.js';
 import { icon } from './icons.js';
 import { renderConcerns, renderHints } from './nodes.js';
+import { listUnreachableRegions } from './regions.js';
 import { renderTemporarySettings } from './settings.js';
 import { bar, card, count, formatError, nameHosts, number, pageTitle, prose, state, table, when } from './show.js';
 import { renderNoTasks, renderTaskTable } from './tasks.js';
@@ -117,7 +119,7 @@ const renderCardTitle = (title, ...actions) =>
 
 const renderFreshness = (mesh, tasks) => card(null,
   renderCardTitle('Freshness, oldest data first',
-    h('a', { href: '#/tasks' }, `All ${count(countTasks(mesh), 'task')}`)),
+    h('a', { href: '#/tasks' }, mesh.complete ? `All ${count(countTasks(mesh), 'task')}` : 'All tasks')),
   tasks.length ? renderTaskTable(mesh, tasks) : h('p.quiet', null, 'No scheduled task has run yet.'));
 
 const renderNodes = (mesh) => {
@@ -162,11 +164,14 @@ export const overview = async ({ mesh, query }) => {
     renderVerdict(mesh, checks, chosen?.id),
     backlog,
     renderProblems(chosen ? [chosen] : checks, failures.groups, mesh),
+    renderNewestConflicts(mesh),
     renderFreshness(mesh, oldest),
   ];
+  // The tasks of an unreachable region are not counted until others take them over.
+  const mayHaveTasks = countTasks(mesh) > 0 || (!mesh.complete && listUnreachableRegions(mesh).length > 0);
   return [
     pageTitle('Overview', 'Is your data complete and fresh?'),
-    h('div', { 'data-key': 'data' }, countTasks(mesh) ? data() : renderNoTasks()),
+    h('div', { 'data-key': 'data' }, mayHaveTasks ? data() : [renderNewestConflicts(mesh), renderNoTasks()]),
     temporary,
     renderOtherAlerts(alerts),
     h('div.grid', null, renderNodes(mesh), chart),

@@ -1,6 +1,6 @@
 // The settings of the mesh: their values with names and units, who changed them, and the way back.
 
-import { button, openDialog, say } from './act.js';
+import { button, openDialog, say, sayWarnings } from './act.js';
 import { renderAudit, renderBackup, renderTenants, renderTokens } from './admin.js';
 import { Problem, ask, get, post } from './api.js';
 import { h } from './dom.js';
@@ -82,7 +82,9 @@ const hasMaskedSecret = (value) => Object.values(value ?? {}).includes('***');
 
 const changeSetting = async (all, key, value, expires = null) => {
   const body = JSON.stringify({ changes: { [key]: value }, expires });
-  const { changes: [change] } = await ask('PATCH', '/v1/config', body);
+  const revision = await ask('PATCH', '/v1/config', body);
+  sayWarnings(revision);
+  const [change] = revision.changes;
   if (!change) return say('Nothing was changed.');
   // The page never sees a secret, so only a rollback can bring back one that was replaced.
   if (hasMaskedSecret(change.before) && !hasMaskedSecret(value)) return say(describeChange(all, change));
@@ -164,7 +166,7 @@ const rollBack = async (all, revision) => {
   const list = h('ul', null, changes.map((change) => h('li', null, describeChange(all, change))));
   const buttons = { yes: 'Roll back', no: 'Keep the values' };
   const isConfirmed = await openDialog(`Roll back to revision ${revision}?`, list, buttons);
-  return isConfirmed && post('/v1/config/rollback', { revision });
+  return isConfirmed && sayWarnings(await post('/v1/config/rollback', { revision }));
 };
 
 const renderHistory = async () => {

@@ -1,5 +1,6 @@
 // Presents the node's verdict on the data, and the health of the nodes. The overview and the header use it.
 
+import { listUnreachableRegions } from './regions.js';
 import { capitalize, count } from './show.js';
 
 /** Count all tasks of the mesh. */
@@ -15,15 +16,19 @@ export const findTasksOfCheck = (mesh, check) => {
   return new Set(problems.flatMap(({ examples }) => examples.map(({ task }) => task)));
 };
 
-/** Judge the nodes: {tone, label, concerns}. Concerns about tasks are left to the verdict. */
-export const judgeNodes = ({ health, nodes }) => {
+/** Judge the nodes: {tone, label, concerns}. Concerns about tasks and conflicts are left to the verdict. */
+export const judgeNodes = (mesh) => {
+  const { health, nodes } = mesh;
   const isUnexplained = health.state !== 'good' && !health.concerns.length; // a tenant is not told the reasons
   const concerns = isUnexplained
     ? [{ id: 'mesh', what: capitalize(health.summary), failing: health.state === 'failing' }]
-    : health.concerns.filter(({ id }) => !id.startsWith('alert '));
+    : health.concerns.filter(({ id, code }) => !id.startsWith('alert ') && code !== 'conflicts');
   const down = nodes.filter((node) => node.state !== 'alive').length;
   if (!concerns.length && !down) return { tone: 'good', label: `${count(nodes.length, 'node')} up`, concerns };
   const tone = concerns.some(({ failing }) => failing) ? 'failed' : 'warning';
+  const unreachable = listUnreachableRegions(mesh);
+  if (unreachable.length === 1) return { tone, label: `${unreachable[0].name} unreachable`, concerns };
+  if (unreachable.length) return { tone, label: `${unreachable.length} regions unreachable`, concerns };
   return { tone, label: down ? `${count(down, 'node')} down` : 'Check the mesh', concerns };
 };
 
