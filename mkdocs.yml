@@ -68,6 +68,7 @@ nav:
           - Collect 10,000 URLs: guides/many-urls.md
           - Many customer databases: guides/many-databases.md
           - Many hosts: guides/many-hosts.md
+          - Several regions: regions.md
           - Sites behind firewalls: sites.md
           - Deploy a folder from git: guides/tasks-in-git.md
           - Airflow and dbt: guides/airflow-and-dbt.md
