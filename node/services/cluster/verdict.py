@@ -114,7 +114,7 @@ def mention_conflicts(verdict: DataVerdict, count: int, *, is_new: bool) -> Data
     """Add the number of changes that have lost. While they are new, they come before a verdict without findings."""
     sentence = f"{format_count(count, 'change has', 'changes have')} lost against a concurrent change"
     if is_new and verdict.tone in _WITHOUT_FINDINGS:
-        detail = f"All nodes agree on the result, so nothing has to be resolved. {verdict.detail}"
+        detail = f"All nodes agree on the result. {verdict.detail}"
         return replace(verdict, tone="warning", label=format_count(count, "conflict"), headline=sentence, detail=detail)
     return _add_sentence(verdict, sentence)
 

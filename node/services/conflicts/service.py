@@ -231,7 +231,7 @@ class ConflictService(Service):
                 id=CONFLICTS,
                 what=f"{changes} lost a conflict with a concurrent change",
                 effect="all nodes agree on the result",
-                remedy="`collect cluster` shows what was kept; nothing has to be resolved",
+                remedy="`collect cluster --conflicts` shows what was kept",
                 since=format_timestamp(records[0].found_ms),
                 tenant=tenant,
                 code=CONFLICTS,
