@@ -357,10 +357,18 @@ class TablePublisher:
         if waiting := self.folder.state.read().waiting:
             self.release_changes(waiting, is_required=True)
         run_folder = self.folder.locate_run(run.generation, run.run)
+        was_rejected = False
+
+        def note_rejection() -> None:
+            nonlocal was_rejected
+            was_rejected = True
 
         def add_run(state: TaskState) -> TaskState:
             publication = decide_publication(run, state.published)
             if publication is Publication.LATE and state.published:
+                # The rejected attempt has marked its shards as published, so nobody else sees that they are lost.
+                if was_rejected and run.records:
+                    self.folder.mark_discarded(run.generation, run.run)
                 self._check_superseded(run, state.published)
 
             earlier = state.shards if state.published == (run.generation, run.run) else None
@@ -380,7 +388,7 @@ class TablePublisher:
             self.folder.mark_published(run_folder, shards)
             return replace(state, published=(run.generation, run.run), shards=[*(earlier or ()), *shards])
 
-        self.folder.state.update(add_run)
+        self.folder.state.update(add_run, note_rejection)
         state = self.finish_commits()
         if state.published:
             self.discard_runs(before=state.published)

@@ -150,8 +150,11 @@ class StateFile(Generic[State]):
     def read(self) -> State:
         return self._read_version()[1]
 
-    def update(self, change: Callable[[State], State]) -> State:
-        """Store a changed state. If another writer was active, `change` is called again, perhaps on its own result."""
+    def update(self, change: Callable[[State], State], on_rejected: Callable[[], None] | None = None) -> State:
+        """Store a changed state. If another writer was active, `change` is called again, perhaps on its own result.
+
+        `on_rejected` is called before such a repetition if the last result of `change` was certainly not stored.
+        """
         while True:
             number, old = self._read_version()
             if (new := change(old)) == old:
@@ -162,6 +165,8 @@ class StateFile(Generic[State]):
                 self._store.remove_files(map(self._name_version, versions[:-KEPT_VERSIONS]))
                 if versions[-1:] == [number + 1]:
                     return new
+            elif on_rejected is not None:
+                on_rejected()
 
     def _name_version(self, number: int) -> str:
         return f"{self._folder}/{number:012d}"

@@ -1,5 +1,6 @@
 """What every table format must do as a sink and as a source."""
 
+import asyncio
 import datetime as dt
 import os
 import random
@@ -47,6 +48,7 @@ from collect_node.plugin.values import convert_value, to_json_value
 from plugins.changes.batches import build_record_schema
 from plugins.lakes import merging
 from plugins.lakes.sink import LakeSink
+from plugins.lakes.state import TaskFolder
 from tests.plugins.generated_types import TYPES, generate_values
 from tests.plugins.lakes.all_types import LAKE_TYPES
 from tests.plugins.lakes.formats import FORMATS, Lake
@@ -258,6 +260,23 @@ async def test_a_frozen_publisher_cannot_commit_again(lake: Lake, monkeypatch: p
     assert not commit(*calls[0])
     await (await lake.create_sink()).publish(run)
     assert lake.read_rows() == [{"id": 1}, {"id": 2}, {"id": 3}]
+
+
+@pytest.mark.costly
+async def test_a_run_that_is_overtaken_as_it_publishes_is_told(lake: Lake, monkeypatch: pytest.MonkeyPatch) -> None:
+    older, newer = await lake.stage_run([{"id": 1}]), await lake.stage_run([{"id": 2}])
+    other_sink = await lake.create_sink()
+
+    def let_newer_run_pass(*arguments: Any) -> None:
+        monkeypatch.undo()
+        TaskFolder.mark_published(*arguments)
+        asyncio.run(other_sink.publish(newer))
+
+    monkeypatch.setattr(TaskFolder, "mark_published", let_newer_run_pass)
+    for _ in range(2):
+        with pytest.raises(Permanent, match="was superseded"):
+            await (await lake.create_sink()).publish(older)
+    assert lake.read_rows() == [{"id": 2}]
 
 
 @pytest.mark.costly
