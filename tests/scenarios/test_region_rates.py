@@ -1,6 +1,7 @@
 """Two regions share the limits of an API through a partition. The log of that API is the evidence.
 
 REGION_CUT_SECONDS sets the length of the partition in the campaign.
+With PICTURES=FOLDER, it saves pictures of the page.
 """
 
 import asyncio
@@ -8,10 +9,11 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import tempfile
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,9 +22,11 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from node.services.resources.key_locks import GRANT_AHEAD
+from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.backlog import count_peak, wait_for_limits
 from tests.scenarios.mesh import Node, submit_task, wait_until
+from tests.scenarios.opposing_changes import EXPECTED, OpposingChanges
 from tests.scenarios.rights import needs_networks
 from tests.scenarios.test_regions import RegionMesh
 from tests.support.servers import run_postgresql
@@ -161,15 +165,31 @@ async def submit_batch(node: Node, region: str, numbers: range, api: LoggingApi,
         assert not (await client.submit_bulk("\n".join(map(json.dumps, tasks)).encode())).rejected
 
 
+async def check_pages(nodes: Sequence[Node], text: str, picture: str) -> None:
+    """Check that the overview of each node shows a text, and that no view advises to destroy anything."""
+    async with launch_chromium() as browser:
+        for node in nodes:
+            async with new_tab(browser) as tab, node.open_client() as client:
+                await tab.sign_in(node.url, client)
+                await tab.wait_for_text(text)
+                for view, address in (("mesh", "#/mesh"), ("overview", "#/")):
+                    await tab.visit(address)
+                    await tab.take_picture(f"{picture}-{node.name}-{view}")
+                    assert not re.search("(?i)forget|found-mesh|full-refresh", await tab.read_text())
+
+
+@NEEDS_BROWSER
 @pytest.mark.campaign
 async def test_a_batch_goes_on_in_two_far_regions_through_a_long_cut(tmp_path: Path) -> None:
     regions = {f"{region}{number}": region for region in ("eu", "us") for number in (1, 2, 3)}
     mesh = RegionMesh(tmp_path, regions, delay=0.08, profile="lan", takeover="60s")
     eu, us = mesh.get_node("eu1"), mesh.get_node("us1")
     size = round(RATE * (CUT_SECONDS + 100))  # enough for the time before and after the cut
+    changes = OpposingChanges(eu, us)
 
     async with mesh, serve_api(mesh) as api:
         with serve_database(mesh) as database:
+            await changes.prepare()
             await change_settings(eu, {"rates.shop": f"{RATE}/s"})
             await wait_for_limits(us, {"rate": RATE})
             await submit_batch(eu, "eu", range(0, size, 2), api, database)
@@ -183,9 +203,9 @@ async def test_a_batch_goes_on_in_two_far_regions_through_a_long_cut(tmp_path: P
                 await mesh.wait_for_view(node, mesh.nodes_in(regions[node.name]))
                 await wait_for_limits(node, {"rate": RATE / 2})
 
-            # Each side now knows of the cut.
-
+            await changes.make_changes()
             await asyncio.sleep(cut_at + CUT_SECONDS - time.monotonic())
+            await check_pages([eu, us], "it is down or cut off", "cut")
             await api.wait_for_requests("eu", "us")
             print(f"requests in a cut of {time.monotonic() - cut_at:.0f} s: {dict(api.count_by_region(cut_at))}")
 
@@ -195,7 +215,8 @@ async def test_a_batch_goes_on_in_two_far_regions_through_a_long_cut(tmp_path: P
                 await wait_for_limits(node, {"rate": RATE})
             await api.wait_for_rate(0.85 * RATE, WINDOW)
 
-            # The regions have merged.
+            await check_pages([eu, us], f"{len(EXPECTED)} conflicts", "merged")
+            await changes.check_merge(mesh.nodes)
 
             async def have_all_succeeded() -> bool:
                 async with eu.open_client() as client:
