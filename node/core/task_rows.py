@@ -94,8 +94,8 @@ class SubmissionRows:
     """
 
     __slots__ = (
-        "_individual", "_leased", "_option_groups", "_recurring", "_unread", "batch", "bulk", "bulk_failures",
-        "counts", "id_prefix", "is_stale", "rankings", "rows", "slot", "states", "submission", "tasks",
+        "_individual", "_leased", "_option_groups", "_ranked_ms", "_recurring", "_unread", "batch", "bulk",
+        "bulk_failures", "counts", "id_prefix", "is_stale", "rankings", "rows", "slot", "states", "submission", "tasks",
     )  # fmt: skip
 
     def __init__(self, slot: int, submission: str, facts: SubmissionFacts, live: Iterable[int] = ()) -> None:
@@ -120,6 +120,8 @@ class SubmissionRows:
         self._leased = BitMap()
         """Those of them that had a leased job when they were read."""
         self._option_groups: list[BitMap] | None = None
+        self._ranked_ms = 0
+        """The time of the wall clock at which a ranking was last asked for."""
         self._recurring: BitMap | None = None
         """See `_find_recurring_tasks`. None until the first refresh."""
 
@@ -222,6 +224,17 @@ class SubmissionRows:
                 yield failure, failed & indices
 
     # ---- sort values
+
+    def find_ranking(self, key: str, wall_ms: int) -> Ranking | None:
+        """Return the cached ranking for a sort key, if it is valid at this time."""
+        if wall_ms < self._ranked_ms:  # the clock was set back, so a next run may be earlier than the cached one
+            self.rankings = {}
+            for row in self.rows.values():
+                row.sort_values = {}
+        self._ranked_ms = wall_ms
+
+        ranking = self.rankings.get(key)
+        return ranking if ranking is not None and ranking.expires_ms > wall_ms else None
 
     def rank_tasks(self, core: Core, ledger: Ledger, key: str) -> Generator[None, None, Ranking | None]:
         """Group the tasks by their sort value. Returns None if the submission leaves the ledger meanwhile."""

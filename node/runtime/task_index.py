@@ -199,8 +199,8 @@ class TaskIndex:
 
     def rank_tasks(self, rows: SubmissionRows, key: str) -> Generator[None, None, Ranking]:
         """Group the tasks of a submission by their value for a sort key."""
-        ranking = rows.rankings.get(key)
-        if ranking is not None and ranking.expires_ms > self.core.scheduler.wall_ms:
+        ranking = rows.find_ranking(key, self.core.scheduler.wall_ms)
+        if ranking is not None:
             return ranking
         while ledger := self.open_ledger(rows.slot, rows.submission):
             ranking = yield from rows.rank_tasks(self.core, ledger, key)

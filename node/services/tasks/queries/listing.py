@@ -538,13 +538,12 @@ class SlotSearch:
 
     def _rank_matches(self, call: ListSortedTasks, first: _FirstTasks) -> Iterator[None]:
         key = call.sort.removeprefix("-")
-        wall_ms = self.core.scheduler.wall_ms
 
         def is_too_far_back(rows: SubmissionRows | None) -> bool:
             if rows is None or rows.is_stale:
                 return False
-            ranking = rows.rankings.get(key)
-            return ranking is not None and ranking.expires_ms > wall_ms and first.is_ahead_of(ranking, rows.id_prefix)
+            ranking = rows.find_ranking(key, self.core.scheduler.wall_ms)
+            return ranking is not None and first.is_ahead_of(ranking, rows.id_prefix)
 
         candidates = Candidates(self.index, call)
         in_memory = yield from candidates.list_in_memory()
