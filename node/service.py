@@ -178,7 +178,7 @@ class ServiceHost:
     async def list_silent_regions(self) -> list[str]:
         """List the other regions of which no node answers now. Gossip needs seconds to notice a partition."""
         regions = self.core.ownership.regions
-        others = sorted(regions.known - {regions.own})
+        others = sorted(regions.known.union(self.core.map_stopped_regions()) - {regions.own})
         answers = await asyncio.gather(*map(self._does_region_answer, others))
         return [region for region, has_answered in zip(others, answers, strict=True) if not has_answered]
 

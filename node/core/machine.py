@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import msgspec
 
+from collect_node.grouping import group_pairs
 from collect_node.plugin.changes import SlotSize
 from collect_node.schema.spec import PluginTable
 from gossip.identity import Boot, NodeId
@@ -226,6 +227,19 @@ class Core:
         """Return the region of each node that gossip lists, or that a stored electorate has."""
         regions = {voter.id: voter.region for voter in self.leases.electorates.list_candidates()}
         return regions | {node: member.meta.region for node, member in self.ownership.members.items()}
+
+    def list_absent_nodes(self) -> list[NodeId]:
+        """List the members that have left, or that gossip has forgotten, and that still count for majorities."""
+        electorates = self.leases.electorates
+        members = self.ownership.members
+        counted = electorates.members - electorates.removed - {self.me}
+        return sorted(node for node in counted if node not in members or members[node].state is MemberState.LEFT)
+
+    def map_stopped_regions(self) -> dict[str, list[NodeId]]:
+        """Map each region whose nodes have all stopped in good order to those that are not drained or forgotten."""
+        regions = self.map_node_regions()
+        absent = group_pairs((regions[node], node) for node in self.list_absent_nodes() if node in regions)
+        return {region: nodes for region, nodes in absent.items() if region not in self.ownership.regions.known}
 
     def list_unlisted_remote_nodes(self) -> list[NodeId]:
         """List the members that gossip does not list, and that may be working in a region that is cut off."""

@@ -931,7 +931,10 @@ def explain_waiting_task(core: Core, task: LiveTask) -> str | None:
 def _explain_unreachable_region(task: LiveTask) -> str:
     home = task.id.region
     if task.effective.spec.placement.region is not None:
-        return f"waits for region {home}: the task is pinned to it, but none of its nodes can be reached"
+        return (
+            f"waits for region {home}: the task is pinned to it, but none of its nodes can be reached; to run it "
+            "elsewhere, change placement.region"
+        )
     return (
         f'waits for region {home}: none of its nodes can be reached, and on_partition is "pause"; it continues when '
         f"the region is back; {LOST_REGION_GUIDE}"

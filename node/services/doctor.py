@@ -274,7 +274,7 @@ class DoctorService(Service):
         return [*await self._diagnose_regions(), *unexamined, *diagnose_nodes(examined), *self._diagnose_network()]
 
     async def _diagnose_regions(self) -> list[Diagnosis]:
-        if len(self.host.core.ownership.regions.known) == 1:
+        if len(set(self.host.core.map_node_regions().values())) <= 1:
             return []
         return [
             Diagnosis(check="regions", state="problem", what=f"{concern.what}; {concern.effect}", remedy=concern.remedy)

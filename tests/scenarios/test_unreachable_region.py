@@ -1,6 +1,7 @@
 """What real nodes say and do while a region cannot be reached, and afterwards."""
 
 import asyncio
+import signal
 import sqlite3
 from contextlib import closing
 from datetime import UTC, datetime
@@ -234,6 +235,31 @@ async def test_an_append_waits_for_the_region_that_is_ahead_and_a_restart_forget
         await asyncio.gather(eu.kill(), us.kill())
         await us.start()
         assert "eu (" in (await run_collect(us, "cluster", "drain", "eu", "--forget")).stdout
+        assert [region.name for region in (await fetch_cluster(us)).regions] == ["us"]
+
+
+@pytest.mark.core
+async def test_a_stopped_region_is_reported_once_and_a_drained_one_is_not(tmp_path: Path) -> None:
+    async with make_local_mesh(tmp_path, "eu", "us", "ap") as mesh:
+        eu, us, ap = mesh.nodes
+        await wait_until_voting(*mesh.nodes)
+        await run_collect(us, "cluster", "drain", "ap")
+        ap.send_signal(signal.SIGTERM)
+        await ap.wait_for_exit()
+        assert list_concern_ids(await fetch_cluster(us)) == []
+        assert set(await collect_change_warnings(us, "before")) == {"[]"}
+
+        eu.send_signal(signal.SIGTERM)
+        await eu.wait_for_exit()
+        cluster = await wait_for_takeover(us, "eu")
+        assert list_concern_ids(cluster) == ["region eu"]
+        assert "all its nodes were stopped" in cluster.warnings[0]
+        assert not any(advice in cluster.warnings[0] for advice in HARMFUL_ADVICE)
+        assert all(LACKS in text for text in await collect_change_warnings(us, "during"))
+        doctor = await run_collect(us, "doctor", "-o", "json")
+        assert doctor.stdout.count("region eu cannot be reached") == 1
+
+        await run_collect(us, "cluster", "drain", "eu", "--forget")
         assert [region.name for region in (await fetch_cluster(us)).regions] == ["us"]
 
 

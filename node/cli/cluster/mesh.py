@@ -17,6 +17,7 @@ from collect_node.plugin.hosts import is_loopback
 from collect_node.plurals import abbreviate_names, format_count
 from collect_node.region_status import choose_node_state, describe_takeover
 from collect_node.schema.cluster import NODE_ROLES, Cluster, Concern, Diagnosis, MeshOverview, Node, Region
+from node.calls import REGION_CONCERN_PREFIX
 from node.cli.cluster.conflicts import dismiss_conflicts, print_conflicts, print_dismissed, print_newest_conflicts
 from node.cli.session import (
     DEFAULT_ENDPOINT,
@@ -235,8 +236,14 @@ async def _fetch_diagnoses(client: AsyncClient) -> list[Diagnosis]:
         health = (await client.get_cluster()).health
     except Unreachable as error:
         return [_diagnose_connection(url, error) for url in error.urls]
-    mesh = [_diagnose_concern(concern) for concern in (health.concerns if health else ())]
-    return (mesh or [Diagnosis(check="mesh", state="good", what="all nodes work")]) + await client.diagnose_nodes()
+
+    concerns = health.concerns if health else []
+    diagnoses = await client.diagnose_nodes()
+    if not concerns:
+        return [Diagnosis(check="mesh", state="good", what="all nodes work"), *diagnoses]
+    if any(diagnosis.check == "regions" for diagnosis in diagnoses):  # they would be reported twice
+        concerns = [concern for concern in concerns if not concern.id.startswith(REGION_CONCERN_PREFIX)]
+    return [*map(_diagnose_concern, concerns), *diagnoses]
 
 
 def _diagnose_concern(concern: Concern) -> Diagnosis:

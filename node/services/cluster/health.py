@@ -187,14 +187,6 @@ def format_concern(concern: Concern) -> str:
     return "; ".join(filter(None, (f"{concern.what} (since {concern.since})", concern.effect, concern.remedy)))
 
 
-def list_absent_nodes(core: Core) -> list[NodeId]:
-    """List members that have left, or that gossip has forgotten, and that still count for majorities."""
-    maps = core.leases.electorates
-    members = core.ownership.members
-    counted = maps.members - maps.removed - {core.me}
-    return sorted(node for node in counted if node not in members or members[node].state is MemberState.LEFT)
-
-
 def list_absence_concerns(core: Core, hidden: Collection[NodeId] = ()) -> list[Concern]:
     members = core.ownership.members
     return [
@@ -205,7 +197,7 @@ def list_absence_concerns(core: Core, hidden: Collection[NodeId] = ()) -> list[C
             remedy=f"start it again, or if it is gone for good: "
             f"`collect cluster drain {format_node_ref(core, node)} --forget`",
         )
-        for node in list_absent_nodes(core)
+        for node in core.list_absent_nodes()
         if node not in hidden
     ]
 

@@ -23,7 +23,7 @@ from node.logs import get_logger
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.services.cluster.health import CopyWatch, NodeStatus, VoteWatch, format_node_ref, list_absent_nodes
+from node.services.cluster.health import CopyWatch, NodeStatus, VoteWatch, format_node_ref
 from node.services.cluster.overview import ClusterOverview, ReadNodeStatus
 from node.services.cluster.regions import RegionView, RegionWatch
 from node.spec.model import RequestBody
@@ -247,7 +247,7 @@ class NodeControl:
         electorates = self._core.leases.electorates
         resigned = electorates.resignations.resigned - electorates.forgotten
         try:
-            node_id = self.overview.find_node(node, also=resigned.union(list_absent_nodes(self._core)))
+            node_id = self.overview.find_node(node, also=resigned.union(self._core.list_absent_nodes()))
         except Refused as refused:
             unlisted = self._find_unlisted_node(node) if refused.problem.status == 404 else None
             if unlisted is None:

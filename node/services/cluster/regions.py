@@ -2,6 +2,7 @@
 
 No node can tell a region that is down from one that is only cut off and still works. So such a region is one concern,
 which replaces those about its nodes, votes and copies: their remedy, to forget the nodes, would split a working mesh.
+A region whose nodes were all stopped in good order is reported in the same way.
 
 Gossip declares the nodes of a region dead one after the other. So a region counts as out of reach as soon as none of
 its nodes answers, which is a few seconds before `RegionTracker` calls it unreachable and the time to a takeover begins.
@@ -46,7 +47,8 @@ class RegionView:
         members = [member for member in core.ownership.members.values() if member.state is not MemberState.LEFT]
         listed = [(member.meta.region, member.id) for member in members]
         remembered = [(voter.region, voter.id) for voter in core.list_remembered_voters()]
-        self._nodes = group_pairs([*listed, *remembered])
+        self._stopped = core.map_stopped_regions()
+        self._nodes = group_pairs([*listed, *remembered]) | self._stopped
 
         self.out_of_reach = [region for region in sorted(self._nodes) if self._is_out_of_reach(region)]
         self.hidden_nodes = {node for node, region in core.map_node_regions().items() if region in self.out_of_reach}
@@ -108,8 +110,15 @@ class RegionView:
         return [self._build_concern(region, is_stored=is_stored) for region in self.out_of_reach]
 
     def _build_concern(self, region: str, *, is_stored: bool) -> Concern:
-        is_certain = region in self._tracker.unreachable
-        state = "it is down or cut off" if is_certain else "it is down, cut off or very slow"
+        remedy = "check its hosts and the network"
+        if region in self._stopped:
+            state = "all its nodes were stopped"
+            remedy = "start them again"
+        elif region in self._tracker.unreachable:
+            state = "it is down or cut off"
+        else:
+            state = "it is down, cut off or very slow"
+
         effects = [self._explain_takeover(region, is_stored=is_stored)]
         if self._core.leases.list_waiting_members() and self._core.leases.electorates.absent & self.hidden_nodes:
             effects.append("new nodes get no vote on locks meanwhile")
@@ -117,7 +126,7 @@ class RegionView:
             id=REGION_CONCERN_PREFIX + region,
             what=f"region {region} cannot be reached from region {self._tracker.own}: {state}",
             effect="; ".join(effects),
-            remedy=f"check its hosts and the network; {LOST_REGION_GUIDE}",
+            remedy=f"{remedy}; {LOST_REGION_GUIDE}",
             since=self._format_loss_time(region),
         )
 
@@ -127,7 +136,7 @@ class RegionView:
             return "its tasks do not start on this side, which reaches too few regions"
 
         exception = "except those that are pinned to it, need its files, or pause in a partition"
-        if is_stored or region not in self._tracker.unreachable:
+        if is_stored or region in self._tracker.alive:
             delay = format_duration(self._core.config.ownership.region_takeover)
             return f"its tasks start on this side once it has been unreachable for {delay}, {exception}"
         if seconds:

@@ -194,7 +194,7 @@ class SecretDistribution:
             change.pending = sorted(
                 node for node in host.list_dead_nodes() if value is None or version.belongs_on(node)
             )
-            if change.pending or change.failed:  # else all nodes that should have it have confirmed it
+            if change.pending or change.failed or host.core.map_stopped_regions():  # else all have confirmed it
                 change.warnings = await host.list_change_warnings()
         return change
 
