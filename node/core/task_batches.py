@@ -4,7 +4,7 @@ Every live node reports on every copy of a slot that it stores; see `node.runtim
 those of the stewards. The other copies have to agree, because they may have acknowledged a submit or a retry first.
 
 Invariant (I27): if a batch is called finished, all its tasks have ended, as far as their submit or retry was
-acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of a region may
+acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of the mesh may
 be missing, so such a request is on a node that has answered. That node reports its tasks as open until they have ended.
 
 A node that has announced its stop is not missing, and its disk is not one of the two: it has handed its data over, and
@@ -266,7 +266,9 @@ def have_enough_nodes_answered(core: Core, answered: Collection[NodeId], enrolle
 
     sizes = Counter(regions.values())
     missing = Counter(region for node, region in regions.items() if node not in answered)
-    return all(count < min(2, core.config.replicas, sizes[region]) for region, count in missing.items())
+    if missing.total() > 1:  # also in different regions: the second disk of a write may be the copy in another region
+        return False
+    return all(min(core.config.replicas, sizes[region]) > 1 for region in missing)
 
 
 def merge_reports(

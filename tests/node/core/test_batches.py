@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from pyroaring import BitMap
 
 from collect_node.plugin import ShardPlan
@@ -188,6 +189,16 @@ def test_one_dead_node_may_be_missing_but_no_live_one(dead: str, answered: str, 
     states = {name: MemberState.DEAD if name in dead else MemberState.ALIVE for name in "abc"}
     harness.set_members(*(make_member(name, state=state) for name, state in states.items()))
     assert have_enough_nodes_answered(harness.core, list(map(NodeId, answered))) is is_enough
+
+
+@pytest.mark.parametrize(("dead", "is_enough"), [("b", True), ("d", True), ("bd", False)])
+def test_a_submit_may_be_on_one_missing_node_in_each_of_two_regions(dead: str, is_enough: bool) -> None:
+    harness = CoreHarness()
+    members = [make_member(name, state=MemberState.DEAD if name in dead else MemberState.ALIVE) for name in "abcd"]
+    far = [replace(member, meta=replace(member.meta, region="far")) for member in members[2:]]
+    harness.set_members(*members[:2], *far)
+    answered = [NodeId(name) for name in "abcd" if name not in dead]
+    assert have_enough_nodes_answered(harness.core, answered) is is_enough
 
 
 @pytest.mark.parametrize(("enrolled", "is_enough"), [("a", True), ("ab", True), ("abc", False)])
