@@ -11,7 +11,7 @@ from gossip.member import MemberState
 from state import merge
 from state import snapshot as bases
 from state.entries import SubmissionFacts, TaskFacts
-from state.envelope import decode_envelope
+from state.envelope import Writer, decode_envelope
 from state.facts import FIRST_RUN
 from state.ledger import Ledger
 from tests.sim.model import ShardKey
@@ -58,6 +58,24 @@ def replicas_agree(world: "World") -> None:
         assert all(h == heads[0] for h in heads), f"I10: slot {slot}: {heads}"
         contents = {ledger.hash_content() for ledger in ledgers}
         assert len(contents) == 1, f"I10: slot {slot} has {len(contents)} contents"
+
+
+def collect_heads(world: "World") -> dict[int, list[dict[Writer, int]]]:
+    """Map each slot to the heads of its holders: for each author, the number of the last envelope that it has."""
+    placement = world.members[0].core.ownership.placement
+    heads: dict[int, list[dict[Writer, int]]] = {}
+    for slot in world.all_slots:
+        holders = (node for node in world.members if node.name in placement.get_holders(slot))
+        ledgers = (node.core.replicator.ledgers.get(slot) for node in holders)
+        heads[slot] = [dict(ledger.heads) if ledger is not None else {} for ledger in ledgers]
+    return heads
+
+
+def replicas_have_caught_up(world: "World", earlier: dict[int, list[dict[Writer, int]]]) -> None:
+    """I10 in a busy mesh: each holder of a slot has all envelopes that any had when `collect_heads` gave `earlier`."""
+    for slot, current in collect_heads(world).items():
+        for author, number in (head for heads in earlier[slot] for head in heads.items()):
+            assert all(heads.get(author, 0) >= number for heads in current), f"I10: slot {slot} lacks {author} {number}"
 
 
 def one_steward_each(world: "World") -> None:

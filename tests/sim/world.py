@@ -213,7 +213,7 @@ class World:
     def _lose_node(self, node: SimNode) -> None:
         """A node dies under load and never comes back; before that everybody catches up, as it may hold the only copy
         of something old, and who lost its file of promises votes again only when it has heard everybody."""
-        self.wait_until(40.0, checkers.replicas_agree)
+        self._wait_for_busy_replicas(40.0)
         self.wait_until(40.0, checkers.all_vote)
         for _ in range(4):
             self.workload.submit_tasks(records=60)
@@ -231,7 +231,7 @@ class World:
         for _ in range(10):
             self.workload.submit_tasks()
         self.wait_until(30.0, checkers.members_agree)
-        self.wait_until(30.0, checkers.replicas_agree)
+        self._wait_for_busy_replicas(30.0)
         self.wait_until(30.0, checkers.one_steward_each)
         self.schedules.settle()
         self.edits.settle()
@@ -294,6 +294,20 @@ class World:
                 if self.clock.now >= end:
                     raise
             self.clock.run_for(1.0)
+
+    def _wait_for_busy_replicas(self, bound: float) -> None:
+        """Wait until the replicas agree, while tasks still run.
+
+        With the backlog of a long run and the latency between regions, some envelope is on its way at every moment.
+        Then all that was written before the wait must have arrived. `settle` ends with the exact comparison.
+        """
+        earlier = checkers.collect_heads(self)
+        try:
+            self.wait_until(bound, checkers.replicas_agree)
+        except AssertionError:
+            if checkers.collect_heads(self) == earlier:  # nothing is being written
+                raise
+            checkers.replicas_have_caught_up(self, earlier)
 
     def _resume_all(self) -> None:
         for task, node, entry in self._list_known_tasks():
