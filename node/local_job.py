@@ -13,13 +13,13 @@ from plugins.shared.network.policy import NODE_POLICY, ProcessPolicy
 
 if TYPE_CHECKING:
     from node.config.config import Config
-    from node.core.protocol.jobs import Job
+    from node.core.protocol.jobs import Job, JobStep
     from node.execution.host.plugins import JobPlugins
 
 
 @contextlib.asynccontextmanager
 async def open_job(
-    job: "Job", config: "Config", connections: dict[str, str], step: str, *, policy: ProcessPolicy = NODE_POLICY
+    job: "Job", config: "Config", connections: dict[str, str], step: "JobStep", *, policy: ProcessPolicy = NODE_POLICY
 ) -> AsyncIterator["JobPlugins"]:
     """Set up the plugins of a job as a node that starts here would. An error in the block becomes a CommandError.
 
@@ -34,7 +34,7 @@ async def open_job(
     from node.execution.host.roots import build_roots
     from node.execution.host.sandbox import Sandboxes
     from node.execution.host.secrets import Secrets
-    from node.execution.jobs.job import classify_error
+    from node.execution.jobs.failures import classify_error
     from node.security.data_keys import load_secrets_cipher
     from plugins.http.session import SessionPool
     from plugins.registry import Registry

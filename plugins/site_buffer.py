@@ -1,7 +1,7 @@
 """Stands for a sink of the main mesh in the task of a site.
 
 How a run is planned depends on what its sink can do, and a site may not even have that plugin. So the options of the
-stand-in carry its `SinkTraits`. No package registers it. The records go to `node.sites.jobs.buffer_sink`, which
+stand-in carry its `SinkTraits`. No package registers it. The records go to `node.execution.host.buffer_sink`, which
 takes them only from the tasks that the main mesh has assigned.
 """
 

@@ -19,7 +19,6 @@ from collect_node.plugin import Sink, Source, Transform
 from collect_node.plugin.remedies import TASK_WORDING
 from node.copy.messages import STREAM_WORDING
 from node.diff.addresses import DIFF_WORDING
-from node.extensions import list_extensions, load_extension
 from node.migrate.session import MIGRATION_WORDING
 from plugins.entry_points import read_entry_points
 from plugins.sql.database import Database, DatabaseRole
@@ -41,17 +40,24 @@ IMPURE_MODULES = {
 IMPORT_ORDER = (
     "collect_node", "gossip", "sharding", "state", "plugins",
     "node.clock", "node.address", "node.error_summary", "node.problems", "node.calls", "node.files", "node.tuning",
-    "node.extensions",
+    "node.site_calls",
     "node.logs", "node.systems", "node.spec", "node.config", "node.security", "node.mesh",
     "node.mesh.transport", "node.mesh.membership", "node.core",
-    "node.backup", "node.remote", "node.diff.rows", "node.execution", "node.diff", "node.diff.jobs",
+    "node.backup", "node.remote", "node.row_comparison", "node.execution",
+    "node.targets", "node.sites.protocol", "node.sites.jobs", "node.diff", "node.job_catalog", "node.execution.workers",
     "node.runtime", "node.api", "node.service", "node.replication_slots",
-    "node.targets",
     "node.sites", "node.services", "tui", "node.check", "node.local_node", "node.app",
     "node.terminal", "node.logins", "node.local_job", "node.copy", "node.diff.addresses", "node.migrate",
     "node.cli", "node.__main__",
 )  # fmt: skip
 """A folder or module may import those listed before it, never those after it."""
+
+UPWARD_IMPORTS = {
+    ("node.execution.host.facts", "node.targets.one_result.source"),
+    ("node.execution.host.plugins", "node.targets.one_result.source"),
+    ("node.execution.jobs.trial", "node.targets.trial"),
+}
+"""The only exceptions. Targets are built on the engine, but the engine also reads a list of them as one source."""
 
 LAYERS = {
     "collect_node": (
@@ -143,7 +149,13 @@ def list_pure_sources() -> list[Path]:
 
 @functools.cache
 def build_import_graph() -> dict[str, set[str]]:
-    """Module -> the modules of this project that it imports."""
+    """Map each module to the modules of this project that it imports, except for the `UPWARD_IMPORTS`."""
+    graph = build_whole_import_graph()
+    return {module: {other for other in graph[module] if (module, other) not in UPWARD_IMPORTS} for module in graph}
+
+
+@functools.cache
+def build_whole_import_graph() -> dict[str, set[str]]:
     modules = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
         for package in PACKAGES
@@ -334,11 +346,14 @@ def test_other_services_only_call_the_services_of_sites() -> None:
             assert {*map(find_folder, others)} & {*services} <= {find_folder(module)}, module
 
 
-def test_each_extension_loads_and_is_used(product: SyntaxNodes) -> None:
-    names = [node.args[0] for _, node in product if is_call(node, "load_extension")]
-    used = {name.value for name in names if isinstance(name, ast.Constant)}
-    assert used == {name for name in list_extensions() if not name.startswith(("job:", "call:"))}
-    assert all(map(load_extension, list_extensions()))
+def test_each_upward_import_is_still_needed() -> None:
+    graph = build_whole_import_graph()
+    assert all(other in graph[module] for module, other in UPWARD_IMPORTS)
+
+
+def test_only_workers_import_the_job_catalog() -> None:
+    users = {find_folder(module) for module, others in build_import_graph().items() if "node.job_catalog" in others}
+    assert users == {"node.execution.workers"}
 
 
 def test_no_files_and_no_folders_import_each_other_in_a_circle() -> None:

@@ -219,8 +219,7 @@ class Copier:
     def _start_scheduling(self) -> None:
         self._outcome.has_begun = True
         self._call.mark_name()
-        if self._call.releases_history:
-            self._call.node.release_history()
+        self._call.node.job_options.releases_history = self._call.releases_history
         self._call.node.start_scheduling()
 
     async def _wait_for_run(self) -> tuple[Task, str]:

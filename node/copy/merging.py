@@ -17,7 +17,8 @@ from collect_node.schema.spec import TaskSpec
 from node.copy.arguments import CopyArguments, build_task, find_default_schema
 from node.copy.job import CopyJob, prepare_jobs
 from node.copy.messages import CopyFailed
-from node.execution.jobs.job import classify_error
+from node.core.protocol.jobs import JobStep
+from node.execution.jobs.failures import classify_error
 from node.execution.jobs.trial_job import build_trial_job
 from node.local_job import open_job
 from node.spec.stream_patterns import is_stream_pattern
@@ -80,12 +81,14 @@ def _prepare_listing(arguments: CopyArguments, source: ConnectionSpec, registry:
 
 
 async def _read_columns(job: CopyJob) -> Columns:
-    async with open_job(build_trial_job(job.task.data), job.config, {}, "source", policy=CALLER_POLICY) as plugins:
+    async with open_job(
+        build_trial_job(job.task.data), job.config, {}, JobStep("source"), policy=CALLER_POLICY
+    ) as plugins:
         try:
             async with plugins.open_source() as source:
                 return await _describe_tables(source, job.task.spec)
         except CollectError as error:  # keep its code, by which the command knows to ask for a password
-            fault = classify_error(error, "source", plugins.credentials.secret_values)
+            fault = classify_error(error, JobStep("source"), plugins.credentials.secret_values)
     raise CopyFailed(fault.message, fault.code)
 
 

@@ -23,7 +23,7 @@ from node.config.config import Config
 from node.copy.files import shorten_paths
 from node.core import user_facts
 from node.core.protocol.effects import Notice
-from node.core.protocol.jobs import ACCEPT_NEW_HINT, PRIVATE_MESH_ID, BookmarkDraft, Job, JobKey, JobReport
+from node.core.protocol.jobs import ACCEPT_NEW_HINT, PRIVATE_MESH_ID, BookmarkDraft, Job, JobKey, JobKind, JobReport
 from node.core.protocol.run_policy import COPY_POLICY
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
@@ -120,6 +120,28 @@ class GroupCounts(TaskLogs):
         super().log_event(event, **fields)
 
 
+class JobOptions(msgspec.Struct):
+    """What one call of a command adds to each job of its task. Unlike a command in the task's history, it then ends.
+
+    Attributes:
+        bookmarks: The drafts of the bookmarks that the runs leave in the sink, by the name of their stream.
+        full_refresh: The targets start over.
+        targets: The targets to which `full_refresh` applies. It applies to all if this is empty.
+        reload: The targets read all rows again.
+        accepts_new_columns: Each target copies the columns that it has held back, which a new state folder does not
+            know.
+        releases_history: The runs remove the rows that were kept despite `on_delete`; see `kept_history`.
+
+    """
+
+    bookmarks: dict[str, BookmarkDraft] = {}
+    full_refresh: bool = False
+    targets: Sequence[str] = ()
+    reload: bool = False
+    accepts_new_columns: bool = False
+    releases_history: bool = False
+
+
 class PrivateNode(LocalNode):
     """Holds one task, and runs nothing before `start_scheduling`. `key`: the Idempotency-Key of the task's submit.
 
@@ -137,6 +159,7 @@ class PrivateNode(LocalNode):
         self._key = key
         self.request = hash_request(PRIVATE_MESH_ID, key)
         self.changed = asyncio.Event()
+        self.job_options = JobOptions()
         self.saved_log: SavedLog | None = None
         """The task takes the place of the one that has left this. So it gets the same replication slot."""
 
@@ -153,6 +176,7 @@ class PrivateNode(LocalNode):
         self.core.scheduler.default_attempts = ATTEMPTS
         self.url = ""
         self._runner = await self._start_runner(stack)
+        self._runner.complete_job = self._apply_job_options
         self.health = self._create_health()
         self._ring = KeyRing(start.cluster, self._data.path)
         self.membership = cast("Membership", None)  # only calls from other nodes and HTTP routes use it
@@ -206,30 +230,27 @@ class PrivateNode(LocalNode):
     def keep_bookmarks(self, streams: Sequence[InspectedStream]) -> None:
         """Let the runs leave a bookmark for each of these streams that can have one."""
         if drafts := {stream.name: stream.draft for stream in streams if stream.draft}:
-            self._runner.complete_job = lambda job: _attach_drafts(job, drafts, self.open_task())
+            self.job_options.bookmarks = drafts
 
-    def refresh_targets(self, targets: Sequence[str]) -> None:
-        """Let these targets start over, or all. Unlike a command in the task's history, this ends with the call."""
-        if targets:
-            self._runner.complete_job = lambda job: replace(job, target_resets=dict.fromkeys(targets, 1))
-        else:
-            self._runner.complete_job = lambda job: replace(job, stream_resets={"*": 1})
+    def _apply_job_options(self, job: Job) -> Job:
+        """Return a job of the task with the options of this call, which the task's history does not know."""
+        options = self.job_options
+        if options.bookmarks:
+            job = _attach_drafts(job, options.bookmarks, self.open_task())
 
-    def reload_targets(self) -> None:
-        """Let the targets of this call read all rows again."""
-        self._runner.complete_job = lambda job: replace(job, reload=1)
+        if options.full_refresh and options.targets:
+            job = replace(job, target_resets=dict.fromkeys(options.targets, 1))
+        elif options.full_refresh:
+            job = replace(job, stream_resets={"*": 1})
+        if options.reload:
+            job = replace(job, reload=1)
 
-    def accept_all_columns(self) -> None:
-        """Let each target copy what it has held back, which a new state folder does not know."""
-        complete = self._runner.complete_job or (lambda job: job)
-        self._runner.complete_job = lambda job: replace(complete(job), hints={**job.hints, ACCEPT_NEW_HINT: True})
-
-    def release_history(self) -> None:
-        """Let the runs of this call remove the rows that were kept despite `on_delete`; see `kept_history`."""
-        complete = self._runner.complete_job or (lambda job: job)
-        self._runner.complete_job = lambda job: replace(
-            complete(job), spec=msgspec.json.encode(dismiss_history(decode_job_spec(job.spec)), order="deterministic")
-        )
+        if options.accepts_new_columns:
+            job = replace(job, hints={**job.hints, ACCEPT_NEW_HINT: True})
+        if options.releases_history:
+            spec = dismiss_history(decode_job_spec(job.spec))
+            job = replace(job, spec=msgspec.json.encode(spec, order="deterministic"))
+        return job
 
     def start_scheduling(self) -> None:
         self.health.synced = True
@@ -325,12 +346,12 @@ def _attach_drafts(job: Job, drafts: Mapping[str, BookmarkDraft], reader: TaskRe
     name = job.stream.name if job.stream else ""
     run = reader.live_run
     # A bookmark counts the rejected rows, which only the ledger knows. A solo job runs and publishes the only shard.
-    if job.key.kind in ("solo", "publish") and name in drafts:
+    if job.key.kind in (JobKind.SOLO, JobKind.PUBLISH) and name in drafts:
         letters = _count_run_letters(job, name, reader)
         if letters:
             drafts = {**drafts, name: replace(drafts[name], run_letters=letters)}
     # Any other job publishes only rows that it has read itself, so it knows their cursor. Each "publish" has `results`.
-    if job.key.kind != "publish" or job.results is None:
+    if job.key.kind != JobKind.PUBLISH or job.results is None:
         return replace(job, bookmarks={**drafts})
     if run is None or name not in drafts:  # the run is no longer open, or this stream can have no bookmark
         return job

@@ -65,12 +65,15 @@ def _list_endpoints(draft: DraftTask) -> dict[str, Table]:
 
 async def write_choices(draft: DraftTask, job: CopyJob) -> None:
     """Ask an API for its first page, and add the options that its source chooses to the task."""
+    from node.core.protocol.jobs import JobStep
     from node.execution.jobs.choices import add_choices, read_stream_choices
     from node.execution.jobs.trial_job import build_trial_job
     from node.local_job import open_job
 
     try:
-        async with open_job(build_trial_job(job.task.data), job.config, {}, "source", policy=CALLER_POLICY) as plugins:
+        async with open_job(
+            build_trial_job(job.task.data), job.config, {}, JobStep("source"), policy=CALLER_POLICY
+        ) as plugins:
             choices = await read_stream_choices(plugins)
     except CommandError as error:  # perhaps only the nodes can reach it
         print_warning(f"the API could not be read, so each run will choose its rows and pages: {error}")

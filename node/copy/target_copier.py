@@ -93,12 +93,12 @@ class TargetCopier(Copier):
         elif reader.effective.raw != self._call.job.task.data:
             await self._starter.replace_settings()
 
-        if self._call.options.full_refresh:
-            self._call.node.refresh_targets(self._call.options.targets)
-        if self._call.options.reload:
-            self._call.node.reload_targets()
+        job_options = self._call.node.job_options
+        job_options.full_refresh = self._call.options.full_refresh
+        job_options.targets = self._call.options.targets
+        job_options.reload = self._call.options.reload
+        job_options.accepts_new_columns = self._call.options.accept_new
         if self._call.options.accept_new:
-            self._call.node.accept_all_columns()
             # With a state folder, the starter warns of the accepted columns by name. A new folder does not know them.
             keeps_earlier_rows = self._call.is_incremental and not self._call.options.full_refresh
             if reader is None and self._call.hides_fields and keeps_earlier_rows:

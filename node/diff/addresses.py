@@ -20,13 +20,13 @@ from node.copy.arguments import CopyArguments, build_task, resolve_address
 from node.copy.job import CopyJob, prepare_jobs
 from node.copy.messages import ARGUMENT_WORDING, format_message
 from node.core import user_facts
-from node.core.protocol.jobs import PRIVATE_MESH_ID, JobKey, JobReport
+from node.core.protocol.jobs import NO_STEP, PRIVATE_MESH_ID, JobKey, JobKind, JobReport
 from node.core.scheduling.past import hash_request
 from node.diff.jobs.job import DiffJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import classify_error
+from node.execution.jobs.failures import classify_error
 from node.execution.jobs.planning import RunPlanner, StreamFailure, collects_several_streams, narrow_to_only_stream
 from node.execution.jobs.trial_job import build_trial_job
 from node.local_job import open_job
@@ -126,7 +126,7 @@ async def open_companion(
         hints={"shards": 4},
     )
 
-    async with open_job(build_trial_job(data), job.config, {}, "", policy=CALLER_POLICY) as plugins:
+    async with open_job(build_trial_job(data), job.config, {}, NO_STEP, policy=CALLER_POLICY) as plugins:
         source = plugins
         if comparison.target:
             source = enter_target(plugins, find_target(await read_targets(plugins), comparison.target))
@@ -142,7 +142,7 @@ async def open_companion(
         pools: dict[Hashable, Any] = {}
 
         def build_plugins(shard: ShardPlan | None) -> JobPlugins:
-            key = JobKey("diff", "diff", "shard", shard.key) if shard else JobKey("diff", "diff", "plan")
+            key = JobKey("diff", "diff", JobKind.SHARD, shard.key) if shard else JobKey("diff", "diff", JobKind.PLAN)
             host = dataclasses.replace(plugins.process_host, ask=answer_call, shared=pools)
             return JobPlugins(replace(companion, key=key, plan=shard), host, plugins.credentials.used)
 

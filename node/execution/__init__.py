@@ -3,8 +3,8 @@
 A job is one unit of a lease: plan a run, run one shard, or publish a finished run. The core decides which
 jobs this node runs. This folder carries them out and knows nothing of slots, leases or other nodes.
 
-Theory of operation. `Runner` runs a job on the event loop if all of its plugins allow that, otherwise in a
-worker process. `JobRun` carries out one job; for a shard it drives a `Pipeline`: source -> stages ->
+Theory of operation. `Runner` hands each job to a worker process. There, a `JobRun` calls the handler that
+`node.job_catalog` has for the job's kind. That of a shard drives a `Pipeline`: source -> stages ->
 sinks -> commit. The sinks hold the true position of a shard (see `collect_node.plugin`). After a crash the next
 attempt asks the sinks for their positions and continues there. Reports only inform the core: exactly-once
 delivery never depends on them.
@@ -15,8 +15,8 @@ Each folder imports only those above it:
     pipeline/  moves the rows of one shard: source -> stages -> sinks -> commit
     checks/    the rules that are checked before a run and before its publication
     stages/    the features of a pipeline, such as transforms and limits
-    jobs/      the kinds of job: plan, run a shard, publish, preview, compare
-    workers/   runs jobs on the event loop or in worker processes
+    jobs/      the kinds of job: plan, run a shard, publish, preview
+    workers/   runs jobs in worker processes
 
 May import `plugins`, `node.core.protocol`, `collect_node.schema`, `node.spec`, `node.remote`,
 `node.problems` and `node.clock`.

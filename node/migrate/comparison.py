@@ -13,13 +13,13 @@ from collect_node.plurals import format_count
 from node.diff.jobs.recheck import MAX_SOUGHT_KEYS
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
-from node.diff.rows.comparison import compare_batches
-from node.diff.rows.results import ComparisonResult, RowDifference
 from node.execution.host.plugins import JobPlugins
 from node.migrate.endpoints import Endpoints
 from node.migrate.structure.conversions import convert_batch, list_values
 from node.migrate.structure.plan import Conversion, Finding, TablePair, ValueFinding
 from node.migrate.structure.value_changes import choose_value_change
+from node.row_comparison.comparison import compare_batches
+from node.row_comparison.results import ComparisonResult, RowDifference
 from node.terminal.failures import format_json
 
 CONCURRENT_TABLES = 4

@@ -12,11 +12,11 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 
 from collect_node.plurals import format_count
-from node.diff.rows.results import ComparisonResult, RowDifference
 from node.migrate.comparison import TableComparer, report_difference
 from node.migrate.databases.watching import ChangedRow, ChangedRows, LogWatch, identify_key
 from node.migrate.engine import MirrorProgress
 from node.migrate.structure.plan import Finding
+from node.row_comparison.results import ComparisonResult, RowDifference
 
 CONFIRMING_ROUNDS = 3
 

@@ -16,6 +16,7 @@ from node.copy.arguments import CopyArguments, build_task, resolve_address
 from node.copy.files import detect_database_format
 from node.copy.job import CopyJob, prepare_jobs
 from node.copy.workers import start_workers
+from node.core.protocol.jobs import NO_STEP
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.trial_job import build_trial_job
 from node.execution.workers.spawning import stop_spare_workers
@@ -243,7 +244,7 @@ class Endpoints:
 
     async def _open_plugins(self, arguments: CopyArguments) -> JobPlugins:
         job = self.build_job(arguments)
-        opening = open_job(build_trial_job(job.task.data), job.config, {}, "", policy=CALLER_POLICY)
+        opening = open_job(build_trial_job(job.task.data), job.config, {}, NO_STEP, policy=CALLER_POLICY)
         return await self._stack.enter_async_context(opening)
 
     async def create_log_source(self, arguments: CopyArguments) -> tuple[LogSource[Any], CollectContext]:

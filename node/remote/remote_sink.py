@@ -31,7 +31,7 @@ from collect_node.plugin import (
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection
 from collect_node.plugin.faults import NO_FAULT
 from node.calls import Ask, Call, R
-from node.core.protocol.jobs import Job, JobCounts, JobKey, Replay
+from node.core.protocol.jobs import Job, JobCounts, JobKey, JobKind, Replay
 from node.core.protocol.wire import pack_job
 from node.problems import Refused
 from node.remote import sink_calls
@@ -243,7 +243,7 @@ async def connect_sink(
     """
     replay = Replay(letters=(None,)) if job.replay else None  # says only that this is a replay
     serving = Job(
-        key=JobKey(job.key.task, "", "serve", job.key.shard), tenant=job.tenant, spec=job.spec, token=job.token,
+        key=JobKey(job.key.task, "", JobKind.SERVE, job.key.shard), tenant=job.tenant, spec=job.spec, token=job.token,
         mode=job.mode, stream=job.stream, load_ms=job.load_ms, replay=replay,
     )  # fmt: skip
     name = await _call_node(ask, OpenSession(pack_job(serving), node=job.sink_nodes[index]))

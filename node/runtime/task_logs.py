@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 from collect_node.platform.files import path_exists
 from collect_node.schema.tasks import LogEntry, LogLevel
 from node.clock import read_wall_ms
-from node.core.protocol.jobs import JobReport
+from node.core.protocol.jobs import JobKind, JobReport
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
@@ -110,7 +110,10 @@ class TaskLogs:
     def log_failure(self, report: JobReport) -> None:
         """Log a failed attempt. The task's state forgets its error when a retry succeeds."""
         key = report.key
-        step = f"shard {key.shard}" if key.kind in ("shard", "solo") else f"step {key.kind} {key.shard}".rstrip()
+        if key.kind in (JobKind.SHARD, JobKind.SOLO):
+            step = f"shard {key.shard}"
+        else:
+            step = f"step {key.kind} {key.shard}".rstrip()
         text = f"run {key.run}: attempt {report.attempt} of {step} failed: {report.error}"
         self._add_line(key.task, key.run, level="error", text=text)
 

@@ -27,7 +27,7 @@ from node.api.request import TenantFilter
 from node.api.route import get
 from node.calls import ListSortedTasks
 from node.service import Metric, Service, ServiceHost
-from node.sites.protocol.service_calls import ListSites
+from node.site_calls import ListSites
 
 MAX_LABEL_VALUES = 15
 """A tenant has about 20 series."""

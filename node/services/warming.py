@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from gossip.identity import NodeId
 from node.calls import Call, handles
 from node.clock import read_boottime, read_wall_ms
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import Job, JobKey, JobKind
 from node.core.scheduling.task import LiveTask
 from node.service import Service
 from sharding.ownership import NO_TOKEN
@@ -66,5 +66,5 @@ class WarmingService(Service):
 
     @handles
     async def _warm_up(self, call: WarmUp) -> None:
-        key = JobKey(call.task, "", "warm")
+        key = JobKey(call.task, "", JobKind.WARM)
         self.host.driver.start_job(Job(key=key, tenant=call.tenant, spec=call.spec, token=NO_TOKEN))

@@ -41,7 +41,6 @@ from collect_node.schema.spec import (
     TaskSpec,
 )
 from collect_node.schema.tasks import ProblemItem
-from node.extensions import load_extension
 from node.problems import MAX_ERRORS
 from node.spec import endpoint_rules, target_rules
 from node.spec.companions import explain_incomparable, explain_incomparable_sinks
@@ -314,7 +313,9 @@ class SpecChecker:
             check_task_of_steps(spec, self.plugins.context, problems)
         else:
             if spec.sites is not None:
-                load_extension("sites:check-task")(spec, problems)
+                from node.spec.site_rules import check_site_rules  # few tasks have sites, and a copy never does
+
+                check_site_rules(spec, problems)
             self._check_plugins(spec, problems, single=single)
             check_new_features(spec, lambda: self.plugins.context, problems)
             check_proxies(spec, self.plugins, problems)
@@ -394,7 +395,9 @@ class SpecChecker:
 
         has_errors = problems.has_error_at("/source") or problems.has_error_at(pointer)
         if spec.sites is not None and not problems.has_error_at(pointer):
-            load_extension("sites:check-sink")(spec, source, table, plugins, pointer=pointer, problems=problems)
+            from node.spec.site_rules import check_site_sink
+
+            check_site_sink(spec, source, table, plugins, pointer=pointer, problems=problems)
         elif not has_errors and _reads_own_output(spec.source, plugins.registry.locate_output(table)):
             problems.add(
                 f"{pointer}/path",
@@ -465,8 +468,9 @@ def _check_source_options(
         if spec.targets is not None:
             source, sample = target_rules.check_target_source(spec, plugins, problems, placed=elsewhere)
         else:
-            check_source = load_extension("sites:check-source")
-            source, sample = check_source(spec.source, describe_plugin_usage(spec), plugins, problems)
+            from node.spec.site_rules import check_site_source
+
+            source, sample = check_site_source(spec.source, describe_plugin_usage(spec), plugins, problems)
         if source is None:
             return None, spec
         spec = msgspec.structs.replace(spec, source=sample)

@@ -4,11 +4,11 @@ import hashlib
 import re
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 import msgspec
 
-from collect_node.plugin import Plugin, Source, ordering
+from collect_node.plugin import Plugin, ordering
 from collect_node.plugin.nesting import check_json_depth
 from collect_node.plugin.spelling import spell_like
 from collect_node.plugin.tables import STREAM_PLACEHOLDER
@@ -23,9 +23,7 @@ from collect_node.schema.spec import (
     Retry,
     TaskSpec,
 )
-from node.extensions import load_extension
 from plugins.capabilities import BUFFER_SINK, DefaultsToUtc
-from plugins.registry import PluginRegistry
 from plugins.traits import get_traits
 from state.coverage import Interval, find_gaps
 from state.facts import CommandFact, Fact, RunFact, SubmitPart
@@ -197,13 +195,6 @@ def _encode_fixed_parts(spec: TaskSpec, generation: int) -> bytes:
 
 def merge_section(base: Any, changes: dict[str, Any]) -> Any:
     return msgspec.convert(msgspec.to_builtins(base) | changes, type(base))
-
-
-def get_task_source(spec: TaskSpec, registry: PluginRegistry) -> type[Source]:
-    """Return the class that gives a task its batches. For one result of targets, it wraps the plugin of `[source]`."""
-    if spec.has_one_result:
-        return cast("type[Source]", load_extension("targets:source"))
-    return registry.get_source(spec.source["plugin"])
 
 
 def list_sources(spec: TaskSpec) -> list[PluginTable]:

@@ -22,7 +22,6 @@ only counts, so its state does not grow with the list.
     tables    plans each table of a target
     starts    describes such a table to `decide_start`, and words the answer
     origins   the digests by which a run notices that a target has another source
-    diff      compares one target
     inspection  describes the tables to `collect copy`
     states    what a published table passes on to its next run
     requests  the jobs that list the targets for people, and erase one
@@ -35,17 +34,6 @@ only counts, so its state does not grow with the list.
 The cursor of a target is a bookmark, not a part of its checkpoints, because it must move exactly when a run is
 published. The status is only for people: no cursor depends on it.
 
-The engine reaches this package through `EXTENSIONS`; see `node.extensions`. May import `node.execution`.
+`node.job_catalog` lists the handlers of these jobs. The engine also imports `one_result.source` and `trial`, inside the
+functions that need them. May import `node.execution`.
 """
-
-EXTENSIONS = {
-    "call:inspect-targets": "node.targets.inspection:inspect_tables",
-    "targets:diff-rows": "node.targets.diff:TargetRows",
-    "targets:diff-subject": "node.targets.diff:TargetSubject",
-    "call:target-slots": "node.targets.replication_slots:handle_slots",
-    "targets:trial": "node.targets.trial:narrow_to_target",
-    "targets:source": "node.targets.one_result.source:TargetsSource",
-    "targets:job": "node.targets.jobs:run_targets_job",
-    "call:list-targets": "node.targets.requests:list_targets",
-    "call:erase-target": "node.targets.requests:erase_target",
-}

@@ -7,6 +7,7 @@ from typing import ClassVar
 import msgspec
 
 from collect_node.schema.targets import TargetItem, TargetPage, rank_target
+from node.core.protocol.jobs import JobKind
 from node.execution.host.job_calls import JobCall
 
 MAX_PAGE_BYTES = 700 << 10
@@ -19,7 +20,7 @@ class ListTargetsJob(JobCall[TargetPage], kw_only=True):
     It fails with the code "target" if a run would not find one of the `required` ids.
     """
 
-    kind: ClassVar[str] = "list-targets"
+    kind: ClassVar[str] = JobKind.LIST_TARGETS
 
     search: str = ""
     state: str | None = None
@@ -53,7 +54,7 @@ class ErasedTarget(msgspec.Struct):
 class EraseTargetJob(JobCall[ErasedTarget]):
     """Delete the rows of a target. `plan`: only count."""
 
-    kind: ClassVar[str] = "erase-target"
+    kind: ClassVar[str] = JobKind.ERASE_TARGET
 
     target: str
     plan: bool

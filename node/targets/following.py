@@ -5,9 +5,10 @@ list needs no new plan: the first shard stores it, and each shard starts or stop
 """
 
 import asyncio
+import functools
 import math
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from msgspec.structs import replace
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import (
+    NO_STEP,
     DoneReport,
     FailedReport,
     JobCounts,
@@ -27,7 +29,9 @@ from node.core.scheduling.retries import MAX_OUTAGE_BACKOFF
 from node.core.scheduling.timing import compute_retry_delay
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import JobRun, build_failure_report
+from node.execution.jobs.failures import build_failure_report
+from node.execution.jobs.job import JobRun
+from node.execution.jobs.shards import ShardRun
 from node.spec.targets import Target
 from node.targets.logs import enter_log
 from node.targets.model import ListedTarget, TargetStatus
@@ -47,20 +51,13 @@ CONNECT_SECONDS = 2.0
 """For how long a target without a checkpoint counts as loading. After that it may be down, and must delay no other."""
 
 
-class _LogJob(JobRun):
-    """One attempt at following a target. `enter` returns the plugins for that."""
-
-    enter: Callable[[], Awaitable[JobPlugins]]
-
-    async def _dispatch_job(self) -> JobReport:
-        if (plugins := await self.control.wait_interruptibly(self.enter)) is None:
-            return self._describe_early_stop()
-        self.plugins = plugins
-        self.job = plugins.facts.job
-        return await self._run_shard(publish=False)
-
-    async def _take_over_copy(self, codes: object) -> None:
-        """`enter_log` has decided that."""
+async def _follow_log(task: JobPlugins, target: Target, run: JobRun) -> JobReport:
+    """Handle one attempt at following a target. `task` is the plugins of the shard."""
+    plugins = await run.control.wait_interruptibly(lambda: enter_log(task, target, run.plugins))
+    if plugins is None:
+        return run.describe_early_stop()
+    run.plugins = plugins
+    return await ShardRun(run).copy_rows(publish=False)
 
 
 class FollowedTarget:
@@ -83,7 +80,7 @@ class FollowedTarget:
         self._task = task
         self._host = task.process_host
         self._is_endless = is_endless
-        self._job: _LogJob | None = None
+        self._job: JobRun | None = None
         self._stop_reason: StopReason | None = None
         self._began_at = 0.0
         self._conflicts = 0
@@ -108,11 +105,10 @@ class FollowedTarget:
         task = self._task
         try:
             scoped = enter_target(task, target, names=names, attempt=self.failures + 1, dead_budget=dead_budget)
-            self._job = _LogJob(scoped, self._host, self._on_report)
-            self._job.enter = lambda: enter_log(task, target, scoped)
-            await self._job.run()
+            self._job = JobRun(scoped, self._host, self._on_report)
+            await self._job.run(functools.partial(_follow_log, task, target))
         except Exception as error:  # noqa: BLE001 -- the other targets continue
-            self._on_report(build_failure_report(error, "", task))
+            self._on_report(build_failure_report(error, NO_STEP, task))
         finally:
             self._job = self.attempt = None
             self.loading_until = 0
@@ -346,7 +342,7 @@ class FollowingShard:
             try:
                 await self._refresh_list()
             except Exception as error:  # noqa: BLE001 -- the stored list stays
-                self._list_error = build_failure_report(error, "", self._plugins).error
+                self._list_error = build_failure_report(error, NO_STEP, self._plugins).error
             await asyncio.sleep(LIST_INTERVAL)
 
     def _sum_totals(self) -> Totals:

@@ -11,6 +11,7 @@ from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Comparable, Permanent
 from collect_node.plugin.copies import CopyContext
 from collect_node.plurals import abbreviate_names, format_count
+from node.core.protocol.jobs import JobKind
 from node.execution.host.job_calls import JobCall
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.inspection import InspectedStream, describe_sink_content
@@ -46,7 +47,7 @@ class TargetInspection(msgspec.Struct):
 class InspectTargetsJob(JobCall[TargetInspection]):
     """Describe the tables. `targets`: look only at these. `count`: say whose rows there are, and how many."""
 
-    kind: ClassVar[str] = "inspect-targets"
+    kind: ClassVar[str] = JobKind.INSPECT_TARGETS
 
     compares_list: bool = False
     lists_leftovers: bool = False

@@ -12,7 +12,7 @@ from collect_node.plugin import CollectContext, Permanent
 from collect_node.plugin.notices import OVERLAPPING_PAGES, Notice
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import Job, JobKey, JobKind
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import check_batch_type
@@ -97,7 +97,7 @@ def _derive_list_plugins(plugins: JobPlugins) -> JobPlugins:
     """The job has nothing of the task's runs, such as a cursor or a rate. As a trial, it leaves no snapshot open."""
     job = plugins.facts.job
     reading = Job(
-        key=JobKey(job.key.task, job.key.run, "try"),
+        key=JobKey(job.key.task, job.key.run, JobKind.TRY),
         tenant=job.tenant,
         spec=msgspec.json.encode(build_list_spec(plugins.facts.task_spec)),
         token=job.token,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import FollowsLog, Permanent, Verifiable
 from collect_node.plugin.changes import ChangePosition
-from node.core.protocol.jobs import ACCEPT_NEW_HINT, Job
+from node.core.protocol.jobs import ACCEPT_NEW_HINT, Job, JobKind
 from node.core.starts.answers import StartAction, StartReason
 from node.core.starts.decide import decide_start
 from node.core.starts.facts import (
@@ -117,7 +117,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         stream_resets={} if job.run_policy.keeps_state_in_sink else job.stream_resets,
         arguments=msgspec.to_builtins(state),
     )
-    solo = plugins.derive_plugins(replace(plugins.facts.job, key=replace(job.key, kind="solo", shard="0")))
+    solo = plugins.derive_plugins(replace(plugins.facts.job, key=replace(job.key, kind=JobKind.SOLO, shard="0")))
     solo.notices = plugins.notices
     # A temporary replication slot ends with its connection, so the tables are loaded again. Unless the user has asked
     # for a refresh, the sink must then keep the rows that it keeps after a delete.

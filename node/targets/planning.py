@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from collect_node.plugin import ShardPlan
 from collect_node.plugin.faults import Fault
-from node.core.protocol.jobs import PlannedReport
+from node.core.protocol.jobs import NO_STEP, JobKind, PlannedReport
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import build_failure_report
+from node.execution.jobs.failures import build_failure_report
 from node.execution.pipeline.bookmarks import hash_parts
 from node.spec.targets import ROW_LABEL, Target, require_few_logs
 from node.targets.lists import can_use_previous_list, find_target, read_run_targets, warn_of_overlapping_pages
@@ -49,10 +49,10 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str, Fault | 
     except Exception as error:
         if not can_use_previous_list(plugins, previous):
             raise
-        failure = build_failure_report(error, "", plugins)
+        failure = build_failure_report(error, NO_STEP, plugins)
         job = plugins.facts.job
         may_be_local = failure.fault is not None and failure.fault.may_be_local
-        if may_be_local and job.key.kind == "plan" and job.attempt <= count_allowed_moves(plugins.facts):
+        if may_be_local and job.key.kind == JobKind.PLAN and job.attempt <= count_allowed_moves(plugins.facts):
             raise
         return previous, failure.error, failure.fault
 

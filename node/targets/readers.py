@@ -11,13 +11,13 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, CollectContext, CollectError, Permanent, Retryable, Schema, ShardPlan, Source
 from collect_node.plugin.context import TARGET, Scope
 from collect_node.plugin.data import SelectorMatches, list_batch_fields
-from node.core.protocol.jobs import CONCURRENCY_HINT, LIST_HINT, FailedReport
+from node.core.protocol.jobs import CONCURRENCY_HINT, LIST_HINT, NO_STEP, FailedReport
 from node.core.protocol.run_notes import MATCHED, TRIED
 from node.core.scheduling.health_checks import CHECK_TIMEOUT, CheckVerdict, can_repeat_request, judge_failed_check
 from node.execution.host.plugins import JobPlugins, OwnTables, PluginAccess
 from node.execution.host.records import close_stream
+from node.execution.jobs.failures import build_failure_report
 from node.execution.jobs.health_check import build_check_source, send_first_request
-from node.execution.jobs.job import build_failure_report
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.scoping import add_scope
 from node.spec.stream_sources import has_endpoints
@@ -110,7 +110,7 @@ class TargetReader:
         except Exception as error:
             if _concerns_all_targets(error):
                 raise
-            return build_failure_report(error, "", task)
+            return build_failure_report(error, NO_STEP, task)
 
     async def check_health(self, target: Target) -> CheckVerdict:
         """Send the first request of a target that has worked again, to see whether its host is up."""
@@ -125,7 +125,7 @@ class TargetReader:
         except Exception as error:
             if _concerns_all_targets(error):
                 raise
-            return judge_failed_check(build_failure_report(error, "", self._task))
+            return judge_failed_check(build_failure_report(error, NO_STEP, self._task))
         return CheckVerdict.UP
 
     def _report_selectors(self, selectors: Sequence[SelectorMatches]) -> None:

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 
 from collect_node.plugin import CollectError, FollowsLog, Permanent
 from collect_node.plurals import format_count
+from node.core.protocol.jobs import NO_STEP
 from node.execution.host.change_rules import format_owner
 from node.execution.host.job_calls import ReplicationSlotsJob, TargetReplicationSlot
 from node.execution.host.plugins import JobPlugins
-from node.execution.jobs.job import build_failure_report
+from node.execution.jobs.failures import build_failure_report
 from node.spec.targets import Target
 from node.targets.logs import format_release, read_identity
 from node.targets.model import ListedTarget, TargetStatus
@@ -94,7 +95,7 @@ async def _handle_slot(task: JobPlugins, listed: ListedTarget, call: Replication
             else:
                 slot.size = await log.measure_slot(owner, "")
     except (CollectError, OSError, TimeoutError) as error:
-        reason = build_failure_report(error, "", plugins).error
+        reason = build_failure_report(error, NO_STEP, plugins).error
         statements = format_release(task.facts, owner)
         slot.problem = (
             f"the target {slot.target} may still have a replication slot ({reason}), which can fill its disk; "

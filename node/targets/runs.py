@@ -15,12 +15,14 @@ from msgspec.structs import replace
 from collect_node.plugin import Checkpoint, Retryable, Verifiable
 from collect_node.plugin.ordering import advance_cursor
 from node.core.protocol.jobs import (
-    DoneReport,
+    NO_STEP,
     FailedReport,
     FixedPlan,
     Job,
     JobCounts,
+    JobKind,
     JobReport,
+    JobStep,
     ProgressReport,
     ShardResults,
     StoppedReport,
@@ -32,8 +34,10 @@ from node.core.scheduling.retries import is_outage
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.commit_queue import queue_commit
-from node.execution.jobs.job import JobRun, build_failure_report, build_unstarted_report
+from node.execution.jobs.failures import build_failure_report, build_unstarted_report
+from node.execution.jobs.job import JobHandler, JobRun
 from node.execution.jobs.planning import agree_on_plan
+from node.execution.jobs.shards import ShardRun
 from node.execution.jobs.small_runs import DeferredSinks, may_commit_at_once
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
 from node.execution.pipeline.mask_keys import bind_run_keys
@@ -85,41 +89,34 @@ class _UnplannedSinks(DeferredSinks):
         await super()._open_sink(index)
 
 
-class _TargetJob(JobRun):
-    """A job of a target. It runs its `call` if it has one. `table`: its plan is not stored yet."""
+class _TableShardRun(ShardRun):
+    """Copies or publishes a table of a target. `unplanned` is that table if its plan is not stored yet."""
 
-    call: Callable[[], Awaitable[object]] | None = None
-    name_step: Callable[[], str]
-    table: PlannedTable | None = None
-    is_overdue = False
-    """It has missed `TargetRun.first_row_deadline`."""
+    def __init__(self, run: JobRun, unplanned: PlannedTable | None) -> None:
+        super().__init__(run)
+        self._unplanned = unplanned
 
-    async def _dispatch_job(self) -> JobReport:
-        if self.call is None:
-            return await super()._dispatch_job()
-        try:
-            await self.control.wait_interruptibly(self.call)
-        finally:
-            self._step = self.name_step()
-        return self._describe_early_stop() if self.control.stop_reason else DoneReport(**self.job.report_header)
+    def defer_sinks(self) -> DeferredSinks | None:
+        if self._unplanned is not None:
+            return _UnplannedSinks(self.plugins, self._unplanned)
+        return None if self.job.plan else super().defer_sinks()
 
-    def _defer_sinks(self) -> DeferredSinks | None:
-        if self.table is not None:
-            return _UnplannedSinks(self.plugins, self.table)
-        return None if self.job.plan else super()._defer_sinks()
-
-    async def _publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
-        if self._pipeline and _may_have_letters(self.plugins, counts.written - self._pipeline.progress.counts.written):
+    async def publish_run(self, shards: Sequence[str], counts: JobCounts) -> None:
+        if self.progress and _may_have_letters(self.plugins, counts.written - self.progress.counts.written):
             counts = replace(counts, dead=counts.dead or 1)
-        await super()._publish_run(shards, counts)
+        await super().publish_run(shards, counts)
 
-    async def _take_over_copy(self, codes: Sequence[str]) -> None:
-        """A target finds the cursor of a command by itself."""
 
-    def _describe_early_stop(self) -> StoppedReport | FailedReport:
+class _TargetJob(JobRun):
+    """A job of a target. Unless the task has a timeout, it fails only if it delivers nothing for a long time."""
+
+    is_overdue = False
+    """Whether it has missed `TargetRun.first_row_deadline`."""
+
+    def describe_early_stop(self) -> StoppedReport | FailedReport:
         has_own_timeout = self.plugins.facts.spec.limits.timeout and not self.is_overdue
         if self.control.stop_reason is not StopReason.TIMEOUT or has_own_timeout:
-            return super()._describe_early_stop()
+            return super().describe_early_stop()
         error = f"delivered nothing for {STALL_TIMEOUT:g} s; to wait longer, set limits.timeout"
         if self.is_overdue:
             error = "still delivers nothing, and the next run is due; to wait longer, run this target alone"
@@ -178,7 +175,7 @@ class TargetRun:
         except _JobEnded as ended:
             self.failures.append(ended.report)
         except Exception as error:  # noqa: BLE001 -- the other targets continue
-            self.failures.append(build_failure_report(error, "", self._task))
+            self.failures.append(build_failure_report(error, NO_STEP, self._task))
         finally:
             self._has_ended = True
 
@@ -257,7 +254,7 @@ class TargetRun:
                     raise
         elif table.plan:
             await self._run_call(
-                table.plugins, functools.partial(_agree_on_plan, table), lambda: f"sink {facts.names[1]}"
+                table.plugins, functools.partial(_agree_on_plan, table), lambda: JobStep("sink", facts.names[1])
             )
 
         if table.plan and len(table.plan.shards) != 1:
@@ -265,10 +262,9 @@ class TargetRun:
         return await self._run_solo(table, is_unplanned=False)
 
     async def _run_solo(self, table: PlannedTable, *, is_unplanned: bool) -> Checkpoint:
-        job = self._create_job(table.plugins.derive_plugins(_build_shard_job(table, 0)))
-        job.plugins.build_bookmark = table.build_bookmark
-        job.table = table if is_unplanned else None
-        report = await self._run_job(job)
+        plugins = table.plugins.derive_plugins(_build_shard_job(table, 0))
+        plugins.build_bookmark = table.build_bookmark
+        report = await self._run_table_job(plugins, unplanned=table if is_unplanned else None)
         return Checkpoint(report.position, _count_rows(report), report.max_cursor)
 
     async def _run_shards(self, table: PlannedTable, plan: FixedPlan) -> Checkpoint:
@@ -277,9 +273,9 @@ class TargetRun:
         reports = []
         for index in range(len(plan.shards)):
             job = replace(
-                _build_shard_job(table, index), key=replace(whole.key, kind="shard", shard=str(index)), past=None
+                _build_shard_job(table, index), key=replace(whole.key, kind=JobKind.SHARD, shard=str(index)), past=None
             )
-            reports.append(await self._run_job(self._create_job(table.plugins.derive_plugins(job))))
+            reports.append(await self._run_table_job(table.plugins.derive_plugins(job)))
 
         totals = functools.reduce(Totals.add, map(_to_totals, reports), Totals())
         rows = sum(map(_count_rows, reports))
@@ -297,29 +293,35 @@ class TargetRun:
             dead=dead,
             skipped=totals.skipped,
         )
-        job = replace(whole, key=replace(whole.key, kind="publish", shard=""), results=results)
-        publish = self._create_job(table.plugins.derive_plugins(job))
-        publish.plugins.build_bookmark = lambda _: table.build_bookmark(end)
-        await self._run_job(publish)
+        job = replace(whole, key=replace(whole.key, kind=JobKind.PUBLISH, shard=""), results=results)
+        plugins = table.plugins.derive_plugins(job)
+        plugins.build_bookmark = lambda _: table.build_bookmark(end)
+        await self._run_table_job(plugins)
         return end
 
-    def _create_job(self, plugins: JobPlugins) -> _TargetJob:
-        return _TargetJob(plugins, plugins.process_host, self._on_report)
+    async def _run_table_job(self, plugins: JobPlugins, unplanned: PlannedTable | None = None) -> JobReport:
+        return await self._run_job(plugins, lambda run: _TableShardRun(run, unplanned).run())
 
     async def _run_call(
-        self, plugins: JobPlugins, call: Callable[[], Awaitable[object]], name_step: Callable[[], str]
+        self, plugins: JobPlugins, call: Callable[[], Awaitable[object]], name_step: Callable[[], JobStep]
     ) -> None:
-        job = self._create_job(plugins)
-        job.call = call
-        job.name_step = name_step
-        await self._run_job(job)
+        """Run a function as a job, so that it has the same time limit and the same error reports."""
 
-    async def _run_job(self, job: _TargetJob) -> JobReport:
+        async def handle_call(run: JobRun) -> JobReport:
+            try:
+                await run.control.wait_interruptibly(call)
+            finally:
+                run.step = name_step()
+            return run.describe_early_stop() if run.control.stop_reason else run.describe_success()
+
+        await self._run_job(plugins, handle_call)
+
+    async def _run_job(self, plugins: JobPlugins, handler: JobHandler) -> JobReport:
         """Run a job, and add its counts to `totals`. Raises _JobEnded unless it succeeds."""
         if self._stop_reason is not None:
-            raise _JobEnded(build_unstarted_report(job.job))
-        self._job = job
-        await job.run()
+            raise _JobEnded(build_unstarted_report(plugins.facts.job))
+        self._job = _TargetJob(plugins, plugins.process_host, self._on_report)
+        await self._job.run(handler)
         self._job = None
         self.progress = JobCounts()
         self.totals = self.totals.add(_to_totals(self._report))

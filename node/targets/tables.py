@@ -20,7 +20,7 @@ from node.execution.host.facts import JobFacts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs import planning
-from node.execution.jobs.job import describe_stream_failure
+from node.execution.jobs.failures import describe_stream_failure
 from node.execution.jobs.source_identity import may_reveal_values
 from node.execution.jobs.stream_starts import plan_stream_start
 from node.execution.pipeline.bookmarks import (
@@ -143,7 +143,7 @@ class TablePlanner(planning.RunPlanner):
         job = self._facts.job
         refreshes = any(_apply_resets(job).stream_resets.values())
         states = {}
-        self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
+        self.step = self._facts.name_sink_step(0)
         for name, label in labels.items():
             if merge_stream_rules(self._facts.spec, name).skip:
                 continue

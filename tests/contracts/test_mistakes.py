@@ -11,7 +11,8 @@ from collect_node import AsyncClient
 from collect_node.plugin import AppendSink, Batch, Permanent, Record, RecordSource, Sink, Source, Transform
 from collect_node.plugin.base import find_fault
 from collect_node.plugin.testing import check_source
-from node.execution.jobs.job import classify_error
+from node.core.protocol.jobs import JobStep
+from node.execution.jobs.failures import classify_error
 from node.execution.pipeline.transforms import check_batch_type
 from plugins.bench import BenchSource
 
@@ -93,7 +94,7 @@ def test_a_batch_must_be_a_batch_of_dicts() -> None:
 def test_a_missing_attribute_comes_with_a_remedy(owner: object, name: str, remedy: str) -> None:
     with pytest.raises(AttributeError) as caught:
         getattr(owner, name)
-    assert remedy in classify_error(caught.value, "source mine", ()).message
+    assert remedy in classify_error(caught.value, JobStep("source", "mine"), ()).message
 
 
 async def test_the_client_does_not_split_a_string_into_values(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ from node.core.protocol.jobs import JobReport
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
 from node.execution.stages import assembly
+from node.job_catalog import handle_job
 from tests.docs.blocks import DOCS, read_blocks
 from tests.node.execution.conftest import JobHarness, job
 from tests.tools.reference import ROOT, load_project_plugins
@@ -42,7 +43,7 @@ async def test_a_new_stage_takes_two_files(
     host = dataclasses.replace(JobHarness(tmp_path).make_host(), registry=load_project_plugins(ROOT))
     plugins = JobPlugins(job(source, {"plugin": "discard"}, kind="solo", spec={"limit": limit}), host)
     reports: list[JobReport] = []
-    await JobRun(plugins, host, reports.append).run()
+    await JobRun(plugins, host, reports.append).run(handle_job)
 
     report = reports[-1]
     assert (report.state, report.counts.written) == ("done", 2), report.error

@@ -31,8 +31,8 @@ from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.context import Scope
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import FolderRoots, make_context
-from node.diff.rows.comparison import compare_batches
-from node.diff.rows.repair import repair_rows
+from node.row_comparison.comparison import compare_batches
+from node.row_comparison.repair import repair_rows
 from node.sites.jobs.rules import select_site_rows
 from node.spec.streams import fill_stream_name, has_placeholder
 

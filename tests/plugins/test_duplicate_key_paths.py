@@ -32,6 +32,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.testing import FolderRoots, make_context
+from node.core.protocol.jobs import JobStep
 from node.execution.host.dead_letters import DeadLetters
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.mongodb.types import DocumentEncoder
@@ -211,7 +212,9 @@ def encode_bson(named: dict[str, str]) -> Callable[[Trial], Any]:
 async def keep_as_dead_letters(trial: Trial) -> int:
     letters = DeadLetters("0", secrets=set())
     for index, text in enumerate(trial.texts):
-        letters.add(Batch("", [], None, 1), ("sink", 1, index), code="", reason="", record={"doc": JsonText(text)})
+        letters.add(
+            Batch("", [], None, 1), (JobStep("sink"), 1, index), code="", reason="", record={"doc": JsonText(text)}
+        )
     trial.reported = Counter("repeats a key" in letter.reason for letter in letters.uncommitted)[True]
     return count_losses(trial.texts, [json.dumps(letter.record["doc"]) for letter in letters.uncommitted])
 

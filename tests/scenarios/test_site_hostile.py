@@ -22,10 +22,10 @@ from collect_node.plugin import Batch, Columns, Field, Schema, Type
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.types import INT64, TEXT, build_list_type
 from collect_node.schema.sites import DELIVERY_PATH
+from node.remote import deliveries as wire
 from node.remote.session_calls import MAX_SESSION_BYTES
 from node.remote.streams import FrameReader, encode_frame
 from node.sites.main.sealed_errors import PLACEHOLDER
-from node.sites.protocol import deliveries as wire
 from node.sites.protocol.site_tokens import build_site_headers
 from plugins.shared.encoding.batches import encode_batch
 from tests.node.sites.main.caller import SiteCaller, join_site

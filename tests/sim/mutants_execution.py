@@ -24,7 +24,7 @@ from node.core.scheduling.run import LiveRun
 from node.core.scheduling.shards import LiveShard
 from node.core.scheduling.steward import Steward
 from node.core.scheduling.task import LiveTask
-from node.execution.jobs import job as failures
+from node.execution.jobs import failures
 from node.services.tasks.queries.listing import SlotSearch
 from sharding import ownership
 from sharding.ownership import Ownership, Token

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from collect_node.plugin import Retryable
+from node.core.protocol.jobs import JobStep
 from node.core.task_view import TaskReader
 from node.execution.host.secrets import VARIABLE_PREFIX, Secrets
-from node.execution.jobs.job import classify_error
+from node.execution.jobs.failures import classify_error
 from sharding.ids import parse_task_id
 from state.storage.archive import decompress_facts
 from tests.sim.disk import DiskContent
@@ -28,7 +29,9 @@ _SECRETS = Secrets(None, {VARIABLE_PREFIX + NAME: VALUE})
 def build_failure_report(source: dict[str, Any]) -> dict[str, str]:
     """Return the report of a source whose error message contains its secret."""
     values = [_SECRETS.get(source["password"]["secret"])] if "password" in source else []
-    error = classify_error(Retryable(f"model failure of {' '.join(values)}", code="model"), "source model", values)
+    error = classify_error(
+        Retryable(f"model failure of {' '.join(values)}", code="model"), JobStep("source", "model"), values
+    )
     return {"error": error.message, "code": error.code}
 
 

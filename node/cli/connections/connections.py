@@ -348,6 +348,7 @@ def _probe_connection(
 
 
 async def _probe_locally(name: str, *, streams: bool, schema: str) -> ConnectionTest:
+    from node.core.protocol.jobs import JobStep
     from node.execution.host.secrets import build_connection_variable
     from node.execution.jobs.probe import build_probe_job, probe_connection
     from node.local_job import open_job
@@ -356,7 +357,7 @@ async def _probe_locally(name: str, *, streams: bool, schema: str) -> Connection
     job = build_probe_job(connection.info, streams=streams, schema=schema)
     config = load_node_config(None)
     async with open_job(
-        job, config, build_connection_variable(connection), f"connection {name}", policy=CALLER_POLICY
+        job, config, build_connection_variable(connection), JobStep("connection", name), policy=CALLER_POLICY
     ) as plugins:
         return await probe_connection(plugins)
 

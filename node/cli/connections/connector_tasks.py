@@ -15,6 +15,7 @@ from collect_node.schema.connectors import ConnectorDetails
 from node.cli.session import Endpoint, call_mesh
 from node.cli.tasks.trial import check_local_task
 from node.config.config import Config
+from node.core.protocol.jobs import JobStep
 from node.execution.jobs.trial import Sample
 from node.execution.jobs.trial_job import build_trial_job
 from node.local_job import open_job
@@ -65,7 +66,7 @@ def discover_streams(file: str, config: Config | None, endpoint: Endpoint) -> li
         return [stream.name for stream in sample.streams] or [sample.stream]
 
     async def discover_here(data: bytes) -> list[str]:
-        async with open_job(build_trial_job(data), config, {}, "source") as plugins:
+        async with open_job(build_trial_job(data), config, {}, JobStep("source")) as plugins:
             return [stream.name for stream in await (await plugins.create_source()).discover()]
 
     return asyncio.run(discover_here(check_local_task(label, task, config, {})[0].data))

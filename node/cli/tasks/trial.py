@@ -154,10 +154,11 @@ def check_local_task(
 async def _run_trial(
     checked: "CheckedSpec", config: "Config", connections: dict[str, str], max_records: int, *, stream: str, target: str
 ) -> "Sample":
+    from node.core.protocol.jobs import JobStep
     from node.execution.jobs.trial import read_sample
     from node.execution.jobs.trial_job import build_trial_job
 
-    step = f"source {checked.spec.source['plugin']}"
+    step = JobStep("source", checked.spec.source["plugin"])
     async with open_job(build_trial_job(checked.data), config, connections, step) as plugins:
         return await read_sample(plugins, max_records, timeout=TRIAL_TIMEOUT, queues=True, stream=stream, target=target)
 

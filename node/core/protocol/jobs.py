@@ -9,6 +9,7 @@ So a `Job` has a part for each thing that only some jobs do: `ShardResults`, `Re
 of a `JobCall`. What the planner needs is no such part, because an inspection, a trial and each target plan too.
 """
 
+import enum
 import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any, ClassVar, Literal, NotRequired, TypedDict, TypeVar
@@ -58,12 +59,6 @@ SOURCE_FAILED_HINT = "source_failed"
 """In `Job.hints` of a solo job: its previous attempt has failed in the source."""
 REGION_UNREACHABLE = "region-unreachable"
 """The code of a run that has stopped because a region out of reach may have written to its sink."""
-UNLEASED_KINDS = (
-    "try", "erase", "inspect", "omissions", "release", "measure", "log-retention", "receive", "serve", "serve-source",
-    "backlog", "list-targets", "erase-target", "target-slots", "inspect-targets", "take-over", "roll-back", "discard",
-    "discard-run",
-)  # fmt: skip
-"""The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
 PRIVATE_MESH_ID = "copy"
 """The mesh id of the private node of `collect copy`. Every other mesh has a random one.
 
@@ -79,10 +74,101 @@ SNAPSHOT_LOST = "snapshot-lost"
 """The error code of a shard that asks for its run to start again; see `ShardPlan.restarts`."""
 
 
+class JobKind(enum.StrEnum):
+    """The kinds of job. `node.job_catalog` has the handler of each.
+
+    `JobKey.kind` is a plain string, because a kind of a later version must not spoil the message that contains it. So
+    compare it with `==`, never with `is`.
+    """
+
+    PLAN = "plan"
+    """Divide a run into shards."""
+    SHARD = "shard"
+    """Move the rows of one shard."""
+    PUBLISH = "publish"
+    """Publish a run whose shards have all ended."""
+    SOLO = "solo"
+    """Move the rows of a run that has a single shard, and publish it."""
+    STEPS = "steps"
+    """Run the `[[steps]]` of a task."""
+    WARM = "warm"
+    """Load the plugins of a run that is due soon."""
+
+    TRY = "try"
+    """Read the first records of a source, test a connection, or check the health of a server."""
+    BACKLOG = "backlog"
+    """Count the unread records in a log of messages."""
+    LOG_RETENTION = "log-retention"
+    """Ask a database how long it keeps its log of changes."""
+    MEASURE_SLOT = "measure"
+    """Read the size of a replication slot."""
+    RELEASE_SLOT = "release"
+    """Drop a replication slot."""
+
+    INSPECT = "inspect"
+    """Describe the streams of a source and their destinations."""
+    TAKE_OVER = "take-over"
+    """Make a command the owner of foreign destinations."""
+    ROLL_BACK = "roll-back"
+    """Withdraw the failed refreshes of a command."""
+    DISCARD = "discard"
+    """Remove the rows that a command has not published."""
+    OMISSIONS = "omissions"
+    """Find the tables, views, indexes and types that a copy lacks."""
+    SERVE = "serve"
+    """Run a sink for a job on another node."""
+    ERASE = "erase"
+    """Delete records from a sink."""
+    DISCARD_RUN = "discard-run"
+    """Remove what a deleted or expired task has staged."""
+
+    RECEIVE = "receive"
+    """Write the records that a site delivers to the sink."""
+    SERVE_SOURCE = "serve-source"
+    """Read the source of a site for a comparison in the main mesh."""
+
+    LIST_TARGETS = "list-targets"
+    """List the targets of a task, with their states."""
+    ERASE_TARGET = "erase-target"
+    """Delete the rows of one target."""
+    INSPECT_TARGETS = "inspect-targets"
+    """Describe the tables of a command that has targets."""
+    TARGET_SLOTS = "target-slots"
+    """Measure or drop the replication slots of all targets."""
+
+
+UNLEASED_KINDS = frozenset(JobKind) - {
+    JobKind.PLAN, JobKind.SHARD, JobKind.PUBLISH, JobKind.SOLO, JobKind.STEPS, JobKind.WARM
+}  # fmt: skip
+"""The kinds of jobs that a node runs for a request, without a steward. Their key has a random `run`."""
+
+
+class JobStep(msgspec.Struct, frozen=True, gc=False):
+    """What a job is doing, so that an error or a dead letter can say where it arose. Its text is like "source http".
+
+    Attributes:
+        role: "source", "sink", "transform", or a few words for other work. It is "" in `NO_STEP`, which is false.
+        name: The name of the plugin or the connection, if there is one.
+
+    """
+
+    role: str
+    name: str = ""
+
+    def __bool__(self) -> bool:
+        return bool(self.role)
+
+    def __str__(self) -> str:
+        return f"{self.role} {self.name}" if self.name else self.role
+
+
+NO_STEP = JobStep("")
+
+
 class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False, cache_hash=True):
     """Identifies a job.
 
-    `kind`: "plan", "shard", "publish", "steps", or "solo" (runs and publishes the only shard of a source).
+    `kind`: the value of a `JobKind`.
     `shard`: the shard's key; "" for plan, publish and steps, "0" for solo. The publish job of a stream has one.
     """
 

@@ -23,6 +23,7 @@ from node.core.protocol.jobs import (
     JobBundle,
     JobCounts,
     JobKey,
+    JobKind,
     JobReport,
     Replay,
     ShardResults,
@@ -166,9 +167,9 @@ def unpack_job(wire: WireJob) -> Job:
     fields = asdict(wire)
     return Job(
         **{name: fields[name] for name in _COMMON_FIELDS},
-        results=_unpack_results(wire) if wire.key.kind in ("publish", "solo") else None,
+        results=_unpack_results(wire) if wire.key.kind in (JobKind.PUBLISH, JobKind.SOLO) else None,
         replay=Replay(wire.letters, wire.passed, wire.letter_types, wire.letter_runs) if wire.letters else None,
-        steps=StepsInput(records=wire.records) if wire.key.kind == "steps" else None,
+        steps=StepsInput(records=wire.records) if wire.key.kind == JobKind.STEPS else None,
     )
 
 

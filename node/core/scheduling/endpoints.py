@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.core.protocol.jobs import Job, JobReport
+from node.core.protocol.jobs import Job, JobKind, JobReport
 from node.core.protocol.messages import EndpointFailure
 from node.core.scheduling.fault_hosts import find_remote_sink, get_local_fault, has_worked
 from node.spec.effective import decode_spec
@@ -75,7 +75,7 @@ class FailingEndpoints(dict[int, _Failure]):
 
     def record_report(self, job: Job, report: JobReport, *, started: float, now: float) -> None:
         """Add the endpoint at which a job has failed, or remove those with which it has worked."""
-        if job.key.kind == "steps":  # they have programs and servers of their own
+        if job.key.kind == JobKind.STEPS:  # they have programs and servers of their own
             return
         fault = get_local_fault(report)
         if fault is None:
@@ -89,7 +89,7 @@ class FailingEndpoints(dict[int, _Failure]):
             self._add_failure(list_endpoints(job.tenant, spec, fault.side)[-1], now)
 
     def record_success(self, job: Job, started: float) -> None:
-        side = "sink" if job.key.kind == "publish" else ""
+        side = "sink" if job.key.kind == JobKind.PUBLISH else ""
         for endpoint in list_endpoints(job.tenant, decode_spec(job.spec), side):
             # A connection that was open before the failure says nothing about new ones.
             if endpoint in self and self[endpoint].at <= started:

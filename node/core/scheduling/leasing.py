@@ -11,7 +11,7 @@ import msgspec
 
 from gossip.identity import NodeId
 from node.core.protocol import messages
-from node.core.protocol.jobs import Job, JobBundle, JobKey, Jobs, ShardResults, TaskBatchMembership
+from node.core.protocol.jobs import Job, JobBundle, JobKey, JobKind, Jobs, ShardResults, TaskBatchMembership
 from node.core.protocol.wire import pack_bundle, pack_job
 from node.core.scheduling.balancing import MIN_BUNDLE_SIZE, LoadBalancer
 from node.core.scheduling.eligibility import TaskRequirements
@@ -229,7 +229,10 @@ class Leasing:
         ledger = self._scheduler.replicator.ensure_ledger(group.slot)
         submission = ledger.submissions[group.submission]
         specs = ledger.get_specs(group.submission, indices)
-        keys = [JobKey(task, FIRST_RUN, "solo", "0") for task in format_task_ids(group.slot, group.submission, indices)]
+        keys = [
+            JobKey(task, FIRST_RUN, JobKind.SOLO, "0")
+            for task in format_task_ids(group.slot, group.submission, indices)
+        ]
         spec = group.spec
         # A job asks its rate key for turns with the priority in its spec.
         if spec.limits.rate_key and group.priority != spec.priority:

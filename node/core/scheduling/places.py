@@ -7,10 +7,10 @@ them, so fewer share a place if they have recently read much. A job that never e
 
 import math
 
-from node.core.protocol.jobs import Job
+from node.core.protocol.jobs import Job, JobKind
 from node.spec.effective import decode_spec
 
-SHORT_KINDS = ("solo", "publish")
+SHORT_KINDS = (JobKind.SOLO, JobKind.PUBLISH)
 """The kinds of jobs that need credit for short jobs."""
 MAX_JOBS_PER_PLACE = 8
 PLACE_BYTES = 512 << 10
@@ -61,8 +61,8 @@ class Places:
 
 
 def _has_rate_key(job: Job) -> bool:
-    return job.key.kind == "solo" and bool(decode_spec(job.spec).limits.rate_key)
+    return job.key.kind == JobKind.SOLO and bool(decode_spec(job.spec).limits.rate_key)
 
 
 def _is_endless(job: Job) -> bool:
-    return job.key.kind == "solo" and decode_spec(job.spec).source.get("idle_timeout") == "never"
+    return job.key.kind == JobKind.SOLO and decode_spec(job.spec).source.get("idle_timeout") == "never"

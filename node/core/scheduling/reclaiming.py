@@ -6,7 +6,7 @@ It also deals with the opposite case: an executor has a job that is not leased t
 from gossip.identity import NodeId
 from gossip.member import PeerRotation
 from node.core.protocol import messages
-from node.core.protocol.jobs import JobKey
+from node.core.protocol.jobs import JobKey, JobKind
 from node.core.scheduling.balancing import LoadBalancer
 from node.core.scheduling.executor import HOLDING_INTERVAL, REPORTS_PER_TURN
 from node.core.scheduling.leasing import Leasing
@@ -66,7 +66,7 @@ class LeaseReclaimer:
         by_node: dict[NodeId, list[JobKey]] = {}
         for index, lease in group.leased.items():
             task = str(TaskId(group.slot, group.submission, index))
-            by_node.setdefault(lease.node, []).append(JobKey(task, FIRST_RUN, "solo", "0"))
+            by_node.setdefault(lease.node, []).append(JobKey(task, FIRST_RUN, JobKind.SOLO, "0"))
         for node, keys in by_node.items():
             self._scheduler.effects.append(Send(node, messages.RevokeJobs(keys, token, drain=True)))
 

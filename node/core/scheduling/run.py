@@ -8,7 +8,7 @@ from collect_node.plugin import Since
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.notices import Notices
 from node.core.forecast.streams import trim_profiles
-from node.core.protocol.jobs import JobKey, PlannedReport, explain_missing_cursor, explain_unusable_run
+from node.core.protocol.jobs import JobKey, JobKind, PlannedReport, explain_missing_cursor, explain_unusable_run
 from node.core.scheduling.shards import LEASED_STATES, OPEN_STATES, LiveShard, ShardSet
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.timing import ThroughputMeter
@@ -269,11 +269,11 @@ class LiveRun:
         if shard is self.step:
             return JobKey(task, self.name, shard.key)
         if self.is_stream_publish(shard):
-            return JobKey(task, self.name, "publish", shard.key)
-        return JobKey(task, self.name, "solo" if self.solo else "shard", shard.key)
+            return JobKey(task, self.name, JobKind.PUBLISH, shard.key)
+        return JobKey(task, self.name, JobKind.SOLO if self.solo else JobKind.SHARD, shard.key)
 
     def find_shard(self, key: JobKey) -> LiveShard | None:
-        if key.kind in ("plan", "publish", "steps") and not key.shard:
+        if key.kind in (JobKind.PLAN, JobKind.PUBLISH, JobKind.STEPS) and not key.shard:
             return self.step if self.step.key == key.kind and self.phase in (key.kind, "wait") else None
         return self.shards.get(key.shard)
 

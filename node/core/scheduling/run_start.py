@@ -16,6 +16,7 @@ from node.core.protocol.jobs import (
     RETRIED_RUN_HINT,
     SOURCE_FAILED_HINT,
     Job,
+    JobKind,
     Replay,
     ShardResults,
     StepsInput,
@@ -445,7 +446,7 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
         return _build_targets_job(task, run, job, nodes=nodes, mesh_id=mesh_id)
     if run.effective.spec.has_one_result:  # the job retries its targets itself
         job = structs.replace(job, spec=_encode_live_spec(task, run))
-    if job.key.kind == "plan":
+    if job.key.kind == JobKind.PLAN:
         states = apply_given_cursors(collect_stream_states(task.facts, without=job.sink_run), task.desired)
         reload = _find_last_reload(task, run)
         return structs.replace(job, stream_states=states, stream_resets=collect_stream_resets(task), reload=reload)
@@ -538,7 +539,7 @@ def _build_steps_job(task: LiveTask, run: LiveRun, loaded: FinishedLoad) -> Job:
 def _build_stream_job(task: LiveTask, run: LiveRun, stream_runs: RunStreams, job: Job, mesh_id: str) -> Job:
     """Narrow a job to the stream of its shard."""
     name, key = split_shard_key(job.key.shard)
-    if job.key.kind == "publish":
+    if job.key.kind == JobKind.PUBLISH:
         if stream_runs.states is None:
             stream_runs.states = collect_stream_states(task.facts, without=job.sink_run)
         shards = stream_runs.list_reading_shards(name)

@@ -21,17 +21,29 @@ from collect_node.plugin.notices import ROWS_DIFFER, ROWS_NOT_COMPARED, ROWS_REP
 from collect_node.plurals import format_count
 from collect_node.schema.diff import RowDifference, StreamDiff
 from collect_node.schema.losses import Loss
-from node.core.protocol.jobs import DoneReport, JobCounts, JobReport, PlannedReport, ProgressReport
+from node.core.protocol.jobs import (
+    NO_STEP,
+    DoneReport,
+    JobCounts,
+    JobKind,
+    JobReport,
+    JobStep,
+    PlannedReport,
+    ProgressReport,
+)
 from node.diff.jobs.recheck import RowChecker, count_kinds, identify_row
 from node.diff.jobs.repair_risk import find_repair_loss, require_current_state
 from node.diff.jobs.sides import StreamRows
+from node.diff.jobs.site_rows import SiteRows, SiteSubject
 from node.diff.jobs.subject import Subject
+from node.diff.jobs.target_rows import TargetRows, TargetSubject
 from node.diff.jobs.unknown_zone import refuse_shifted_differences
-from node.diff.rows import results
-from node.diff.rows.comparison import MAX_KEPT_KEYS
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_record
-from node.extensions import load_extension
+from node.execution.jobs.failures import classify_error
+from node.execution.jobs.job import JobRun
+from node.row_comparison import results
+from node.row_comparison.comparison import MAX_KEPT_KEYS
 from node.spec import streams
 from node.spec.companions import FINDINGS, explain_incomparable, format_part, parse_part, read_comparison
 from plugins.shared.tables.names import matches_name
@@ -51,11 +63,28 @@ RESTORED_ROWS = (
 )
 
 
+async def compare_task(run: JobRun) -> JobReport:
+    """Handle any job of a comparison."""
+    plugins = run.plugins
+
+    def describe_error(error: Exception, step: JobStep) -> str:
+        return plugins.notices.hide_values(classify_error(error, step, plugins.credentials.secret_values).message)
+
+    job = DiffJob(plugins, run.emit, describe_error)
+    try:
+        return await run.control.wait_interruptibly(job.run) or run.describe_early_stop()
+    finally:
+        run.step = job.step
+
+
 class DiffJob:
     """One job of a comparison. `describe_error` takes an error and its step, and returns a text without secrets."""
 
     def __init__(
-        self, plugins: JobPlugins, emit: Callable[[JobReport], None], describe_error: Callable[[Exception, str], str]
+        self,
+        plugins: JobPlugins,
+        emit: Callable[[JobReport], None],
+        describe_error: Callable[[Exception, JobStep], str],
     ) -> None:
         self._plugins = plugins
         self._job = plugins.facts.job
@@ -67,13 +96,13 @@ class DiffJob:
         self._is_counting = True
 
     @property
-    def step(self) -> str:
+    def step(self) -> JobStep:
         """The plugin that has failed, for error messages."""
-        return self._rows.step if self._rows else ""
+        return self._rows.step if self._rows else NO_STEP
 
     async def run(self) -> JobReport:
         """Return the job's last report."""
-        if self._job.key.kind == "plan":
+        if self._job.key.kind == JobKind.PLAN:
             return PlannedReport(**self._job.report_header, plans=await self._plan_shards())
         if self._job.plan is None:
             return DoneReport(**self._job.report_header)
@@ -105,7 +134,7 @@ class DiffJob:
 
     def _create_subject(self, stream: str | None) -> Subject:
         is_target = read_comparison(self._plugins.facts.spec).target
-        subject: type[Subject] = load_extension("targets:diff-subject") if is_target else Subject
+        subject = TargetSubject if is_target else Subject
         return subject(self._plugins, stream)
 
     def _count_rows(self, count: int) -> None:
@@ -121,7 +150,7 @@ class DiffJob:
         if not site:
             yield subject
             return
-        async with contextlib.aclosing(load_extension("sites:diff-subject")(subject, site)) as remote:
+        async with contextlib.aclosing(SiteSubject(subject, site)) as remote:
             await remote.connect()
             yield remote
 
@@ -131,9 +160,9 @@ class DiffJob:
         if self._job.plan is not None or not subject.build_plugins().facts.captures_changes:
             await subject.require_copy()
         async with contextlib.AsyncExitStack() as stack:
-            rows_class: type[StreamRows] = load_extension("sites:diff-rows") if subject.site else StreamRows
+            rows_class: type[StreamRows] = SiteRows if subject.site else StreamRows
             if subject.comparison.target:
-                rows_class = load_extension("targets:diff-rows")
+                rows_class = TargetRows
             self._rows = rows_class(subject, name, index, self._count_rows)
             await self._rows.open(stack)
             yield self._rows
@@ -180,7 +209,7 @@ class DiffJob:
                 async with turns, self._reach_site(subject, site) as remote:
                     return {make_shard_key(name, part): {} for name in await _select_streams(remote)}
             except CollectError as error:
-                return {make_shard_key("", part): {"error": self._describe_error(error, "")}}
+                return {make_shard_key("", part): {"error": self._describe_error(error, NO_STEP)}}
 
         return {key: end for parts in await asyncio.gather(*map(plan_site, sites)) for key, end in parts.items()}
 

@@ -23,9 +23,9 @@ from collect_node.plugin.copies import RowSelection
 from collect_node.plugin.exact_json import to_json
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
-from node.diff.rows.comparison import compare_batches
-from node.diff.rows.repair import repair_rows
-from node.diff.rows.results import ComparisonResult, RowDifference
+from node.row_comparison.comparison import compare_batches
+from node.row_comparison.repair import repair_rows
+from node.row_comparison.results import ComparisonResult, RowDifference
 
 MAX_SOUGHT_KEYS = 5000
 """More candidates are checked by reading their whole shard again."""

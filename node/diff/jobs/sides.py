@@ -25,6 +25,7 @@ from collect_node.plugin.notices import ARRAY_BOUNDS
 from collect_node.plugin.time_zones import UTC
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.plugin.values import to_json_value
+from node.core.protocol.jobs import NO_STEP
 from node.diff.jobs.subject import Subject
 from node.diff.jobs.unknown_zone import explain_unknown_zone, find_converted_times
 from node.execution.host.dead_letters import DeadLetters
@@ -73,9 +74,9 @@ class StreamRows:
         self.rejected = (0, "")
         self.has_duplicate_keys = False
         self.unknown_zone_fields: set[str] = set()
-        self.step = ""
-        self._source_step = f"source {plugins.facts.source}"
-        self._sink_step = f"sink {plugins.facts.spec.sink[index]['plugin']}"
+        self.step = NO_STEP
+        self._source_step = plugins.facts.source_step
+        self._sink_step = plugins.facts.name_sink_step(index)
         self._is_ordered_by_integer = False
         self._published_run = ""
         self._key_kinds: Sequence[str] = ()
@@ -86,7 +87,7 @@ class StreamRows:
         plugins = self.plugins
         table = plugins.facts.spec.sink[self._index]
         if streams.has_placeholder(table) and not plugins.facts.captures_changes:
-            self.step = ""
+            self.step = NO_STEP
             raise Permanent("the task collects its tables as one, and its sink separates them", code="not-comparable")
 
         self.step = self._sink_step
@@ -103,7 +104,7 @@ class StreamRows:
         self.copy = replace(await self.sink.describe_copy(self.context), repeats_rows=repeats_rows)
         self.seeks = self.seeks and not self._has_converted_key()
         await self._find_mask_keys()
-        self.step = ""
+        self.step = NO_STEP
 
     @property
     def repair_obstacle(self) -> str:
@@ -217,14 +218,14 @@ class StreamRows:
         """Count the rows of the source, in its server if possible."""
         self.step = self._source_step
         count = await self._counter.count_rows(self._name) if self._counter else None
-        self.step = ""
+        self.step = NO_STEP
         return sum([len(batch.records) async for batch in self.read_source(part)]) if count is None else count
 
     async def count_sink(self, part: RowSelection) -> int:
         """Count the rows of the copy, in its server if possible."""
         self.step = self._sink_step
         count = await self.sink.count_copy(self.context) if part == ALL_ROWS else None
-        self.step = ""
+        self.step = NO_STEP
         return sum([len(batch.records) async for batch in self.read_sink(part)]) if count is None else count
 
     async def split_key(self, count: int) -> list[int]:

@@ -9,7 +9,7 @@ from collections.abc import Collection, Sequence
 from collect_node.plugin import Batch, Columns, Permanent, Schema
 from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.time_zones import UTC, needs_conversion
-from node.diff.rows.results import RowDifference
+from node.row_comparison.results import RowDifference
 
 
 def find_converted_times(batch: Batch, stored: Schema) -> set[str]:

@@ -16,9 +16,9 @@ from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts
 from node.execution.checks.shared_names import read_first_records
 from node.execution.checks.subjects import FinishedRun
-from node.execution.host.facts import JobFacts
+from node.execution.host.facts import JobFacts, get_task_source
 from node.execution.host.plugins import JobPlugins
-from node.spec.effective import deletes_rows, get_task_source
+from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
 from plugins.files.stores.inputs import NoMatchingFile
 from plugins.registry import PluginRegistry

@@ -15,6 +15,8 @@
     fallbacks          reports a bug that only makes a job take a slower path
     plugins            creates and initializes the plugins that a task names
     endpoint_source    presents the endpoints of an API as one source with several streams
+    buffer_sink        the sink of a task at a site, which commits into the buffer of its node
+    buffer_calls       the calls of that sink to its node
     plugin_context     what a plugin can use: rate limit, counters, named locks
     plugin_calls       the calls that plugins make to their node; the cache and the settings as they see them
     job_calls          the arguments and results of the jobs that belong to no run

@@ -12,6 +12,7 @@ from collect_node.plugin import InvalidOption, Permanent, Plugin, Retryable
 from collect_node.plugin.local_faults import may_be_local
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
+from node.core.protocol.jobs import JobKind
 from node.execution.host.facts import JobFacts
 from node.execution.host.grants import Grant
 from node.execution.host.plugin_calls import ReplaceSecret
@@ -195,7 +196,7 @@ class JobCredentials:
         # A small run that has stored nothing begins again at the new address, as after an outage of the old one.
         job = self._facts.job
         has_moved_in_job = info.moved_ms != self.used.first_connections[table["connection"]].info.moved_ms
-        if job.key.kind != "solo" or job.resume is not None or has_moved_in_job:
+        if job.key.kind != JobKind.SOLO or job.resume is not None or has_moved_in_job:
             self._refuse_moved_connection(info)
 
         try:

@@ -35,7 +35,7 @@ from collect_node.plugin.duplicate_keys import DUPLICATE_KEY, count_duplicate_ke
 from collect_node.plugin.nesting import NestedTooDeeply, check_value_depth
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
-from node.core.protocol.jobs import DeadLetter
+from node.core.protocol.jobs import DeadLetter, JobStep
 from node.execution.host.letter_masks import mask_reason
 from node.execution.host.letter_types import encode_types, restore_types
 from node.execution.host.secrets import mask_record, mask_secrets, replace_surrogates
@@ -75,7 +75,7 @@ class DeadLetters:
         """The dead letters of batches that are not committed yet."""
         self.count = 0
 
-    def add(self, batch: Batch, place: tuple[str, int, int], *, code: str, reason: str, record: Any) -> None:
+    def add(self, batch: Batch, place: tuple[JobStep, int, int], *, code: str, reason: str, record: Any) -> None:
         """Record a rejected record. `place`: name of the step, number of the step, index of the record.
 
         Raises Permanent if there are more than allowed.
@@ -83,7 +83,7 @@ class DeadLetters:
         step, ordinal, index = place
         stored = _to_json_value(record)
         hidden = self._list_hidden(batch.stream, max(0, ordinal - 1), stored)
-        if hidden and step.startswith("sink "):  # all transforms have changed the record
+        if hidden and step.role == "sink":  # all transforms have changed the record
             hidden = []
         reason = replace_surrogates(mask_secrets(mask_reason(reason, stored, hidden or ()), self._secrets))
         if not self._keep:
@@ -96,7 +96,7 @@ class DeadLetters:
             shard=self._shard,
             stream=batch.stream,
             position=[batch.end, ordinal, index],
-            step=step,
+            step=str(step),
             code=code,
             reason=reason,
             record=mask_record(stored, self._secrets),
@@ -105,7 +105,7 @@ class DeadLetters:
         )
         self._append_letter(letter)
 
-    def add_rejected_records(self, batch: Batch, step: str, ordinal: int = 0) -> None:
+    def add_rejected_records(self, batch: Batch, step: JobStep, ordinal: int = 0) -> None:
         """Add the rejected records of a batch. Their numbers follow those of its other records."""
         for index, rejected in enumerate(batch.rejected, start=len(batch.records)):
             self.add(batch, (step, ordinal, index), code=rejected.code, reason=rejected.reason, record=rejected.raw)
@@ -149,7 +149,7 @@ def add_digests(letters: Sequence[DeadLetter], start: Position) -> list[DeadLett
 class RejectionTracker:
     """Removes the records that one step rejects from one batch, one after the other."""
 
-    def __init__(self, letters: DeadLetters, batch: Batch, step: str, ordinal: int) -> None:
+    def __init__(self, letters: DeadLetters, batch: Batch, step: JobStep, ordinal: int) -> None:
         self._letters = letters
         self._batch = batch
         self._step = step

@@ -15,10 +15,10 @@ from collect_node.plugin.faults import FULL_REFRESH
 from collect_node.plugin.remedies import Rerun
 from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.core.protocol.jobs import LIST_HINT, Job
+from node.core.protocol.jobs import LIST_HINT, Job, JobKind, JobStep
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
-from node.spec.effective import deletes_rows, get_task_source, require_sections
+from node.spec.effective import deletes_rows, require_sections
 from node.spec.masks import hides_values
 from node.spec.streams import (
     bind_transform,
@@ -57,6 +57,15 @@ class BufferFacts:
     mask_keys: dict[tuple[str, str], UsedKey] = field(default_factory=dict)
 
 
+def get_task_source(spec: TaskSpec, registry: PluginRegistry) -> type[Source]:
+    """Return the class that gives a task its batches. For one result of targets, it wraps the plugin of `[source]`."""
+    if spec.has_one_result:
+        from node.targets.one_result.source import TargetsSource
+
+        return TargetsSource
+    return registry.get_source(spec.source["plugin"])
+
+
 class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """The facts of one job, which do not change while it runs."""
 
@@ -80,6 +89,13 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def source_class(self) -> type[Source]:
         """It is imported only when it is needed, because some jobs use only a sink."""
         return get_task_source(self.spec, self.registry)
+
+    @property
+    def source_step(self) -> JobStep:
+        return JobStep("source", self.source)
+
+    def name_sink_step(self, index: int) -> JobStep:
+        return JobStep("sink", self.spec.sink[index]["plugin"])
 
     @property
     def stream_label(self) -> str:
@@ -163,7 +179,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     def discards_records(self) -> bool:
         """Whether nothing stores, transforms, counts or shows the records of the job."""
         spec = self.spec
-        is_preview = self.job.key.kind == "try"
+        is_preview = self.job.key.kind == JobKind.TRY
         if is_preview or spec.transform or spec.expect.records or spec.mode != "full":
             return False
         return all(get_traits(sink).is_synthetic for sink in spec.sink)

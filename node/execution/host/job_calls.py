@@ -11,7 +11,7 @@ import msgspec
 from collect_node.plugin import Erasure
 from collect_node.plugin.changes import SlotSize
 from node.calls import R_co
-from node.core.protocol.jobs import DoneReport, Job
+from node.core.protocol.jobs import DoneReport, Job, JobKind
 
 
 class JobCall(msgspec.Struct, Generic[R_co]):
@@ -48,7 +48,7 @@ class EraseResult(msgspec.Struct):
 class EraseJob(JobCall[EraseResult]):
     """Delete records from the sink with this index."""
 
-    kind: ClassVar[str] = "erase"
+    kind: ClassVar[str] = JobKind.ERASE
 
     sink: int
     erasure: Erasure
@@ -57,7 +57,7 @@ class EraseJob(JobCall[EraseResult]):
 class DiscardRunJob(JobCall[None]):
     """Remove what a run has staged in the sink with this index. `created_ms`: see `TaskPast`."""
 
-    kind: ClassVar[str] = "discard-run"
+    kind: ClassVar[str] = JobKind.DISCARD_RUN
 
     sink: int
     run: str
@@ -68,7 +68,7 @@ class DiscardRunJob(JobCall[None]):
 class ReleaseReplicationSlotJob(JobCall[None]):
     """See `FollowsLog.release`."""
 
-    kind: ClassVar[str] = "release"
+    kind: ClassVar[str] = JobKind.RELEASE_SLOT
 
     owner: str
     slot: str
@@ -77,7 +77,7 @@ class ReleaseReplicationSlotJob(JobCall[None]):
 class MeasureReplicationSlotJob(JobCall[SlotSize | None]):
     """See `FollowsLog.measure_slot`."""
 
-    kind: ClassVar[str] = "measure"
+    kind: ClassVar[str] = JobKind.MEASURE_SLOT
 
     owner: str
     slot: str
@@ -95,7 +95,7 @@ class TargetReplicationSlot(msgspec.Struct, kw_only=True):
 class ReplicationSlotsJob(JobCall[list[TargetReplicationSlot]]):
     """Drop the replication slots of all targets, or measure those that are not being read."""
 
-    kind: ClassVar[str] = "target-slots"
+    kind: ClassVar[str] = JobKind.TARGET_SLOTS
 
     created_ms: int
     drops: bool
@@ -104,12 +104,12 @@ class ReplicationSlotsJob(JobCall[list[TargetReplicationSlot]]):
 class LogRetentionJob(JobCall[float | None]):
     """See `FollowsLog.measure_retention`."""
 
-    kind: ClassVar[str] = "log-retention"
+    kind: ClassVar[str] = JobKind.LOG_RETENTION
 
 
 class ReceiveJob(JobCall[None]):
     """Receive records. `earlier_specs`: the specs, as JSON, under which the site may have collected them."""
 
-    kind: ClassVar[str] = "receive"
+    kind: ClassVar[str] = JobKind.RECEIVE
 
     earlier_specs: list[str] = []

@@ -8,7 +8,7 @@ from collect_node.plugin.context import WriteReport
 from collect_node.plugin.duplicate_keys import DUPLICATE_KEY
 from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
 from collect_node.plugin.notices import ARRAY_BOUNDS, LOST_BOUNDS, Notice, NoticeText, read_schema_change
-from node.core.protocol.jobs import JobCounts
+from node.core.protocol.jobs import JobCounts, JobKind
 from node.core.protocol.run_notes import CHOICES, EMPTY, FILLED, TIMES
 from node.execution.host.facts import JobFacts
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
@@ -72,7 +72,7 @@ class JobNotices:
             return  # the sink remembers no fields for a target, so a fresh container would name them every night
 
         # Another shard or an earlier attempt may have seen only nulls in a field that has a value here.
-        reads_part = job.key.kind != "solo" or job.attempt > 1 or bool(job.origin)
+        reads_part = job.key.kind != JobKind.SOLO or job.attempt > 1 or bool(job.origin)
         self._empty_fields.update(missing)
         # A field with a column must be reported only if it may have been reported as missing before. In a job that
         # reads everything, or whose source declares all fields, only this job can have done that.

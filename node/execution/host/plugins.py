@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -33,7 +33,7 @@ from collect_node.plugin.data import Bookmark, Checkpoint, SinkContent
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.spec import TaskSpec
 from node.calls import Ask
-from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey
+from node.core.protocol.jobs import CONCURRENCY_HINT, CONNECTION_TEST, Job, JobKey, JobKind
 from node.core.protocol.run_notes import select_source_fields
 from node.execution.host.binding import NameBinder, TaskNames
 from node.execution.host.change_rules import build_change_context, locate_change_sink
@@ -56,7 +56,6 @@ from node.execution.host.shared_rate import (
     qualify_rate_key,
 )
 from node.execution.host.time_zones import JobTimeZones, SourceZone
-from node.extensions import load_extension
 from node.problems import Refused
 from node.spec import connections
 from node.spec.addresses import reads_all_schemas
@@ -78,7 +77,7 @@ UNENCODABLE = (ValueError, TypeError, OverflowError, RecursionError)
 """Errors that encoding a report can raise if a plugin put an unsupported value into it."""
 _EndT = TypeVar("_EndT", bound=Source | Sink)
 _UNLIMITED = Unlimited()
-_PLANNED = ("plan", "shard")
+_PLANNED = (JobKind.PLAN, JobKind.SHARD)
 _NO_CHANGES = ChangeContext()
 _SINGLE_SHARD = ShardPlan(key="0")
 _RESERVED_KEYS = connections.CONNECTION_KEYS | {"plugin", "placement"}
@@ -247,7 +246,9 @@ class JobPlugins:
 
     async def create_source(self) -> Source:
         if self.facts.spec.has_one_result:
-            return cast("Source", load_extension("targets:source")(self))
+            from node.targets.one_result.source import TargetsSource
+
+            return TargetsSource(self)
         if replay := self.facts.job.replay:
             return ReplaySource(
                 replay.letters, replay.letter_types, self.facts.stream, has_tables=self.facts.follows_log
@@ -321,7 +322,7 @@ class JobPlugins:
     def _add_concurrency(self, context: PluginContext) -> PluginContext:
         """Give a source its share of `limits.concurrency`, and enough connections. A bulk task has no hint."""
         limit = self.facts.spec.limits.concurrency or 1
-        share: int = self.facts.job.hints.get(CONCURRENCY_HINT, limit if self.notices.key.kind == "solo" else 1)
+        share: int = self.facts.job.hints.get(CONCURRENCY_HINT, limit if self.notices.key.kind == JobKind.SOLO else 1)
         per_host = min(max(limit, share), MAX_CONNECTIONS)
         http: Callable[..., Any] | None = context.http
         if http is not None and per_host > CONNECTIONS_PER_HOST:
@@ -343,10 +344,12 @@ class JobPlugins:
 
         table = self.facts.spec.sink[index]
         if self.facts.writes_to_buffer:
-            return cast("Sink", load_extension("buffer:sink")(self))
+            from node.execution.host.buffer_sink import BufferSink  # only a site needs it
+
+            return BufferSink(self.facts, self.buffer_facts, self.process_host.ask)
         plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
         if not self.facts.spec.has_one_result:  # `TargetReader` checks each target
-            await self.refuse_own_tables(table, asks_databases=self.facts.job.key.kind != "shard")
+            await self.refuse_own_tables(table, asks_databases=self.facts.job.key.kind != JobKind.SHARD)
 
         if issubclass(plugin_class, RoutesChanges) and self.facts.follows_log:
             table = locate_change_sink(self.facts.spec, table, self.facts.registry)
@@ -370,7 +373,11 @@ class JobPlugins:
         may_share_database = TRAITS[sink["plugin"]].has_dialect and (
             TRAITS[self.facts.source].has_dialect or self.facts.captures_changes
         )
-        if not may_share_database or self.facts.job.key.kind not in ("plan", "solo", "shard") or self.facts.job.site:
+        if (
+            not may_share_database
+            or self.facts.job.key.kind not in (JobKind.PLAN, JobKind.SOLO, JobKind.SHARD)
+            or self.facts.job.site
+        ):
             return
 
         source = self.facts.spec.source

@@ -22,6 +22,7 @@ from collect_node.plugin import CollectError, Field, Permanent, Sink, SinkConten
 from collect_node.plugin.faults import FULL_REFRESH, Fault
 from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.time_zones import UTC, UTC_ZONES, TableZones, TimeZones, ZoneUse, normalize_zone, repeats_hours
+from node.core.protocol.jobs import JobKind
 from node.execution.host.facts import JobFacts
 from node.execution.host.notices import JobNotices
 from node.spec.streams import fill_stream_name, has_placeholder
@@ -29,7 +30,7 @@ from plugins.capabilities import HasTimeZone, require_capability
 from plugins.shared.network.endpoint_errors import blame_endpoint
 from plugins.traits import get_traits
 
-_RUN_KINDS = ("plan", "shard", "solo", "publish", "steps")
+_RUN_KINDS = (JobKind.PLAN, JobKind.SHARD, JobKind.SOLO, JobKind.PUBLISH, JobKind.STEPS)
 _SUBJECTS: dict[ZoneUse, str] = {
     "query": "the query or view is read",
     "expression": "expressions are evaluated",
@@ -119,7 +120,7 @@ class JobTimeZones(TimeZones):
 
         # The job that plans may copy hundreds of small tables. `accepts_history` reads all their records at once.
         job = self._facts.job
-        is_copied_in_plan = job.key.kind == "shard" and job.past is not None
+        is_copied_in_plan = job.key.kind == JobKind.SHARD and job.past is not None
         if is_copied_in_plan and not self._stated and self._plugins.source_server.zone == UTC:
             self._assumes_utc = True
             return UTC
@@ -153,7 +154,7 @@ class JobTimeZones(TimeZones):
         """Learn the zone of the source, if `choose_zones` needs it and the job has not connected yet."""
         facts = self._facts
         server = self._plugins.source_server
-        begins_run = facts.job.key.kind in ("plan", "solo")
+        begins_run = facts.job.key.kind in (JobKind.PLAN, JobKind.SOLO)
         is_needed = (begins_run or _read_record(history) is None) and not (self._stated or self._has_scope)
         if not is_needed or server.zone is not None or facts.job.replay:
             return
@@ -198,7 +199,7 @@ class JobTimeZones(TimeZones):
     def _review_record(self, stored: ZoneRecord, history: SinkHistory) -> ZoneRecord:
         """Compare the recorded zones with those of the servers, and choose the run that tells of a difference."""
         job = self._facts.job
-        if job.past is None or job.key.kind == "publish" or job.replay:
+        if job.past is None or job.key.kind == JobKind.PUBLISH or job.replay:
             return stored
         wanted = self._choose_server_zones()
         if wanted == stored.zones:

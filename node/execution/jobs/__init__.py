@@ -1,6 +1,9 @@
-"""The kinds of job that a node carries out.
+"""The kinds of job that a node carries out. `node.job_catalog` says which function handles each.
 
-    job                carries out one job; turns exceptions into error codes
+    job                runs the handler of one job, within its time limit, and sends its last report
+    shards             the handler of the jobs that move and publish rows
+    handlers           the handlers of all other jobs of the engine
+    failures           turns exceptions into error codes and reports
     bundle             reports the successes of many small jobs together
     trial              reads the first records of a source, without a sink
     trial_job          builds the job for that

@@ -4,6 +4,7 @@ import asyncio
 from typing import Any, ClassVar, Self
 
 from collect_node.plugin import Permanent
+from node.core.protocol.jobs import JobKind
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.scheduling.task import LiveTask
 from node.execution.host.job_calls import JobCall
@@ -20,7 +21,7 @@ class BacklogJob(JobCall[dict[str, int]]):
     `states`: the source state of each stream. The only stream of a task is "". `ignored`: streams that are held back.
     """
 
-    kind: ClassVar[str] = "backlog"
+    kind: ClassVar[str] = JobKind.BACKLOG
 
     states: dict[str, dict[str, Any]]
     ignored: list[str]

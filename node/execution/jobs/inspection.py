@@ -23,7 +23,7 @@ from collect_node.plugin import (
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.data import SinkContent, list_batch_fields
-from node.core.protocol.jobs import BookmarkDraft
+from node.core.protocol.jobs import BookmarkDraft, JobKind, JobStep
 from node.execution.checks.empty_input import refuse_empty_files
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.endpoint_source import EndpointSource
@@ -169,7 +169,7 @@ class InspectJob(JobCall[Inspection], kw_only=True):
 
     """
 
-    kind: ClassVar[str] = "inspect"
+    kind: ClassVar[str] = JobKind.INSPECT
 
     estimate: bool = False
     compare: bool = False
@@ -213,7 +213,7 @@ class TaskInspector:
         self._call = call
         self._change = change
         self._faults: list[TableError] = []
-        self.step = f"source {plugins.facts.source}"
+        self.step = plugins.facts.source_step
 
     async def inspect(self) -> Inspection:
         if self._call.first_request:
@@ -304,7 +304,7 @@ class TaskInspector:
         if sink_class is None or needs_each_sink or not all(stream.facts.stream_name for stream in streams):
             return {}
 
-        self.step = f"sink {self._facts.spec.sink[0]['plugin']}"
+        self.step = self._facts.name_sink_step(0)
         async with contextlib.AsyncExitStack() as stack:
             sinks = {}
             for stream in streams:
@@ -356,7 +356,7 @@ class TaskInspector:
             changes, refuses_tables=not (self._call.has_begun or (shared.log and shared.log.can_continue))
         )
 
-        self.step = f"source {plugins.facts.source}"
+        self.step = plugins.facts.source_step
         async with plugins.open_source() as source:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
             warnings = [*preview.warnings, *await list_omission_warnings(plugins.facts, source)]
@@ -416,7 +416,7 @@ class TaskInspector:
         """
         table = plugins.facts.spec.sink[index]
         task = plugins.facts.job.key.task
-        self.step = f"sink {table['plugin']}"
+        self.step = JobStep("sink", table["plugin"])
         async with plugins.open_sink(index) as sink:
             content = await sink.read_content(task) if isinstance(sink, Verifiable) else SinkContent()
             if is_foreign is not None:

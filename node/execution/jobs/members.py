@@ -30,7 +30,7 @@ from msgspec.msgpack import encode
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Checkpoint, CollectContext, CollectError, Sink, SinkHistory
-from node.core.protocol.jobs import Job, JobCounts, JobReport
+from node.core.protocol.jobs import Job, JobCounts, JobKind, JobReport
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.fallbacks import suppress_shortcut_error
@@ -167,7 +167,7 @@ class LateBundles:
         facts = plugins.facts
         job = facts.job
         task = parse_task_id(job.key.task)
-        if task is None or job.key.kind != "solo" or job.batch is None or not can_queue_in_bulk(facts.task_spec):
+        if task is None or job.key.kind != JobKind.SOLO or job.batch is None or not can_queue_in_bulk(facts.task_spec):
             return None
 
         other_fields = encode(replace(job, key=replace(job.key, task=""), spec=b""))

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Source
 from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
+from node.core.protocol.jobs import JobKind
 from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
 from node.execution.host.notices import JobNotices
@@ -43,7 +44,7 @@ class OmissionsJob(JobCall[Differences]):
     `patterns`: those to look for in the other schemas.
     """
 
-    kind: ClassVar[str] = "omissions"
+    kind: ClassVar[str] = JobKind.OMISSIONS
 
     copied: dict[str, list[str]]
     patterns: tuple[str, ...] = ()

@@ -26,7 +26,7 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.faults import Fault
 from collect_node.plugin.remedies import Phrase
-from node.core.protocol.jobs import PUBLISHED_STREAMS_HINT, FixedPlan
+from node.core.protocol.jobs import PUBLISHED_STREAMS_HINT, FixedPlan, JobStep
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.checklist import BEFORE_RUN
 from node.execution.checks.cursor_gaps import mark_new_columns
@@ -91,7 +91,7 @@ class StreamFailure(NamedTuple):
     retryable: bool = False
 
 
-DescribeError = Callable[[BaseException, str], StreamFailure]
+DescribeError = Callable[[BaseException, JobStep], StreamFailure]
 """Describes an error in a step."""
 
 
@@ -107,7 +107,7 @@ class RunPlanner:
         self._facts = plugins.facts
         self._control = control
         self._describe_error = describe_error
-        self._source_step = self.step = f"source {plugins.facts.source}"
+        self._source_step = self.step = plugins.facts.source_step
         self._temporary: list[Exception] = []
         """The temporary errors of the streams since the last one that was planned."""
         self.published: FinalProgress | None = None
@@ -344,7 +344,7 @@ class RunPlanner:
         if not source.declares_fields:
             await self._control.wait_interruptibly(lambda: bind_sampled_names(plugins, plan.shards, source.schema))
 
-        self.step = "transform fields"
+        self.step = JobStep("transform", "fields")
         bind_run_keys(plugins)
 
         if is_small_source(plugins.facts, source):
@@ -364,7 +364,7 @@ class RunPlanner:
             bind_table_keys(plugins)  # only now, because a sink may know the keys of its rows
             for index, sink in enumerate(sinks):
                 if sink.effect is Effect.EXACTLY_ONCE:
-                    self.step = f"sink {facts.spec.sink[index]['plugin']}"
+                    self.step = facts.name_sink_step(index)
                     agreed = await agree_on_plan(facts, index, sink, plan)
                     await adopt_copied_stream(self._plugins.notices, plugins, sink, agreed, plan.shards)
                     return agreed
@@ -419,7 +419,7 @@ class RunPlanner:
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int, source: Source) -> AsyncIterator[Sink]:
         """Create a sink, and compare it with what the mesh knows."""
-        self.step = f"sink {plugins.facts.spec.sink[index]['plugin']}"
+        self.step = plugins.facts.name_sink_step(index)
         sink = await plugins.create_sink(index)
         try:
             if isinstance(sink, Verifiable):

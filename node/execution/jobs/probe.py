@@ -14,7 +14,7 @@ from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.types import INTEGER_RANGES
 from collect_node.schema.connections import ConnectionInfo, ConnectionStream, ConnectionTest
 from collect_node.schema.spec import PluginTable, TaskSpec
-from node.core.protocol.jobs import CONNECTION_TEST, Job, JobKey
+from node.core.protocol.jobs import CONNECTION_TEST, Job, JobKey, JobKind
 from node.execution.host.plugins import JobPlugins
 from node.spec.addresses import choose_change_source
 from node.spec.connections import PROXY_PROBE_URL, build_probe_table, choose_probe_role
@@ -47,7 +47,7 @@ def build_probe_job(
     table = build_probe_table(info, schema)
     role = choose_probe_role(info)
     job = build_table_probe_job(table, role, run=run, tenant=info.tenant, isolated=isolated)
-    return replace(job, key=JobKey("try", run, "try", LIST)) if streams else job
+    return replace(job, key=JobKey("try", run, JobKind.TRY, LIST)) if streams else job
 
 
 def build_table_probe_job(table: PluginTable, role: str, *, run: str, tenant: str, isolated: bool) -> Job:
@@ -56,7 +56,7 @@ def build_table_probe_job(table: PluginTable, role: str, *, run: str, tenant: st
     if role == "sink":
         spec = replace(spec, source={"plugin": "bench"}, sink=[table])
     return Job(
-        key=JobKey("try", run, "try", CONNECTION_TEST),
+        key=JobKey("try", run, JobKind.TRY, CONNECTION_TEST),
         tenant=tenant,
         spec=msgspec.json.encode(spec),
         token=(0, "", 0),

@@ -3,6 +3,7 @@
 from typing import ClassVar
 
 from collect_node.plugin import Sink, Verifiable
+from node.core.protocol.jobs import JobKind
 from node.execution.jobs.inspection import InspectedSink, SinkChange
 from node.execution.pipeline.failed_refresh import roll_back_refresh
 
@@ -14,7 +15,7 @@ class TakeOverJob(SinkChange, kw_only=True):
     run had been published.
     """
 
-    kind: ClassVar[str] = "take-over"
+    kind: ClassVar[str] = JobKind.TAKE_OVER
 
     keeps_rows: bool
 
@@ -31,7 +32,7 @@ class TakeOverJob(SinkChange, kw_only=True):
 class RollBackJob(SinkChange):
     """Withdraw the failed refreshes."""
 
-    kind: ClassVar[str] = "roll-back"
+    kind: ClassVar[str] = JobKind.ROLL_BACK
     needs_each_sink: ClassVar[bool] = True
 
     async def apply(self, sink: Sink, inspected: InspectedSink, task: str) -> None:
@@ -42,7 +43,7 @@ class RollBackJob(SinkChange):
 class DiscardJob(SinkChange):
     """Remove the records that are not published."""
 
-    kind: ClassVar[str] = "discard"
+    kind: ClassVar[str] = JobKind.DISCARD
 
     async def apply(self, sink: Sink, inspected: InspectedSink, task: str) -> None:  # noqa: ARG002 -- any may have some
         if isinstance(sink, Verifiable):

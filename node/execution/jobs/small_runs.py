@@ -35,7 +35,7 @@ from collect_node.plugin import (
     types,
 )
 from collect_node.plugin.data import list_batch_fields
-from node.core.protocol.jobs import SOURCE_FAILED_HINT, FixedPlan, JobCounts
+from node.core.protocol.jobs import SOURCE_FAILED_HINT, FixedPlan, JobCounts, JobKind
 from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
@@ -107,7 +107,7 @@ def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
         return None
     if issubclass(sink, WritesFiles) and not _is_small_append(facts):
         return None
-    has_plan = facts.job.key.kind != "solo" or facts.job.target
+    has_plan = facts.job.key.kind != JobKind.SOLO or facts.job.target
     return sink if sink.commits_plans or not has_plan else None
 
 
@@ -138,7 +138,7 @@ def stages_files(facts: JobFacts) -> bool:
 def may_commit_at_once(facts: JobFacts) -> bool:
     """Check whether the job begins a run that can be read again, and that is no more than rows for one table."""
     job = facts.job
-    has_sink = find_group_sink(facts) or (job.key.kind == "plan" and stages_files(facts))
+    has_sink = find_group_sink(facts) or (job.key.kind == JobKind.PLAN and stages_files(facts))
     if not has_sink or job.past is None or job.resume is not None or job.replay:
         return False
     if sweeps_by_keys(facts, 0):  # the keys are compared between the last commit and the publication
@@ -217,7 +217,7 @@ def derive_shard(plugins: JobPlugins, plan: FixedPlan) -> JobPlugins:
     """Return the plugins of the only shard of a plan. Its first dead letter ends it."""
     job = add_planned_notes(plugins.facts.job, plan)
     (shard,) = plan.shards
-    key = replace(job.key, kind="shard", shard=shard.key)
+    key = replace(job.key, kind=JobKind.SHARD, shard=shard.key)
     return plugins.derive_plugins(replace(job, key=key, plan=shard, schema=plan.schema, notes={}, dead_budget=0))
 
 
@@ -411,7 +411,7 @@ class DeferredSinks(ShardSinks):
         """Check and open the sink, and give it the batches so far. Raises PositionMoved if it has some already."""
         if (held := self._held) is None:
             return
-        if self._plugins.facts.job.key.kind != "solo":
+        if self._plugins.facts.job.key.kind != JobKind.SOLO:
             raise _Declined
 
         self._held = None

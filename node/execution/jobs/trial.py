@@ -25,6 +25,7 @@ from collect_node.plugin.text_times import INSTANT_KINDS, infer_time_type
 from collect_node.plugin.values import infer_type
 from collect_node.schema.tasks import StreamStatus
 from node.core.plan_view import describe_stream_plan
+from node.core.protocol.jobs import NO_STEP
 from node.core.protocol.run_notes import CHOICES, PROPOSED_KEY, TIMES, list_notes
 from node.execution.checks.shared_names import bind_shared_names
 from node.execution.host.change_rules import build_change_context
@@ -46,7 +47,6 @@ from node.execution.jobs.source_tables import SourceTable, list_source_tables
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.transforms import check_batch_type
 from node.execution.stages.choices import propose_key
-from node.extensions import load_extension
 from plugins.capabilities import ChoosesOptions, require_capability
 from plugins.shared.records.json_batches import to_json_batch
 from plugins.traits import TRAITS, get_traits
@@ -108,7 +108,7 @@ async def read_sample(
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
             if plugins.facts.spec.targets is not None:
-                plugins = await load_extension("targets:trial")(result, plugins, target)
+                plugins = await _narrow_to_target(result, plugins, target)
             source = await stack.enter_async_context(plugins.open_source())
             if plugins.facts.captures_changes:
                 await _sample_tables(result, source, plugins, stream, max_records)
@@ -231,7 +231,7 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
 
     if plugins.facts.job.hints.get(TABLES_HINT):
         if plugins.facts.spec.targets is not None:
-            plugins = await load_extension("targets:trial")(Sample(source=""), plugins, "")
+            plugins = await _narrow_to_target(Sample(source=""), plugins, "")
         return Sample(source=plugins.facts.source, tables=await list_source_tables(plugins))
 
     result = await read_sample(
@@ -304,7 +304,7 @@ async def _fill_sample(
                     transformed = await transforms.run_steps(functools.partial(transforms.apply, batch, letters))
 
                 left_out["by a transform"] += len(batch.records) - len(transformed.records) - letters.count
-                letters.add_rejected_records(batch, "")
+                letters.add_rejected_records(batch, NO_STEP)
                 left_out.update(letter.reason for letter in letters.uncommitted)
                 for drop in (*plugins.binder.hide_examples(batch.dropped), *transformed.dropped):
                     left_out[drop.reason] += drop.count
@@ -372,3 +372,9 @@ def _describe_texts(texts: Sequence[str]) -> str:
 
 def _format_column(column: Field) -> str:
     return column.native[1] if column.native else str(column.type)
+
+
+async def _narrow_to_target(result: Sample, plugins: JobPlugins, target: str) -> JobPlugins:
+    from node.targets.trial import narrow_to_target  # it builds on this module, and few tasks need it
+
+    return await narrow_to_target(result, plugins, target)

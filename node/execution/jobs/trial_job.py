@@ -4,7 +4,7 @@ import msgspec
 
 from collect_node.plugin import Range, Since
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import Job, JobKey, JobKind
 from node.spec.effective import compute_lower_bound
 
 
@@ -14,6 +14,6 @@ def build_trial_job(data: bytes, run: str = "try") -> Job:
     since = None if spec.incremental is None else Since(spec.incremental.field, *compute_lower_bound(spec, None))
     wanted = None if spec.range is None else Range(**msgspec.structs.asdict(spec.range))
     return Job(
-        key=JobKey("try", run, "try"), tenant=spec.tenant, spec=data, token=(0, "", 0),
+        key=JobKey("try", run, JobKind.TRY), tenant=spec.tenant, spec=data, token=(0, "", 0),
         mode=spec.mode, range=wanted, since=since, rate=spec.limits.rate,
     )  # fmt: skip

@@ -19,7 +19,7 @@ from collect_node.plugin.ordering import advance_cursor
 from collect_node.plugin.remedies import Rerun, SetOption
 from collect_node.plurals import format_count
 from collect_node.schema.spec import DISMISS_REJECTED, TaskSpec
-from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job
+from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job, JobKind
 from node.core.protocol.run_notes import EMPTY, select_source_fields
 from node.execution.host.checkpoints import CheckpointCipher
 from node.execution.host.facts import JobFacts
@@ -163,7 +163,7 @@ def find_cursor(job: Job, end: Checkpoint) -> Any:
         return advance_cursor(job.cursor, [end.max_cursor])
     if end.position is None:
         return job.since and job.since.value
-    return end.position if job.since or job.key.kind == "solo" else None
+    return end.position if job.since or job.key.kind == JobKind.SOLO else None
 
 
 def find_bookmark_key(history: SinkHistory, draft: BookmarkDraft) -> str:

@@ -38,6 +38,7 @@ from collect_node.plugin.changes import (
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.remedies import SET_KEY
 from collect_node.plugin.types import NULL
+from node.core.protocol.jobs import JobStep
 from node.execution.host.change_rules import holds_mirror, publishes_changes
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.facts import list_table_transforms
@@ -123,7 +124,7 @@ class ChangeTransforms(ShardTransforms):
         try:
             return await table.transform_batch(batch, letters)
         except BaseException:
-            self.step = table.step or "transform"
+            self.step = table.step or JobStep("transform")
             raise
 
     def bind_mask_keys(self, batch: Batch, published: str | None = None) -> None:

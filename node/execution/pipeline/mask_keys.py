@@ -25,6 +25,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
 from collect_node.plugin.faults import FULL_REFRESH
+from node.core.protocol.jobs import JobKind
 from node.execution.host.facts import JobFacts, UsedKey
 from node.execution.host.plugins import JobPlugins
 from node.spec.masks import get_mask_secret, list_mask_secrets
@@ -318,7 +319,7 @@ def _choose_salt(plugins: JobPlugins, secret: str) -> str:
     The shards, targets and sites of a task must arrive at the same binding, so they derive theirs.
     """
     facts = plugins.facts
-    is_only_job = facts.job.key.kind == "solo" and not (facts.writes_to_buffer or facts.job.target)
+    is_only_job = facts.job.key.kind == JobKind.SOLO and not (facts.writes_to_buffer or facts.job.target)
     if is_only_job:
         return plugins.process_host.prepared.ensure_salt(facts.job.tenant, secret)
     return _derive_salt(facts)

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from collect_node.plugin import Permanent, SinkHistory, Verifiable, WritesFiles
 from collect_node.plugin.notices import Notice
 from collect_node.plugin.tables import MAX_LISTED_WRITERS
+from node.core.protocol.jobs import JobKind
 from node.execution.host.facts import JobFacts
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import (
@@ -83,7 +84,7 @@ async def read_all_writers(plugins: JobPlugins, index: int) -> dict[str, str]:
 def may_take_over(facts: JobFacts) -> bool:
     """Check whether the job begins a refresh that the user has confirmed."""
     job = facts.job
-    return bool(job.past and job.past.may_take_over) and job.key.kind != "publish" and _can_take_over(facts)
+    return bool(job.past and job.past.may_take_over) and job.key.kind != JobKind.PUBLISH and _can_take_over(facts)
 
 
 def _can_take_over(facts: JobFacts) -> bool:
@@ -187,7 +188,7 @@ async def is_restart_in_shared_table(
     """Check whether an append or upsert starts over in a table that may also have the rows of other tasks."""
     facts = plugins.facts
     starts_over = bool(history.run) and history.generation < facts.job.generation
-    if not (starts_over and facts.job.key.kind != "publish" and _can_take_over(facts)):
+    if not (starts_over and facts.job.key.kind != JobKind.PUBLISH and _can_take_over(facts)):
         return False
     is_folder = facts.get_sink_traits(index).has(WritesFiles)
     if is_folder or is_exclusive(facts, index) or facts.spec.sink[index].get("replace_by"):

@@ -36,7 +36,7 @@ from collect_node.plugin import (
     Retryable,
     WriterFenced,
 )
-from node.core.protocol.jobs import DeadLetter
+from node.core.protocol.jobs import NO_STEP, DeadLetter, JobStep
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.pipeline.progress import ShardProgress
@@ -68,7 +68,7 @@ class Pipeline:
         self._control = control
         self._host = host
         self.done = False
-        self._step = ""
+        self._step = NO_STEP
         self._background_commit: asyncio.Task[None] | None = None
         self._bytes = 0
         self._dirty = False
@@ -77,7 +77,7 @@ class Pipeline:
         self._exhausted = False
 
     @property
-    def step(self) -> str:
+    def step(self) -> JobStep:
         """The plugin that is running, for error messages."""
         return self._step or next((step for stage in self._stages if (step := stage.name_step())), self._sinks.step)
 
@@ -145,7 +145,7 @@ class Pipeline:
             self.progress.report_if_due(now)
 
     async def _run_attempt(self) -> None:
-        self._step = ""
+        self._step = NO_STEP
         self.progress.is_first_pass = True
         await self._sinks.open()
         self.progress.record_stage_time("sinks")
@@ -259,7 +259,7 @@ class Pipeline:
             self.progress.advance_cursor(batch)
 
         self._continues = batch.change is not None and batch.change.continues
-        self._step = ""
+        self._step = NO_STEP
         for stage in self._stages:
             batch = await stage.apply(batch)
         written = await self._sinks.write(batch, self.progress.letters)
@@ -320,7 +320,7 @@ class Pipeline:
             await self._shield_commit(self._write_checkpoint(last=last))
 
     async def _shield_commit(self, commit: Awaitable[None]) -> None:
-        self._step = ""
+        self._step = NO_STEP
         self._control.shielded = True
         try:
             await commit
@@ -344,7 +344,7 @@ class Pipeline:
             if letters := self.progress.list_uncommitted_letters()[stored_count:]:
                 stored = stored and await self._store_letters(letters)
                 stored_count += len(letters)
-            self._step = ""
+            self._step = NO_STEP
 
         await store_new_letters(0)
         await self._sinks.commit(to, store_new_letters)
@@ -359,7 +359,7 @@ class Pipeline:
             self.progress.report_commit(has_letters=bool(stored_count))
 
     async def _store_letters(self, letters: Sequence[DeadLetter]) -> bool:
-        self._step = "dead letters"
+        self._step = JobStep("dead letters")
         stored = await self.progress.store_letters(letters)
         if self._control.stop_reason is StopReason.STOP:  # the lease may have ended during the wait
             raise asyncio.CancelledError

@@ -16,7 +16,9 @@ from node.core.forecast.streams import MAX_STREAMS, SAMPLE_SIZE, is_storable_nam
 from node.core.protocol.jobs import (
     DeadLetter,
     JobCounts,
+    JobKind,
     JobReport,
+    JobStep,
     ProgressReport,
     explain_missing_cursor,
     explain_unusable_run,
@@ -149,10 +151,10 @@ class ShardProgress:
             self._plugins.facts.replayable or is_same_position(stored.position, self.position)
         ):
             raise explain_lost_commits(self._plugins.facts)
-        if self._job.key.kind == "shard":  # not solo jobs: they may be tiny and many
+        if self._job.key.kind == JobKind.SHARD:  # not solo jobs: they may be tiny and many
             self.send_report(self._now())
 
-    def count_read_records(self, batch: Batch, step: str) -> None:
+    def count_read_records(self, batch: Batch, step: JobStep) -> None:
         self._live.read += len(batch.records) + len(batch.rejected)
         self._live.bytes += batch.bytes
         self._reached = batch.end

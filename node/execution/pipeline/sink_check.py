@@ -18,7 +18,7 @@ from collect_node.plugin import Comparable, Permanent, Retryable, Sink, SinkHist
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import SinkContent
-from node.core.protocol.jobs import Job, TaskPast, hash_position
+from node.core.protocol.jobs import Job, JobKind, TaskPast, hash_position
 from node.core.starts.answers import StartAction, TableStart
 from node.core.starts.decide import decide_start
 from node.execution.host.facts import JobFacts
@@ -295,7 +295,7 @@ async def _bind_mask_keys(plugins: JobPlugins, index: int, sink: Verifiable, sta
         if facts.captures_changes and facts.get_sink_traits(index).has(WritesFiles):
             warn_of_earlier_keys(plugins, identity.mask_keys)
     bind_table_keys(plugins)
-    if facts.job.key.kind == "solo" and index == 0 and not facts.follows_log:  # no sink is ahead of the first
+    if facts.job.key.kind == JobKind.SOLO and index == 0 and not facts.follows_log:  # no sink is ahead of the first
         positions = await sink.verify_shards(facts.build_sink_context(index), ("0",), discard=False)
         if positions.get("0") is None:
             bind_run_keys(plugins)
@@ -411,7 +411,7 @@ async def recover_sink_bindings(plugins: JobPlugins) -> None:
         return
     # The sink is read only if the mesh may lack a binding. An earlier attempt at a run without a plan (`solo`) may have
     # died before it reported one. Or the table may keep rows from runs that the mesh does not know.
-    if facts.job.key.kind == "solo" or (facts.keeps_deleted_rows(0) and (past.accept_sink or not past.last_run)):
+    if facts.job.key.kind == JobKind.SOLO or (facts.keeps_deleted_rows(0) and (past.accept_sink or not past.last_run)):
         history = await read_hashed_history(plugins, 0)
         if identity := decode_identity(history.identity):
             is_own = identity.created_ms in past.created_ms

@@ -12,7 +12,7 @@ import msgspec
 from collect_node.plugin import Permanent, SinkHistory, Verifiable
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.schema.spec import TaskSpec
-from node.core.protocol.jobs import Job, TaskPast
+from node.core.protocol.jobs import Job, JobKind, TaskPast
 from node.core.starts.facts import BookmarkState, HistoryState, NewestRows, Owner, RunIntent, SinkFacts
 from node.execution.host.change_rules import holds_mirror
 from node.execution.host.facts import JobFacts, decode_job_spec
@@ -265,7 +265,7 @@ def has_later_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
 
 
 def _has_job_begun(job: Job) -> bool:
-    return job.key.kind == "publish" or job.resume is not None
+    return job.key.kind == JobKind.PUBLISH or job.resume is not None
 
 
 def _has_missed_edit(job: Job, spec: TaskSpec, past: TaskPast, identity: TaskIdentity) -> bool:
@@ -384,7 +384,7 @@ async def _find_missing_records(
     if missing:
         text = describe_missing_rows(facts, missing)
         notices.warn(text)
-        if facts.job.key.kind != "publish":
+        if facts.job.key.kind != JobKind.PUBLISH:
             await notices.raise_alert(text, critical=True)
     return ""
 

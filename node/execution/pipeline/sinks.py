@@ -31,6 +31,7 @@ from collect_node.plugin import (
     Verifiable,
     blame_table,
 )
+from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker, build_foreign_record_error
 from node.execution.host.plugins import JobPlugins
@@ -51,7 +52,7 @@ class _RefusedRemovals(DeadLetters):
         super().__init__("", secrets=set())
         self._warn = warn
 
-    def add(self, batch: Batch, place: tuple[str, int, int], *, code: str, reason: str, record: Any) -> None:  # noqa: ARG002 -- the parent's
+    def add(self, batch: Batch, place: tuple[JobStep, int, int], *, code: str, reason: str, record: Any) -> None:  # noqa: ARG002 -- the parent's
         if code not in ("key", "type", "value"):
             self._warn(
                 f"the {place[0]} refuses to delete a row that the transforms now drop, for example because of a "
@@ -70,7 +71,7 @@ class ShardSink:
     """
 
     plugin: Sink
-    step: str
+    step: JobStep
     ordinal: int
     earlier_rejects: DeadLetters | None
     position: Position = None
@@ -208,7 +209,7 @@ class ShardSinks:
         self._plugins = plugins
         self._facts = plugins.facts
         self._sinks: list[ShardSink] = []
-        self.step = ""
+        self.step = NO_STEP
         self.opened_at = Checkpoint()
         """What the last sink had committed when it was opened."""
         self.resume: Position = None
@@ -222,7 +223,7 @@ class ShardSinks:
             await self._open_sink(index)
 
     async def _create_sink(self, index: int) -> None:
-        self.step = f"sink {self._facts.spec.sink[index]['plugin']}"
+        self.step = self._facts.name_sink_step(index)
         plugin = await self._plugins.create_sink(index)
         earlier_rejects = DeadLetters(
             self._facts.job.key.shard,

@@ -22,7 +22,7 @@ class ShardSource:
     def __init__(self, plugins: JobPlugins, create: CreateSource) -> None:
         self._plugins = plugins
         self._create = create
-        self.step = f"source {plugins.facts.source}"
+        self.step = plugins.facts.source_step
         self.plugin: Source | None = None
         self.position: Position = None
         """Where the last batch ended, or else where the pass began."""

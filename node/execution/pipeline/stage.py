@@ -9,6 +9,7 @@ from collect_node.plugin import (
     CollectContext,
     Permanent,
 )
+from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.progress import ShardProgress
@@ -31,9 +32,9 @@ class Stage:
     progress: ShardProgress
     control: JobControl
 
-    def name_step(self) -> str:
-        """Name the plugin that this stage is running, for error messages; "" if there is none."""
-        return ""
+    def name_step(self) -> JobStep:
+        """Name the plugin that this stage is running, for error messages. It is `NO_STEP` if there is none."""
+        return NO_STEP
 
     async def start(self) -> None:
         """Prepare the job. No plugin exists yet."""

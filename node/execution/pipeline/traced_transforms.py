@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from collect_node.grouping import group_pairs
 from collect_node.plugin import Batch, Columns, Field, Record, Rejected, Schema, types
 from collect_node.plugin.values import to_json_value
+from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.transforms import ShardTransforms
@@ -43,7 +44,7 @@ class _Rejections(DeadLetters):
         super().__init__("", secrets=set())
         self.rejected: list[Rejected] = []
 
-    def add(self, batch: Batch, place: tuple[str, int, int], *, code: str, reason: str, record: Any) -> None:  # noqa: ARG002 -- the parent's
+    def add(self, batch: Batch, place: tuple[JobStep, int, int], *, code: str, reason: str, record: Any) -> None:  # noqa: ARG002 -- the parent's
         self.rejected.append(Rejected(record, reason, code))
 
 
@@ -130,7 +131,7 @@ class TracedTransforms(ShardTransforms):
             self.is_opaque = True
             if probes:
                 batch = self._probe_step(index, batch)
-        self.step = ""
+        self.step = NO_STEP
         return TracedRows(batch, ())
 
     def _probe_step(self, index: int, batch: Batch) -> Batch:

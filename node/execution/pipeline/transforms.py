@@ -10,6 +10,7 @@ import msgspec
 from collect_node.plugin import Batch, Columns, Dropped, Permanent, RecordError, Schema, Transform
 from collect_node.plugin.data import EncodedRows, list_batch_fields
 from collect_node.plugin.duplicate_keys import report_duplicate_keys
+from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.binding import SINK
 from node.execution.host.change_rules import reshapes_rows
 from node.execution.host.dead_letters import DeadLetters, RejectionTracker
@@ -47,18 +48,18 @@ class ShardTransforms:
         self._transforms: list[Transform] = []
         self._last_untyped_step = -1
         self._thread: TransformThread | None = None
-        self.step = ""
+        self.step = NO_STEP
         self.needed = needs_transforms(plugins)
 
     async def open(self, stream: str = "") -> None:
         """Create the transforms. `stream`: the table of a change stream that they are for."""
         self._transforms = []
         for index, table in enumerate(self._facts.spec.transform):
-            self.step = f"transform {table['plugin']}"
+            self.step = JobStep("transform", table["plugin"])
             self._transforms.append(await self._plugins.create_transform(index, stream))
             if not type(self._transforms[index]).typed:
                 self._last_untyped_step = index
-        self.step = ""
+        self.step = NO_STEP
 
     @property
     def new_fields(self) -> Fields:
@@ -118,7 +119,7 @@ class ShardTransforms:
                 rejected = msgspec.structs.replace(received, rejected=result.rejected)
                 letters.add_rejected_records(rejected, self.step, 1 + index)
             dropped += binder.hide_examples(result.dropped)
-        self.step = ""
+        self.step = NO_STEP
 
         if binds:
             binder.bind_fields(stream, SINK, batch, result, None)
@@ -155,7 +156,7 @@ class ShardTransforms:
         return [*fields, list_batch_fields(batch)]
 
     def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
-        self.step = f"transform {self._facts.spec.transform[index]['plugin']}"
+        self.step = JobStep("transform", self._facts.spec.transform[index]["plugin"])
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
         transform = self._transforms[index]
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)

@@ -10,6 +10,7 @@ from collect_node.plugin import (
     TableError,
 )
 from collect_node.plugin.errors import SHARED_CODES
+from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.checks.shared_names import bind_shared_names
 from node.execution.pipeline.owner_names import insert_owner_name
 from node.execution.pipeline.stage import Stage
@@ -22,8 +23,8 @@ class SharedNamesStage(Stage):
 
     _is_binding = False
 
-    def name_step(self) -> str:
-        return self.source.step if self._is_binding else ""
+    def name_step(self) -> JobStep:
+        return self.source.step if self._is_binding else NO_STEP
 
     async def open(self) -> None:
         self._is_binding = True

@@ -3,15 +3,16 @@
 import functools
 
 from collect_node.plugin import Batch, blame_table
+from node.core.protocol.jobs import JobKind, JobStep
 from node.execution.host.dead_letters import DeadLetters
 from node.execution.pipeline.change_transforms import create_transforms
 from node.execution.pipeline.mask_keys import bind_solo_keys
 from node.execution.pipeline.sink_check import read_hashed_history
 from node.execution.pipeline.stage import Stage
 from node.execution.pipeline.transforms import ShardTransforms
+from node.execution.stages.buffering import free_site_field
 from node.execution.stages.filtered_rows import FilteredRows, follow_filtered_rows
 from node.execution.stages.scoping import add_scope
-from node.extensions import load_extension
 
 
 class TransformStage(Stage):
@@ -28,12 +29,12 @@ class TransformStage(Stage):
         is_replay = self.plugins.facts.job.replay is not None
         self._published_run = (await read_hashed_history(self.plugins, 0)).run if is_replay else None
 
-    def name_step(self) -> str:
+    def name_step(self) -> JobStep:
         return self._transforms.step
 
     async def open(self) -> None:
         await self._transforms.open()
-        if self.plugins.facts.job.key.kind == "solo":  # other runs have a plan
+        if self.plugins.facts.job.key.kind == JobKind.SOLO:  # other runs have a plan
             bind_solo_keys(self.plugins, is_resumed=self.sinks.has_position)
         self._filtered_rows = follow_filtered_rows(self.plugins, is_resumed=self.sinks.has_position)
         for filtered in self._filtered_rows:
@@ -64,7 +65,7 @@ class TransformStage(Stage):
         unique_keys = self.source.plugin.unique_keys if self.source.plugin else ()
         result, removal = await filtered.find_removals(batch, result, rejected, unique_keys)
         if removal is not None and self.plugins.facts.writes_to_buffer:
-            removal = load_extension("buffer:fields")(removal, self.plugins)
+            removal = free_site_field(removal, self.plugins)
         elif removal is not None and self.plugins.facts.scope:
             removal = add_scope(removal, self.plugins.facts.scope)
         await self.sinks.remove_rows(filtered.indexes, removal)

@@ -33,11 +33,13 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.bundle import BundleProgress
-from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun, build_refusal_report, build_unstarted_report
+from node.execution.jobs.failures import build_refusal_report, build_unstarted_report
+from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
 from node.execution.workers.watchdog import MemoryLimits
 from node.execution.workers.worker_pool import WorkerPool
 from node.execution.workers.worker_process import WorkerOwner
 from node.execution.workers.worker_protocol import WorkerSetup
+from node.job_catalog import handle_job
 from node.spec.companions import is_companion
 from node.spec.functions import list_sent_offers
 from plugins.http.session import SessionPool
@@ -303,7 +305,7 @@ class Runner:
             return
 
         if entry.job_run is not None:
-            await entry.job_run.run(task)
+            await entry.job_run.run(handle_job, task)
 
     def _submit_bundle(self, bundle: JobBundle) -> None:
         unstarted = dict(bundle.specs)

@@ -34,7 +34,8 @@ from node.execution.host.running_targets import RunningTargets
 from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets, replace_surrogates
 from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
-from node.execution.jobs.job import JobRun, build_refusal_report
+from node.execution.jobs.failures import build_refusal_report
+from node.execution.jobs.job import JobRun
 from node.execution.jobs.members import LateBundles, LeaseContext
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
@@ -54,6 +55,7 @@ from node.execution.workers.worker_protocol import (
     WorkerSetup,
     encode_frame,
 )
+from node.job_catalog import handle_job
 from node.logs import mask_library_logs, report_loop_error
 from node.tuning import schedule_garbage_sweeps, tune_arrow, tune_interpreter
 from plugins.http.session import SessionPool
@@ -151,7 +153,7 @@ class NodeConnection(asyncio.Protocol):
         except Exception as error:  # noqa: BLE001 -- the job fails, the worker continues
             self._send_report(build_refusal_report(job, error))
         else:
-            self._tasks.start(job_run.run())
+            self._tasks.start(job_run.run(handle_job))
 
     def _send_report(self, report: JobReport) -> None:
         """Raises the errors of `UNENCODABLE`; the job then sends another last report."""

@@ -34,13 +34,14 @@ from node.core.protocol.jobs import (
     FailedReport,
     Job,
     JobKey,
+    JobKind,
     JobReport,
     ProgressReport,
     StoppedReport,
     convert_report,
 )
 from node.execution.jobs.bundle import BundleProgress
-from node.execution.jobs.job import build_refusal_report, build_unstarted_report
+from node.execution.jobs.failures import build_refusal_report, build_unstarted_report
 from node.execution.workers.watchdog import (
     MAX_STEP,
     KillReason,
@@ -134,12 +135,12 @@ class WorkerPool:
         `timeout`: seconds after its start at which the job should have ended. If it has not, its worker is killed: a
         plugin may be stuck without ever awaiting.
         """
-        if job.key.kind in ("serve", "receive"):
+        if job.key.kind in (JobKind.SERVE, JobKind.RECEIVE):
             scopes = (*scopes, _SERVING)
         queue_key = _QueueKey(job.tenant, scopes, alone=self.suspects.compute_probation(get_task_id(job.key)) > 0)
         self._queues.setdefault(queue_key, _Queue(_get_loop_time())).jobs[job.key] = job, timeout
         self._dispatch_jobs()
-        if job.key.kind == "warm" and self._dequeue_job(job.key):  # it is not worth interrupting other jobs
+        if job.key.kind == JobKind.WARM and self._dequeue_job(job.key):  # it is not worth interrupting other jobs
             self._owner.emit(build_unstarted_report(job))
 
     def choose_worker(self, tenant: str, scopes: Scopes = ()) -> Worker | None:

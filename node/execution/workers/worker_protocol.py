@@ -23,7 +23,6 @@ from node.execution.host.plugin_calls import PLUGIN_CALLS
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.programs import NO_PROGRAMS, ProgramRules
 from node.execution.jobs.bundle import BundleProgress
-from node.extensions import load_extension
 from node.problems import Refused, build_refusal
 
 _LENGTH = struct.Struct(">I")
@@ -211,10 +210,19 @@ class WorkerCalls:
             future.set_result(message)
 
 
+def _find_call_type(name: str) -> type[Call[Any]] | None:
+    """Return the call with this name if a worker may make it. Only the jobs at a site need those of the buffer."""
+    if name in PLUGIN_CALLS:
+        return PLUGIN_CALLS[name]
+    from node.execution.host.buffer_calls import BUFFER_CALLS
+
+    return BUFFER_CALLS.get(name)
+
+
 async def answer_call(request: WorkerCall, ask: Ask | None) -> WorkerReply:
     """Answer one call of a worker, at the node's end."""
     try:
-        call_type = PLUGIN_CALLS.get(request.name) or load_extension("buffer:calls").get(request.name)
+        call_type = _find_call_type(request.name)
         if ask is None or call_type is None:
             raise build_refusal(501, "not-known-here", f"this node offers no {request.name}")
         value = await ask(decode_call(call_type, request.arguments))

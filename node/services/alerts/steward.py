@@ -26,7 +26,7 @@ from node.services.alerts.settings import INTERVAL, LINK, RECEIVERS, REPEAT, RES
 from node.services.alerts.sites import find_site_symptoms
 from node.services.alerts.store import AlertStore
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom, group_symptoms, merge_symptom_groups
-from node.sites.protocol.service_calls import ListSites
+from node.site_calls import ListSites
 
 log = get_logger(__name__)
 

@@ -22,7 +22,7 @@ from node.services.cluster.overview import HISTORY_STEP
 from node.services.cluster.placement import PlacementReport
 from node.services.cluster.tenant_view import TenantView
 from node.services.cluster.verdict import judge_data, mention_conflicts, mention_regions, merge_scans
-from node.sites.protocol.service_calls import CountSites, ListSiteProblems
+from node.site_calls import CountSites, ListSiteProblems
 from node.systems import describe_installation, load_systems
 from plugins.registry import PluginInfo
 from state.storage.archive import CorruptData

@@ -9,7 +9,7 @@ from collect_node.plugin import Batch, blame_table
 from collect_node.plugin.changes import TableState
 from node.execution.host.plugins import JobPlugins
 from node.execution.stages.mirror_counts import MirrorCounts
-from node.sites.protocol.deliveries import Head
+from node.remote.deliveries import Head
 from plugins.shared.tables.scopes import build_lost_rows_error
 
 CHECK_SECONDS = 10.0

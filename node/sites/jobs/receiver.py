@@ -27,21 +27,22 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import format_count
-from node.core.protocol.jobs import DeadLetter
+from node.core.protocol.jobs import NO_STEP, DeadLetter, JobReport, JobStep
 from node.execution.host.dead_letters import DELETES_HELD_BACK, DeadLetters
 from node.execution.host.job_calls import ReceiveJob
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.job import JobRun
 from node.execution.pipeline.sink_check import describe_stale_rows
 from node.execution.pipeline.sink_facts import describe_missing_rows
 from node.execution.pipeline.sinks import ShardSink
+from node.remote import deliveries as wire
 from node.remote.streams import FrameReader, SessionEnd
 from node.sites.jobs.mirrors import SiteMirrors
 from node.sites.jobs.pacing import Pacer
 from node.sites.jobs.rules import SiteRules, add_site, add_site_to_key
 from node.sites.jobs.spool import Spool
 from node.sites.jobs.stopped_tables import TableGate
-from node.sites.protocol import deliveries as wire
 from node.spec.effective import decode_spec, deletes_rows
 from plugins.registry import format_plugin_error
 from plugins.shared.encoding.batches import decode_site_batch
@@ -95,6 +96,14 @@ def _mask_reason(letter: DeadLetter, secrets: frozenset[str]) -> DeadLetter:
     return replace(letter, reason=mask_text(letter.reason, secrets)) if mask_text(sent, secrets) == sent else letter
 
 
+async def receive_deliveries(run: JobRun) -> JobReport:
+    """Handle a job of the kind "receive"."""
+    receiver = DeliveryReceiver(run.plugins, run.control)
+    run.step = run.plugins.facts.name_sink_step(0)
+    await receiver.run()
+    return run.describe_success()
+
+
 class DeliveryReceiver:
     """One session of a site. `plugins`: those of the main mesh's task, with `Job.site`."""
 
@@ -108,9 +117,8 @@ class DeliveryReceiver:
         self._rules = SiteRules(facts.spec, facts.registry, earlier_specs)
         self._run: _ReceivedRun | None = None
         self._pacer = Pacer(facts.job.site)
-        self.step = f"sink {facts.spec.sink[0]['plugin']}"
 
-    async def run(self) -> bool:
+    async def run(self) -> None:
         """Serve the session until it ends. Raises the errors of the sink, and Permanent for what a site may not do."""
         try:
             with contextlib.suppress(_SessionEnded), self._pacer.take_part():
@@ -128,7 +136,6 @@ class DeliveryReceiver:
         finally:
             await self._close_run()
             await self._session.flush()
-        return True
 
     async def _handle_message(self, message: wire.Begin | wire.Write | wire.Commit | wire.Publish) -> None:
         if isinstance(message, wire.Begin):
@@ -211,7 +218,11 @@ class _ReceivedRun:
         plugin = await self._plugins.create_sink(0)
         spec = self._plugins.facts.spec
         self._sink = ShardSink(
-            plugin, f"sink {spec.sink[0]['plugin']}", 1 + len(spec.transform), None, warn=self._plugins.notices.warn
+            plugin,
+            JobStep("sink", spec.sink[0]["plugin"]),
+            1 + len(spec.transform),
+            None,
+            warn=self._plugins.notices.warn,
         )
         self._sink.after_reject = self._pacer.end_step
         if isinstance(plugin, Verifiable):
@@ -478,7 +489,7 @@ class _ReceivedRun:
             raise Permanent("a run must have a commit before it is published", code="malformed")
 
         await self.close()
-        self._sink = ShardSink(await self._plugins.create_sink(0), "", 0, None)
+        self._sink = ShardSink(await self._plugins.create_sink(0), NO_STEP, 0, None)
         summary = _summarize_run(self._context, self._head.records)
         # Dead letters, at the site or here, are absent from the run, but their rows must not be deleted for that.
         if (publish.holds_back_deletes or self._head.refused) and self._sweeps_absent_rows():

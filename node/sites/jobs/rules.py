@@ -10,7 +10,7 @@ from collect_node.plugin.context import SITE, SOURCE_SITE, Scope
 from collect_node.plugin.types import NESTED_KINDS, parse_type
 from collect_node.schema.spec import TaskSpec
 from node.execution.stages.scoping import add_scope
-from node.sites.protocol.deliveries import SiteRun
+from node.remote.deliveries import SiteRun
 from node.spec import streams
 from node.spec.effective import keeps_rows
 from plugins.registry import PluginRegistry

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import msgspec
 
 from collect_node.plugin import Permanent
-from node.sites.protocol.deliveries import Write
+from node.remote.deliveries import Write
 from state.storage.cipher import Cipher
 
 MAX_MEMORY_BYTES = 32 << 20

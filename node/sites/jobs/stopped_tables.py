@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch
 from collect_node.plugin.data import is_reload_record
-from node.sites.protocol.deliveries import StoppedTable
+from node.remote.deliveries import StoppedTable
 
 MAX_REASONS = 5
 """Tables whose errors are kept, because each commit stores them. A report of a site shows no more."""

@@ -15,12 +15,12 @@ from node.core.protocol.jobs import Job, JobKey
 from node.core.protocol.wire import pack_job
 from node.execution.host.job_calls import ReceiveJob
 from node.problems import build_refusal
+from node.remote.deliveries import DeliveryReply
 from node.remote.session_calls import MAX_SESSION_BYTES, ExchangeSession, OpenSession, SessionOutput
 from node.service import ServiceHost
 from node.sites.main.catalog import SiteTaskEntry
 from node.sites.main.directory import SiteDirectory
 from node.sites.main.sealed_errors import seal_error
-from node.sites.protocol.deliveries import DeliveryReply
 from sharding.ownership import NO_TOKEN
 
 BINARY = "application/octet-stream"

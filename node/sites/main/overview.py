@@ -11,11 +11,11 @@ from node.calls import handles
 from node.clock import read_boottime
 from node.problems import Refused
 from node.service import Metric, ServiceHost
+from node.site_calls import CountSites, ListSiteProblems, ListSites
 from node.sites.main.catalog import TaskCatalog
 from node.sites.main.problems import group_task_problems
 from node.sites.main.records import SiteRecords
 from node.sites.main.views import SiteViews
-from node.sites.protocol.service_calls import CountSites, ListSiteProblems, ListSites
 
 REUSE_FACTOR = 50
 """The description of all sites is reused for this many times as long as it took to build. That bounds its cost."""

@@ -28,6 +28,7 @@ from node.problems import (
     require_confirmation,
 )
 from node.service import ServiceHost
+from node.site_calls import CheckSiteRunsTask
 from node.sites.main.catalog import TaskCatalog
 from node.sites.main.exchange import choose_urls
 from node.sites.main.records import (
@@ -41,11 +42,10 @@ from node.sites.main.records import (
 from node.sites.main.settings import Urls, check_urls
 from node.sites.main.sightings import Sightings
 from node.sites.main.views import SiteViews
-from node.sites.protocol.service_calls import CheckSiteRunsTask
 from node.sites.protocol.site_tokens import SECRET_LENGTH, SiteToken, hash_credential
-from node.sites.spec.checks import check_labels
 from node.spec.model import RequestBody
 from node.spec.problems import SpecProblems, suggest_closest_word
+from node.spec.site_rules import check_labels
 
 DEFAULT_LIFE = 7 * 86_400
 MAX_LIFE = 366 * 86_400

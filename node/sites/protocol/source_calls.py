@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from node.sites.protocol.deliveries import SiteRun
+from node.remote.deliveries import SiteRun
 from plugins.shared.encoding.encoded import EncodedBatch
 
 _Text = Annotated[str, Meta(max_length=2000)]

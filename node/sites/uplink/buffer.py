@@ -28,10 +28,10 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.platform.files import configure_sqlite, path_exists
+from node.execution.host.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState
 from node.execution.host.facts import UsedKey
 from node.problems import build_refusal
-from node.sites.protocol.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState
-from node.sites.protocol.deliveries import MAX_STATE_BYTES, Committed, Published, SinkNotice, SiteRun
+from node.remote.deliveries import MAX_STATE_BYTES, Committed, Published, SinkNotice, SiteRun
 from state.storage.cipher import Cipher, Undecryptable, is_encrypted
 from state.storage.durable import replace_file
 

@@ -25,15 +25,15 @@ from collect_node.plugin.exact_json import from_json
 from collect_node.schema.sites import Assignment, Backlog
 from collect_node.schema.spec import TaskSpec
 from node.calls import handles
-from node.core.protocol.jobs import DeadLetter, JobKey
+from node.core.protocol.jobs import DeadLetter, JobKey, JobKind
+from node.execution.host import buffer_calls as calls
 from node.execution.host.plugin_calls import StoreDeadLetters
 from node.logs import get_logger
 from node.problems import Refused, build_refusal
+from node.remote import deliveries as wire
 from node.remote.session_calls import SessionOutput
 from node.remote.streams import encode_frame
 from node.service import ServiceHost
-from node.sites.protocol import buffer_calls as calls
-from node.sites.protocol import deliveries as wire
 from node.sites.protocol.traits import build_buffer_table
 from node.sites.uplink import recovery
 from node.sites.uplink.buffer import BUFFER_FILE, Buffer, Entry, Log, LogKey
@@ -560,7 +560,7 @@ class Forwarder:
         task, stream = delivery.key
         if letters and task in self._assignments:
             shard = make_shard_key(stream, "0") if stream else "0"
-            job = JobKey(self._assignments[task][1], entries[0].local_run, "shard", shard)
+            job = JobKey(self._assignments[task][1], entries[0].local_run, JobKind.SHARD, shard)
             own = [replace(letter, shard=shard) for letter in letters]
             await self._host.rpc.call_local(StoreDeadLetters(job, NO_TOKEN, task, 1, own, is_late=True))
         delivery.excused += [tuple(letter.position) for letter in letters]

@@ -16,13 +16,13 @@ from collect_node.plugin import Permanent
 from collect_node.schema.spec import TaskSpec
 from collect_node.schema.tasks import Task
 from node.clock import read_wall_ms
-from node.core.protocol.jobs import Job, JobKey
+from node.core.protocol.jobs import Job, JobKey, JobKind
 from node.core.protocol.wire import pack_job
 from node.problems import Refused
+from node.remote.deliveries import MAX_FRAME_BYTES
 from node.remote.session_calls import MAX_SESSION_BYTES, CloseSession, ExchangeSession, OpenSession, SessionOutput
 from node.remote.streams import FrameReader, encode_frame
 from node.service import ServiceHost
-from node.sites.protocol.deliveries import MAX_FRAME_BYTES
 from node.sites.protocol.source_calls import SourceReply
 from node.sites.uplink.reports import redact_error
 from node.sites.uplink.sending import Link, Sender
@@ -132,7 +132,9 @@ class SourceReadings:
         """Serve the requests with a job, until that fails. Returns the reply that says so."""
         call = self._host.rpc.call_local
         spec = build_companion(msgspec.convert(task.spec, TaskSpec), Comparison(task=task.id), REQUESTED)
-        key = JobKey(f"{task.id}.{REQUESTED}", "", "serve-source")  # the task has other bound names than its companion
+        key = JobKey(
+            f"{task.id}.{REQUESTED}", "", JobKind.SERVE_SOURCE
+        )  # the task has other bound names than its companion
         job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN, load_ms=read_wall_ms())
         local = await call(OpenSession(pack_job(job), node=self._host.core.me))
         try:

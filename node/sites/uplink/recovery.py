@@ -4,7 +4,7 @@ import enum
 
 from msgspec.structs import replace
 
-from node.sites.protocol.deliveries import Mismatch, Published
+from node.remote.deliveries import Mismatch, Published
 from node.sites.uplink.buffer import Entry, LocalRun, Log, ResumeState
 
 _CAUSE = "the site was restored from a disk image, was cloned, or was assigned this task again"

@@ -1,4 +1,4 @@
-"""Sends entries of the buffer to the main mesh in one session. See `node.sites.protocol.deliveries`."""
+"""Sends entries of the buffer to the main mesh in one session. See `node.remote.deliveries`."""
 
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
@@ -9,10 +9,10 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.schema.sites import DELIVERY_PATH
+from node.execution.host.buffer_sink import COMMIT_WEIGHT
+from node.remote import deliveries as wire
 from node.remote.session_calls import MAX_SESSION_BYTES, SessionOutput
 from node.remote.streams import FrameReader, encode_frame
-from node.sites.jobs.buffer_sink import COMMIT_WEIGHT
-from node.sites.protocol import deliveries as wire
 from node.sites.uplink.buffer import Entry, Log
 
 MIN_REQUEST_BYTES = 16 << 10

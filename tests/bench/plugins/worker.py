@@ -20,6 +20,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from plugins.bench import DiscardSink
 from plugins.files.reading.source import BATCH_RECORDS
 from plugins.http.session import SessionPool
@@ -113,7 +114,7 @@ class InProcessWorker:
 
     async def _run_job(self, run: "TaskRun", kind: str, shard: str = "", **fields: Any) -> WireReport:
         reports: list[JobReport] = []
-        await JobRun(self._load_plugins(run, kind, shard, **fields), self._host, reports.append).run()
+        await JobRun(self._load_plugins(run, kind, shard, **fields), self._host, reports.append).run(handle_job)
         assert reports[-1].state in ("planned", "done"), reports[-1].error
         return pack_report(reports[-1])
 

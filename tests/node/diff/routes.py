@@ -24,9 +24,9 @@ from collect_node.plugin.base import read_source
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from collect_node.plugin.values import to_json_value
-from node.diff.rows.comparison import compare_batches
-from node.diff.rows.repair import repair_rows
-from node.diff.rows.results import ComparisonResult, RowDifference
+from node.row_comparison.comparison import compare_batches
+from node.row_comparison.repair import repair_rows
+from node.row_comparison.results import ComparisonResult, RowDifference
 from plugins.delta.plugin import DeltaSink, DeltaSource
 from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSink, JsonlSource

@@ -17,9 +17,9 @@ from collect_node.plugin import Batch, Columns, Field, JsonText, Record, Schema,
 from collect_node.plugin.arrow import build_array
 from collect_node.plugin.copies import RowSelection, StoredCopy
 from collect_node.plugin.values import to_json_value
-from node.diff.rows import comparison, spill
-from node.diff.rows.comparison import compare_batches
-from node.diff.rows.results import ComparisonResult
+from node.row_comparison import comparison, spill
+from node.row_comparison.comparison import compare_batches
+from node.row_comparison.results import ComparisonResult
 from tests.node.diff.routes import list_keys, summarize
 from tests.plugins.generated_types import TYPES, generate_values
 

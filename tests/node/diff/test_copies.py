@@ -13,7 +13,7 @@ from pymongo import MongoClient
 from collect_node.plugin import Batch, Permanent
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID
-from node.diff.rows.repair import repair_rows
+from node.row_comparison.repair import repair_rows
 from tests.integration.test_type_routes import open_system
 from tests.node.diff.routes import Route, summarize
 from tests.node.diff.test_routes import DATABASES

@@ -6,7 +6,7 @@ import pytest
 
 from collect_node.plugin import Batch
 from collect_node.plugin.copies import StoredCopy
-from node.diff.rows import key_sets
+from node.row_comparison import key_sets
 
 
 @pytest.mark.costly

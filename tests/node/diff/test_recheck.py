@@ -7,7 +7,7 @@ import pytest
 
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from node.diff.jobs import recheck as diff_recheck
-from node.diff.rows.results import ComparisonResult, RowDifference
+from node.row_comparison.results import ComparisonResult, RowDifference
 
 ROW = RowDifference(kind="changed", key={"id": 1}, columns=("n",), digest="01", hashes=((0, 1),))
 

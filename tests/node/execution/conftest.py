@@ -18,6 +18,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from tests.node.execution.samples import STORES, CountSource, MemoryStore, registry
 
 _store_numbers = itertools.count()
@@ -78,7 +79,7 @@ class JobHarness:
         return JobRun(JobPlugins(job, host), host, lambda report: self.reports.append(pack_report(report)))
 
     async def run(self, job: Job) -> WireReport:
-        await self.make_job_run(job).run()
+        await self.make_job_run(job).run(handle_job)
         return self.reports[-1]
 
 

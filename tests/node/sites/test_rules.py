@@ -7,9 +7,9 @@ import pytest
 
 from collect_node.plugin import Batch, Permanent
 from collect_node.schema.spec import TaskSpec
-from node.sites.jobs.buffer_sink import encode_parts
+from node.execution.host.buffer_sink import encode_parts
+from node.remote.deliveries import SiteRun
 from node.sites.jobs.rules import SiteRules
-from node.sites.protocol.deliveries import SiteRun
 from plugins.registry import Registry
 from plugins.shared.encoding.batches import decode_site_batch
 

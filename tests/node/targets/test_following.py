@@ -16,6 +16,7 @@ from node.execution.host.job_calls import ReplicationSlotsJob
 from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from node.services.alerts.change_lag import _find_target_lag
 from node.targets.replication_slots import handle_slots
 from state.facts import BoundNames
@@ -175,7 +176,7 @@ async def test_a_run_without_an_end_follows_its_list(
     shops.spec["source"]["idle_timeout"] = "never"
     reports = list[JobReport]()
     job = JobRun(JobPlugins(await shops.plan(past=past, targets=("misspelt",)), shops.host), shops.host, reports.append)
-    running = asyncio.create_task(job.run())
+    running = asyncio.create_task(job.run(handle_job))
 
     async def wait_for_mirror(names: str) -> None:
         async with asyncio.timeout(300):

@@ -23,6 +23,7 @@ from node.execution.host.loop import StopReason
 from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from node.targets.planning import cut_shards
 from node.targets.shards import HANG_MEMORY, TICK_INTERVAL
 from plugins.files.outputs import MANIFEST_FILE
@@ -130,7 +131,7 @@ class Shops:
 
     async def run_job(self, job: Job) -> WireReport:
         reports = list[JobReport]()
-        await JobRun(JobPlugins(job, self.host), self.host, reports.append).run()
+        await JobRun(JobPlugins(job, self.host), self.host, reports.append).run(handle_job)
         assert reports[-1].state != "failed", (reports[-1].error, self.bench.logs)
         return pack_report(reports[-1])
 
@@ -410,7 +411,7 @@ async def test_an_interrupted_target_resumes_and_delays_no_other(shops: Shops, a
     job = await shops.plan()
     reports = list[JobReport]()
     attempt = JobRun(JobPlugins(job, shops.host), shops.host, reports.append)
-    running = asyncio.create_task(attempt.run())
+    running = asyncio.create_task(attempt.run(handle_job))
     await wait_until(lambda: reports and reports[-1].reached == 1 and reports[-1].counts.read == 5)
     attempt.control.request_stop(StopReason.DRAIN)
     await running
@@ -478,7 +479,7 @@ async def test_a_command_does_not_run_the_list_of_another(shops: Shops) -> None:
     shops.write_list("b")
     await shops.plan(is_command=True)
     reports = list[JobReport]()
-    await JobRun(JobPlugins(job, shops.host), shops.host, reports.append).run()
+    await JobRun(JobPlugins(job, shops.host), shops.host, reports.append).run(handle_job)
     assert "another list" in reports[-1].error
 
 

@@ -25,6 +25,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from plugins.capabilities import RunCommit
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
@@ -74,7 +75,7 @@ class Folder(Task):
             key = JobKey(name_task(number), run, "solo", "0")
             plugins = JobPlugins(job({"plugin": "pages", "pages": [tasks[number]]}, sink, key=key, **fields), host)
             reports: list[JobReport] = []
-            await JobRun(plugins, host, reports.append).run()
+            await JobRun(plugins, host, reports.append).run(handle_job)
             return reports[-1]
 
         return await asyncio.gather(*map(run_job, tasks))

@@ -23,6 +23,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from plugins.capabilities import RunCommit
 from plugins.mongodb import group_commit, pool
 from plugins.mongodb.sink import MongoSink
@@ -76,7 +77,7 @@ class Worker:
         fields.setdefault("is_mesh_upgraded", True)
         plugins = JobPlugins(job({"plugin": "pages", "pages": [rows]}, table, **fields), self.host)
         reports: list[JobReport] = []
-        await JobRun(plugins, self.host, reports.append).run()
+        await JobRun(plugins, self.host, reports.append).run(handle_job)
         return reports[-1]
 
     async def run_all(

@@ -43,7 +43,7 @@ from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.options import InvalidOption
 from collect_node.plugin.testing import FolderRoots, SinkTarget, check_failure, check_sink, check_source, make_context
 from collect_node.schema.connections import ConnectionSpec
-from node.diff.rows.repair import repair_rows
+from node.row_comparison.repair import repair_rows
 from node.spec.connections import build_connection
 from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules

@@ -54,7 +54,7 @@ from node.services.tasks.create.losses import ReplacedCopies, TaskLosses
 from node.services.tasks.hosts.local_paths import HomeChange, PathLocator
 from node.services.tasks.storage.companions import update_companions
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, explain_acceptance
-from node.sites.protocol.service_calls import ListSites
+from node.site_calls import ListSites
 from node.spec import credentials
 from node.spec.companions import is_companion
 from node.spec.effective import decode_spec

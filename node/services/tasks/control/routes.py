@@ -43,7 +43,7 @@ from node.services.tasks.create.inheritance import ReadInheritance, WriteInherit
 from node.services.tasks.create.submit import TaskSubmits
 from node.services.tasks.queries.read import LetterCause
 from node.services.tasks.storage.replicas import PathTask, ReadTask, Replicas, TaskRef, explain_unconfirmed_command
-from node.sites.protocol.service_calls import CheckSiteRunsTask
+from node.site_calls import CheckSiteRunsTask
 from node.spec.masks import hides_values
 from node.spec.model import RequestBody
 

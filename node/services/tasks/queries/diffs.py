@@ -32,7 +32,7 @@ from node.services.tasks.queries.streams import describe_streams
 from node.services.tasks.storage.companions import build_companion_facts, find_companion, update_companions
 from node.services.tasks.storage.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, name_run
-from node.sites.protocol.service_calls import CheckSiteRunsTask, ListSites
+from node.site_calls import CheckSiteRunsTask, ListSites
 from node.spec.companions import (
     REQUESTED,
     SCHEDULED,

@@ -7,7 +7,7 @@ from collect_node.schema.tasks import Task
 from collect_node.site_status import summarize_sites
 from node.calls import Ask
 from node.problems import Refused, build_refusal
-from node.sites.protocol.service_calls import ListSites
+from node.site_calls import ListSites
 
 AT_THE_SITE = "run that command at the site, on its own node"
 

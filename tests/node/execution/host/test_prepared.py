@@ -27,6 +27,7 @@ from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.execution.pipeline.mask_keys import KeyBinding, bind_run_keys, list_bindings
+from node.job_catalog import handle_job
 from node.spec.connections import bind_table, build_connection
 from plugins.http.session import SessionPool
 from plugins.http.source import HttpSource
@@ -68,7 +69,7 @@ class Worker:
     async def run(self, source: dict[str, Any], *transforms: dict[str, Any], **fields: Any) -> JobReport:
         await asyncio.sleep(TICK)  # a file is cached only once it has settled
         reports: list[JobReport] = []
-        await JobRun(self.load_plugins(source, *transforms, **fields), self.host, reports.append).run()
+        await JobRun(self.load_plugins(source, *transforms, **fields), self.host, reports.append).run(handle_job)
         return reports[-1]
 
     async def fail(self, source: dict[str, Any], *transforms: dict[str, Any], **fields: Any) -> str:

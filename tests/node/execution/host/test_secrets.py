@@ -8,8 +8,9 @@ from urllib.parse import quote, quote_plus
 import pytest
 
 from collect_node.plugin import Permanent, Retryable
+from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.secrets import Secrets, mask_record, mask_secrets
-from node.execution.jobs.job import MAX_MESSAGE_LENGTH, classify_error
+from node.execution.jobs.failures import MAX_MESSAGE_LENGTH, classify_error
 from plugins.shared.options.decoding import MASK
 
 
@@ -130,11 +131,11 @@ def test_short_secrets_are_masked_only_as_whole_words() -> None:
 
 
 def test_a_failure_is_short_and_clean_and_names_the_step() -> None:
-    described = classify_error(OSError(28, "No space left on device", "/data/abc"), "sink jsonl", {"abc"})
+    described = classify_error(OSError(28, "No space left on device", "/data/abc"), JobStep("sink", "jsonl"), {"abc"})
     assert (described.code, described.retryable) == ("disk-full", True)
     assert described.message.startswith("sink jsonl: ")
     assert "abc" not in described.message
-    assert len(classify_error(ValueError("x" * 10_000), "", ()).message) == MAX_MESSAGE_LENGTH
+    assert len(classify_error(ValueError("x" * 10_000), NO_STEP, ()).message) == MAX_MESSAGE_LENGTH
 
 
 def test_a_folder_that_cannot_be_read_holds_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -29,7 +29,9 @@ from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
 from node.execution.jobs.members import LateBundles, LeaseContext
+from node.execution.jobs.shards import ShardRun
 from node.execution.pipeline.pipeline import Pipeline
+from node.job_catalog import handle_job
 from node.spec.connections import Connection
 from plugins.http import buffering
 from plugins.http.session import CONNECTIONS_PER_HOST
@@ -136,7 +138,7 @@ class Worker:
 
         lease = LeaseContext(jobs[0], self._host)
         self.runs = [JobRun(JobPlugins(job, self._host), self._host, keep_report, lease) for job in jobs]
-        await asyncio.gather(*(run.run() for run in self.runs))
+        await asyncio.gather(*(run.run(handle_job) for run in self.runs))
         return [reports[job.key] for job in jobs]
 
     def find_late_leases(self, jobs: Sequence[Job]) -> list[LeaseContext | None]:
@@ -338,7 +340,9 @@ async def test_large_answers_are_parsed_only_as_fast_as_they_are_stored(
     is_small_run = small_runs.is_small_run
 
     def count_parsed_answers(batches: Sequence[Batch]) -> bool:
-        sources = (run._member.source for run in worker.runs if run._member)
+        sources = (
+            run.shard._member.source for run in worker.runs if isinstance(run.shard, ShardRun) and run.shard._member
+        )
         in_memory.append(sum(bool(source.batches) for source in sources))
         return is_small_run(batches)
 

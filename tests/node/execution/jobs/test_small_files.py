@@ -20,6 +20,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from plugins.files.writing.sink import FileSink
 from plugins.registry import Registry
 from tests.node.execution.conftest import job
@@ -53,7 +54,7 @@ async def plan_run(folder: Path, plugin: str, run: str, log: Callable[..., None]
         checkpoint_key="key",
     )
     reports: list[JobReport] = []
-    await JobRun(JobPlugins(plan, host), host, reports.append).run()
+    await JobRun(JobPlugins(plan, host), host, reports.append).run(handle_job)
     return pack_report(reports[-1])
 
 

@@ -21,6 +21,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from plugins.registry import Registry
 
 FUNCTIONS: dict[str, Callable[[Record], list[Record]]] = {
@@ -104,7 +105,7 @@ class RealTask:
 
     async def run_job(self, kind: Any, **fields: Any) -> WireReport:
         reports: list[JobReport] = []
-        await JobRun(self.build_plugins(kind, **fields), self._host, reports.append).run()
+        await JobRun(self.build_plugins(kind, **fields), self._host, reports.append).run(handle_job)
         return msgspec.structs.replace(
             pack_report(reports[-1]), letters=tuple(letter for report in reports for letter in report.letters)
         )

@@ -28,6 +28,7 @@ from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
 from node.execution.workers.runner import Runner
+from node.job_catalog import handle_job
 from plugins.files.formats.csv import CsvSource
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import NewLocalFile
@@ -118,7 +119,7 @@ class CsvCopyHarness:
             cadence=Cadence(commit_bytes=1),
         )
         reports: list[JobReport] = []
-        await JobRun(JobPlugins(job, host), host, reports.append).run()
+        await JobRun(JobPlugins(job, host), host, reports.append).run(handle_job)
         self.reports += reports
         return pack_report(reports[-1])
 

@@ -13,6 +13,7 @@ from collect_node.plugin import Permanent, Retryable, WriterFenced
 from node.execution.host.loop import StopReason
 from node.execution.host.plugin_host import Cadence
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
+from node.job_catalog import handle_job
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import CountSource, MemoryStore, QueueSource
 from tests.support.waiting import HANG_TIMEOUT
@@ -364,7 +365,7 @@ async def test_two_executors_of_one_shard_write_every_record_once(bench: JobHarn
         two, second = store()
         bench.cadence = COMMIT_EVERY_BATCH
         jobs = [job({"total": 60, "size": rng.randint(1, 9), "pause": 1e-9}, first_sink, two) for _ in range(3)]
-        await asyncio.gather(*(bench.make_job_run(job_).run() for job_ in jobs))
+        await asyncio.gather(*(bench.make_job_run(job_).run(handle_job) for job_ in jobs))
         ends = [report for report in bench.reports if report.state != "progress"]
         assert {report.state for report in ends} == {"done"}
         assert Counter(first.all_records()) == Counter(second.all_records()) == Counter(range(1, 61))
@@ -480,7 +481,7 @@ async def test_progress_counts_only_committed_letters(bench: JobHarness, store: 
     """If the node dies, the next attempt adds its own letters to this count."""
     sink, _ = store()
     bench.cadence = Cadence(commit_seconds=600, report_seconds=0)
-    await bench.make_job_run(job({"total": 4, "size": 2, "bad": [1]}, sink)).run()
+    await bench.make_job_run(job({"total": 4, "size": 2, "bad": [1]}, sink)).run(handle_job)
     assert {report.counts.dead for report in bench.reports if report.position is None} == {0}
     assert bench.reports[-1].counts.dead == 1
 
@@ -499,7 +500,7 @@ async def test_a_foreign_cancellation_is_not_swallowed(bench: JobHarness, store:
 
 
 async def start_job(job_run: JobRun) -> asyncio.Task[None]:
-    running = asyncio.create_task(job_run.run())
+    running = asyncio.create_task(job_run.run(handle_job))
     for _ in range(5):
         await asyncio.sleep(0)
     return running

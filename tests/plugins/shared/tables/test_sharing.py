@@ -24,6 +24,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.registry import Registry
 from tests.node.execution.conftest import job
@@ -79,7 +80,7 @@ class Place:
         reports: list[JobReport] = []
         for _ in range(10):
             plugins = JobPlugins(msgspec.structs.replace(solo, spec=spec), self._host)
-            await JobRun(plugins, self._host, reports.append).run()
+            await JobRun(plugins, self._host, reports.append).run(handle_job)
             if reports[-1].state == "done" or not pack_report(reports[-1]).retryable:
                 break
         return reports[-1]

@@ -35,6 +35,7 @@ from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
 from node.execution.jobs.planning import agree_on_plan
+from node.job_catalog import handle_job
 from plugins.registry import Registry
 from plugins.sql.writing.sink import SqlSink
 from state.facts import FIRST_RUN
@@ -87,7 +88,7 @@ class Worker:
     ) -> JobReport:
         fields.setdefault("is_mesh_upgraded", True)
         reports: list[JobReport] = []
-        await JobRun(self.load_plugins(task, pages, sink or {}, **fields), self.host, reports.append).run()
+        await JobRun(self.load_plugins(task, pages, sink or {}, **fields), self.host, reports.append).run(handle_job)
         return reports[-1]
 
     def select(self, statement: str) -> list[tuple[Any, ...]]:

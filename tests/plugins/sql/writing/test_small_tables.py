@@ -21,6 +21,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.job import JobRun
+from node.job_catalog import handle_job
 from plugins.capabilities import RunCommit
 from plugins.registry import Registry
 from plugins.sql.database import Database
@@ -78,7 +79,7 @@ class Route:
         fields = {"past": TaskPast((1,), task), "replaces": True, **fields}
         plan = job(source, sink | options, key=JobKey(task, run, "plan", ""), **fields)
         reports: list[JobReport] = []
-        await JobRun(JobPlugins(plan, self.host), self.host, reports.append).run()
+        await JobRun(JobPlugins(plan, self.host), self.host, reports.append).run(handle_job)
         report = reports[-1]
         assert report.state == "planned", report.error
         return report

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Columns, Comparable, Permanent, Record, Repairable
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, StoredCopy, digest_rows
-from node.diff.rows.comparison import compare_batches, read_first_batch
-from node.diff.rows.layout import RowLayout
-from node.diff.rows.results import RowDifference
+from node.row_comparison.comparison import compare_batches, read_first_batch
+from node.row_comparison.layout import RowLayout
+from node.row_comparison.results import RowDifference
 
 
 async def repair_rows(

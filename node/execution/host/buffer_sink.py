@@ -23,13 +23,13 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.data import is_reload_record
 from collect_node.plugin.exact_json import from_json, to_json
-from node.calls import Call, R
+from node.calls import Ask, Call, R
 from node.core.protocol.jobs import FixedPlan, hash_position
-from node.execution.host.plugins import JobPlugins
+from node.execution.host import buffer_calls as calls
+from node.execution.host.facts import BufferFacts, JobFacts
 from node.problems import PROBLEM_TYPE_PREFIX, Refused
+from node.remote.deliveries import SiteRun, Write
 from node.remote.streams import encode_frame
-from node.sites.protocol import buffer_calls as calls
-from node.sites.protocol.deliveries import SiteRun, Write
 from plugins.capabilities import BuffersRecords
 from plugins.shared.encoding.encoded import EncodedBatch
 
@@ -48,11 +48,11 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
 
     typed = True
 
-    def __init__(self, plugins: JobPlugins) -> None:
-        self._job = job = plugins.facts.job
-        self._facts = plugins.buffer_facts
-        self._ask = plugins.process_host.ask
-        table = plugins.facts.spec.sink[0]
+    def __init__(self, facts: JobFacts, buffer_facts: BufferFacts, ask: Ask | None) -> None:
+        self._job = job = facts.job
+        self._facts = buffer_facts
+        self._ask = ask
+        table = facts.spec.sink[0]
         self._shard = calls.BufferedShard(
             task=table["task"],
             local_task=job.key.task,
@@ -61,7 +61,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
             run=job.sink_run,
             shard="",
             definition=(table.get("generation", 0), job.stream.rules_hash if job.stream else ""),
-            keeps_rows=plugins.facts.keeps_deleted_rows(0),
+            keeps_rows=facts.keeps_deleted_rows(0),
         )
         self._stored = calls.ShardState()
         self._is_full = False

@@ -18,8 +18,8 @@ from collect_node.plugin.copies import RowSelection, StoredCopy
 from collect_node.plugin.evolution import holds_plain_text, takes_empty_text_for_null
 from collect_node.plugin.tables import DELETED_AT
 from collect_node.plugin.time_zones import UTC
-from node.diff.rows.columns import ColumnPair, FieldComparer
-from node.diff.rows.results import Substitute
+from node.row_comparison.columns import ColumnPair, FieldComparer
+from node.row_comparison.results import Substitute
 
 OTHER_FIELDS = ""
 """Stands for the fields that neither the first batch of the source nor the copy declares, as one JSON object."""

@@ -14,17 +14,19 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Permanent, Retryable
 from collect_node.plugin.copies import ALL_ROWS, RowSelection
 from collect_node.plugin.tables import rename_site_in_key
+from node.core.protocol.jobs import JobReport
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
+from node.execution.host.buffer_calls import AwaitDelivery
+from node.execution.host.buffer_sink import encode_parts
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
+from node.execution.jobs.job import JobRun
+from node.execution.stages.buffering import free_site_field
 from node.problems import Refused
+from node.remote.deliveries import MAX_FRAME_BYTES, SiteRun
 from node.remote.streams import FrameReader, SessionEnd
-from node.sites.jobs.buffer_sink import encode_parts
-from node.sites.jobs.site_field import free_site_field
 from node.sites.protocol import source_calls as calls
-from node.sites.protocol.buffer_calls import AwaitDelivery
-from node.sites.protocol.deliveries import MAX_FRAME_BYTES, SiteRun
 from plugins.shared.encoding.batches import decode_builtins
 from plugins.shared.encoding.encoded import EncodedBatch
 
@@ -52,8 +54,13 @@ class _DeliveredSubject(Subject):
             raise error(str(refused), code="not-comparable") from None
 
 
+async def serve_source(run: JobRun) -> JobReport:
+    """Handle a job of the kind "serve-source"."""
+    return run.describe_session_end(has_finished=await SourceServer(run.plugins, run.control).run())
+
+
 class SourceServer:
-    step = ""
+    """Answers the requests of one comparison, at the site whose source it compares."""
 
     def __init__(self, plugins: JobPlugins, control: JobControl) -> None:
         self._plugins = plugins

@@ -34,7 +34,7 @@ from collect_node.plugin.values import (
     is_special_number,
     to_json_value,
 )
-from node.diff.rows.results import Substitute
+from node.row_comparison.results import Substitute
 
 ColumnPair = tuple[pa.Array, pa.Array]
 """The values that fit the type, and the others. Each row is null in at least one of them."""

@@ -14,9 +14,9 @@ from collect_node.plugin.copies import StoredCopy
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.exact_json import from_json, to_json
 from collect_node.plugin.values import to_json_value
-from node.diff.rows.comparison import MAX_LEVELS
-from node.diff.rows.layout import RowLayout
-from node.diff.rows.spill import PARTITIONS, Spill
+from node.row_comparison.comparison import MAX_LEVELS
+from node.row_comparison.layout import RowLayout
+from node.row_comparison.spill import PARTITIONS, Spill
 
 KEYS_PER_CHUNK = 500
 """The keys that a sink looks up or deletes with one statement."""

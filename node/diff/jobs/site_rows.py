@@ -17,11 +17,11 @@ from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
 from node.execution.host.facts import decode_job_spec
 from node.problems import Refused
+from node.remote.deliveries import MAX_FRAME_BYTES
 from node.remote.session_calls import AwaitSite, CloseSession
 from node.remote.streams import FrameReader, SessionEnd
 from node.sites.jobs.rules import SiteRules, add_site, add_site_to_key, select_site_rows
 from node.sites.protocol import source_calls as calls
-from node.sites.protocol.deliveries import MAX_FRAME_BYTES
 from plugins.shared.encoding.batches import decode_site_batch, encode_builtins
 from plugins.shared.tables.definitions import may_be_composite
 from plugins.shared.tables.scopes import make_scope_task_id

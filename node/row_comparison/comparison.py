@@ -22,10 +22,10 @@ import pyarrow.compute as pc
 from collect_node.plugin import Batch
 from collect_node.plugin.copies import ALL_ROWS, RowSelection, StoredCopy
 from collect_node.plugin.exact_json import from_json
-from node.diff.rows.columns import spell_json
-from node.diff.rows.layout import OTHER_FIELDS, RowLayout
-from node.diff.rows.results import ComparisonResult, DifferenceKind, RowDifference, Substitute
-from node.diff.rows.spill import PARTITIONS, Spill
+from node.row_comparison.columns import spell_json
+from node.row_comparison.layout import OTHER_FIELDS, RowLayout
+from node.row_comparison.results import ComparisonResult, DifferenceKind, RowDifference, Substitute
+from node.row_comparison.spill import PARTITIONS, Spill
 
 WINDOW_ROWS = 10_000
 WINDOW_BYTES = 4 << 20

@@ -1,0 +1,122 @@
+"""Says which function handles each kind of job.
+
+To add a kind, give it a member in `JobKind`, write its `JobHandler`, and add its case to `_find_kind_handler`. mypy
+reports a kind without a case. The handlers of sites, targets and comparisons are imported only when a job needs them,
+so that other tasks start faster.
+"""
+
+from typing import assert_never
+
+from collect_node.plugin import Permanent
+from node.core.protocol.jobs import JobKind, JobReport
+from node.execution.host.facts import JobFacts
+from node.execution.jobs import handlers
+from node.execution.jobs.job import JobHandler, JobRun
+from node.execution.jobs.shards import run_shard
+from node.execution.pipeline.sink_conflicts import SinkConflict
+from node.spec.companions import is_companion
+
+_SESSION_KINDS = (JobKind.RECEIVE, JobKind.SERVE_SOURCE)
+"""The kinds that serve a site. They have their own handlers, even if their task is a comparison."""
+_KINDS_OF_TARGET_RUNS = (JobKind.PLAN, JobKind.SHARD, JobKind.PUBLISH, JobKind.WARM)
+
+
+async def handle_job(run: JobRun) -> JobReport:
+    """Do the work of a job of any kind, and return its last report. Workers pass this handler to `JobRun.run`."""
+    try:
+        return await find_handler(run.plugins.facts)(run)
+    except SinkConflict as conflict:
+        await handlers.take_over_foreign_sink(run.plugins, [conflict.code])
+        raise
+
+
+def find_handler(facts: JobFacts) -> JobHandler:
+    """Return the handler of a job. Raises Permanent if its kind comes from a later version."""
+    job = facts.job
+    try:
+        kind = JobKind(job.key.kind)
+    except ValueError:
+        problem = f"this node cannot run jobs of kind {job.key.kind!r}; upgrade collect-node on it"
+        raise Permanent(problem, code="kind") from None
+
+    if is_companion(facts.spec) and kind not in _SESSION_KINDS:
+        from node.diff.jobs.job import compare_task
+
+        return compare_task
+
+    if facts.spec.has_target_scopes and kind in _KINDS_OF_TARGET_RUNS:
+        from node.targets.jobs import run_targets_job
+
+        return run_targets_job
+
+    # Targets are not warmed up, and an empty list of them leaves the earlier result as it is.
+    publishes_nothing = kind == JobKind.PUBLISH and job.results is not None and not job.results.shards
+    if facts.spec.has_one_result and (kind == JobKind.WARM or publishes_nothing):
+        return handlers.skip_job
+
+    return _find_kind_handler(kind)
+
+
+def _find_kind_handler(kind: JobKind) -> JobHandler:  # noqa: C901 -- a table, with one case for each kind
+    match kind:
+        case JobKind.SOLO | JobKind.SHARD | JobKind.PUBLISH:
+            return run_shard
+        case JobKind.PLAN:
+            return handlers.plan_shards
+        case JobKind.STEPS:
+            return handlers.run_steps
+        case JobKind.WARM:
+            return handlers.warm_plugins
+
+        case JobKind.TRY:
+            return handlers.try_task
+        case JobKind.BACKLOG:
+            return handlers.count_backlog
+        case JobKind.LOG_RETENTION:
+            return handlers.measure_log_retention
+        case JobKind.MEASURE_SLOT:
+            return handlers.measure_replication_slot
+        case JobKind.RELEASE_SLOT:
+            return handlers.release_replication_slot
+
+        case JobKind.INSPECT:
+            return handlers.inspect_task
+        case JobKind.TAKE_OVER | JobKind.ROLL_BACK | JobKind.DISCARD:
+            return handlers.change_sinks
+        case JobKind.OMISSIONS:
+            return handlers.find_omissions
+        case JobKind.SERVE:
+            return handlers.serve_sink
+        case JobKind.ERASE:
+            return handlers.erase_records
+        case JobKind.DISCARD_RUN:
+            return handlers.discard_run
+
+        case JobKind.RECEIVE:
+            from node.sites.jobs.receiver import receive_deliveries
+
+            return receive_deliveries
+        case JobKind.SERVE_SOURCE:
+            from node.diff.jobs.source_server import serve_source
+
+            return serve_source
+
+        case JobKind.LIST_TARGETS:
+            from node.targets.requests import list_targets
+
+            return handlers.build_sink_handler(list_targets)
+        case JobKind.ERASE_TARGET:
+            from node.targets.requests import erase_target
+
+            return handlers.build_sink_handler(erase_target)
+        case JobKind.INSPECT_TARGETS:
+            from node.targets.inspection import inspect_tables
+
+            return handlers.build_sink_handler(inspect_tables)
+        case JobKind.TARGET_SLOTS:
+            from node.targets.replication_slots import handle_slots
+
+            return handlers.build_sink_handler(handle_slots)
+
+        case _:
+            assert_never(kind)

@@ -1,1 +1,0 @@
-"""What the main mesh requires of a task with `sites`: `checks`."""
