@@ -44,7 +44,6 @@ class BenchSource(Source[BenchOptions]):
 
     defining_options = frozenset({"records", "record_bytes", "columns", "payload"})
     counted_positions = True
-    inline = True
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
         """Yield the batches. Record `n` holds its number in `c1`; the other columns share the remaining bytes."""
@@ -83,7 +82,6 @@ class DiscardSink(AppendSink[DiscardOptions], Erasable, CommitsGroups):
     """Accepts all rows and stores nothing. It stores no position either, so a crash restarts the shard."""
 
     modes = frozenset({"append", "replace", "upsert"})
-    inline = True
     separates_streams = separates_sites = True
     commits_plans = False
 

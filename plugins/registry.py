@@ -72,6 +72,7 @@ class PluginInfo(msgspec.Struct, frozen=True, kw_only=True):
     effect: str | None = None
     sharded: bool = True
     inline: bool = False
+    """Always false: every plugin runs in a worker process."""
     reads_tables: bool = False
     options: dict[str, Any] = {}
     error: str | None = None
@@ -250,7 +251,6 @@ class Registry:
             modes=sorted(plugin.modes),
             effect=plugin.effect.value if issubclass(plugin, Source | Sink) else None,
             sharded=plugin.sharded if issubclass(plugin, Source) else True,
-            inline=plugin.inline,
             reads_tables=issubclass(plugin, Source) and plugin.reads_tables,
             options=build_schema(plugin.Options),
             maturity=mark.level,

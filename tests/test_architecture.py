@@ -352,8 +352,8 @@ def test_each_upward_import_is_still_needed() -> None:
 
 
 def test_only_workers_import_the_job_catalog() -> None:
-    users = {find_folder(module) for module, others in build_import_graph().items() if "node.job_catalog" in others}
-    assert users == {"node.execution.workers"}
+    users = {module for module, others in build_import_graph().items() if "node.job_catalog" in others}
+    assert users == {"node.execution.workers.worker"}
 
 
 def test_no_files_and_no_folders_import_each_other_in_a_circle() -> None:

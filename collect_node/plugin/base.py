@@ -78,8 +78,7 @@ class Plugin(ABC, Generic[OptionsT]):
         Options: The class of the options. `class MySource(Source[MyOptions])` sets it. Default: no options.
         version: Default: the version of the package that contains the plugin.
         modes: For a source, some of "full", "incremental" and "range". For a sink, of "append", "upsert" and "replace".
-        inline: The plugin may run on the node's event loop instead of in a worker process. Nothing can interrupt it
-            there, so it must not evaluate expressions, patterns or templates, or parse data from outside.
+        inline: Has no effect any more, because every plugin runs in a worker process.
         typed: For a sink or a transform: it takes `Columns`, and values in both of their forms (see `types`). Otherwise
             it gets lists of records: a sink with JSON values, and a transform with exact values such as `Decimal`.
         operational_options: The options of a plugin that do not affect its output, such as timeouts and

@@ -242,8 +242,6 @@ class ReplaySource(Source):
     the numbers in place.
     """
 
-    inline = True
-
     def __init__(self, records: Sequence[Any], types: Sequence[str], stream: str, *, has_tables: bool = False) -> None:
         """Take the records to replay. `has_tables`: they are those of a history, which name their tables."""
         self._has_tables = has_tables

@@ -1,9 +1,6 @@
 """Shares one event loop between many short jobs, and interrupts jobs that must stop early.
 
-`JobLoop` runs jobs without creating an asyncio task for each. A *lane* is an asyncio task that runs queued
-jobs one after the other. While jobs finish without waiting, one lane runs them all. When a job waits, it
-keeps its lane and the next job gets another one. So there are as many lanes as waiting jobs, and timeouts and
-cancellation work as in any asyncio task.
+`JobQueue` keeps a node responsive while it hands thousands of jobs to its workers.
 
 `TimeSlice` limits how long jobs may keep the event loop busy before other callbacks run.
 
@@ -14,6 +11,7 @@ only that wait, and the job then commits. A stop may lose uncommitted work, so i
 
 import asyncio
 import enum
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
@@ -53,9 +51,9 @@ class JobControl:
         self._closing = False
         self._interrupted = False
 
-    def attach_task(self, task: "asyncio.Task[None] | None" = None) -> None:
-        """Set the asyncio task that runs the job. The default is the current task."""
-        self._task = task or asyncio.current_task()
+    def attach_task(self) -> None:
+        """Record that the job runs in the current asyncio task."""
+        self._task = asyncio.current_task()
 
     def close(self) -> None:
         """Stop interrupting: the job is releasing its plugins."""
@@ -152,13 +150,6 @@ class TimeSlice:
     def is_over(self) -> bool:
         return self._clock() - self._started > TURN_SECONDS
 
-    def restart(self) -> None:
-        self._started = self._clock()
-
-    def __len__(self) -> int:
-        """Count the jobs that wait for their next turn."""
-        return len(self._waiters)
-
     async def yield_turn(self) -> None:
         """Let the event loop and the jobs that waited longer run first."""
         loop = asyncio.get_running_loop()
@@ -169,7 +160,7 @@ class TimeSlice:
         await waiter
 
     def _resume_next_waiter(self) -> None:
-        self.restart()
+        self._started = self._clock()
         while self._waiters:
             first = self._waiters.popleft()
             if not first.done():
@@ -179,82 +170,46 @@ class TimeSlice:
             asyncio.get_running_loop().call_soon(self._resume_next_waiter)
 
 
-MAX_WAITING_JOBS = 8
-"""When this many jobs wait for their turn, no further lane is opened: it would only make turns rarer."""
+class JobQueue(Generic[T]):
+    """Starts queued jobs for `TURN_SECONDS` at a time. Tenants take turns, so one with many jobs delays no other.
 
+    Args:
+        start: Starts one job. It is never called from within `add`, and must not raise.
+        clock: Returns monotonic seconds.
 
-class JobLoop(Generic[T]):
-    """Runs queued jobs on lanes.
-
-    `run(job, task)` must not raise. `task` is the asyncio task around the job; asking asyncio for it would
-    cost 5 us per job. When `turn` is over, the event loop runs before the next job starts.
     """
 
-    def __init__(self, run: Callable[[T, "asyncio.Task[None]"], Awaitable[None]], turn: TimeSlice) -> None:
-        self._run = run
-        self._turn = turn
-        self._queue: dict[str, deque[T]] = {}
-        """Tenant -> its jobs. Tenants take turns, so that one with many jobs delays no other."""
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._ready = False
-        """A lane will check the queue before the event loop waits for anything."""
-        self._check_scheduled = False
+    def __init__(self, start: Callable[[T], None], clock: Callable[[], float] = time.monotonic) -> None:
+        self._start = start
+        self._clock = clock
+        self._jobs_by_tenant: dict[str, deque[T]] = {}
+        self._is_scheduled = False
 
-    def add(self, item: T, tenant: str = "") -> None:
-        if tenant not in self._queue:
-            self._queue[tenant] = deque()
-        self._queue[tenant].append(item)
-        self._open_lane()
+    def add(self, job: T, tenant: str = "") -> None:
+        self._jobs_by_tenant.setdefault(tenant, deque()).append(job)
+        self._schedule_turn()
+
+    def clear(self) -> None:
+        self._jobs_by_tenant.clear()
+
+    def _schedule_turn(self) -> None:
+        if self._jobs_by_tenant and not self._is_scheduled:
+            self._is_scheduled = True
+            asyncio.get_running_loop().call_soon(self._start_jobs)
+
+    def _start_jobs(self) -> None:
+        self._is_scheduled = False
+        ends_at = self._clock() + TURN_SECONDS
+        while self._jobs_by_tenant:
+            self._start(self._pop_next_job())
+            if self._clock() > ends_at:
+                break
+        self._schedule_turn()
 
     def _pop_next_job(self) -> T:
-        tenant = next(iter(self._queue))
-        items = self._queue.pop(tenant)
-        item = items.popleft()
-        if items:
-            self._queue[tenant] = items
-        return item
-
-    async def join(self) -> None:
-        """Wait until no job is queued or running."""
-        while self._tasks:
-            # Do not use `gather`: it does not yield if all lanes are done, and their callbacks must run to remove them.
-            await asyncio.wait(self._tasks)
-
-    def cancel(self) -> None:
-        """Cancel all running jobs and drop the queue."""
-        self._queue.clear()
-        for task in self._tasks:
-            task.cancel()
-
-    def _open_lane(self) -> None:
-        if not self._ready:
-            self._ready = True
-            task = asyncio.get_running_loop().create_task(self._run_lane())
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-    async def _run_lane(self) -> None:
-        turn = self._turn
-        task = asyncio.current_task()
-        assert task is not None
-        if len(self._tasks) == 1:
-            turn.restart()  # no job has run in this round of the event loop
-        while self._queue:
-            item = self._pop_next_job()
-            self._ready = False
-            if not self._check_scheduled:  # as soon as this lane waits, another one can take the next job
-                self._check_scheduled = True
-                asyncio.get_running_loop().call_soon(self._open_lane_if_needed)
-            await self._run(item, task)
-            if turn.is_over():
-                self._ready = True
-                await turn.yield_turn()
-        self._ready = False
-
-    def _open_lane_if_needed(self) -> None:
-        self._check_scheduled = False
-        if self._queue and len(self._turn) < MAX_WAITING_JOBS:
-            self._open_lane()
-        elif self._queue:
-            self._check_scheduled = True
-            asyncio.get_running_loop().call_later(TURN_SECONDS, self._open_lane_if_needed)
+        tenant = next(iter(self._jobs_by_tenant))
+        jobs = self._jobs_by_tenant.pop(tenant)
+        job = jobs.popleft()
+        if jobs:
+            self._jobs_by_tenant[tenant] = jobs
+        return job

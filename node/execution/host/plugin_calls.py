@@ -1,4 +1,4 @@
-"""The calls that plugins make to their node, from the node's event loop or from a worker. No other call is let through.
+"""The calls that plugins make to their node from a worker. No other call is let through.
 
 Also has the cache and the settings as a plugin sees them, which are thin wrappers of their calls.
 """

@@ -104,9 +104,9 @@ class JobRun:
     def job(self) -> Job:
         return self.plugins.facts.job
 
-    async def run(self, handler: JobHandler, task: "asyncio.Task[None] | None" = None) -> None:
+    async def run(self, handler: JobHandler) -> None:
         """Run the job to its last report. It raises only if something other than `control` cancels its asyncio task."""
-        self.control.attach_task(task)
+        self.control.attach_task()
 
         try:
             try:

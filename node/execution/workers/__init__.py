@@ -1,6 +1,6 @@
-"""Runs jobs on the event loop or in worker processes, and supervises those processes.
+"""Runs jobs in worker processes, and supervises those processes.
 
-    runner             starts jobs, here or in a worker process, and delivers their reports
+    runner             hands jobs to the workers, and delivers their reports
     worker_pool        assigns jobs to worker processes, and shares the workers between tenants
     worker_process     the node's end of one worker process
     watchdog           when a worker must be killed for a hang or its memory, and which tasks then run alone
@@ -9,5 +9,5 @@
     worker             the main program of a worker process
     worker_protocol    the messages between a node and its workers
 
-Within `node.execution`, it may import `host`, `pipeline` and `jobs`.
+Within `node.execution`, it may import `host`, `pipeline` and `jobs`. Only `worker` imports `node.job_catalog`.
 """

@@ -1,6 +1,7 @@
-"""Starts jobs, on the event loop or in a worker process, and delivers their reports.
+"""Hands jobs to worker processes, and delivers their reports.
 
-The caller limits how many jobs run at once. The runner starts each job as soon as the event loop is free.
+The caller limits how many jobs run at once. No plugin runs on the node's event loop, because nothing could interrupt it
+there.
 
 The members of a bundle are divided among the workers. A member that leaves its bundle becomes a job of its own.
 """
@@ -22,34 +23,28 @@ from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
-from node.execution.host.facts import JobFacts, decode_job_spec
+from node.execution.host.facts import JobFacts, decode_job_spec, read_job_facts
 from node.execution.host.fallbacks import suppress_shortcut_error
-from node.execution.host.loop import JobLoop, StopReason
+from node.execution.host.loop import JobQueue, StopReason
 from node.execution.host.plugin_context import PluginCounters
-from node.execution.host.plugin_host import Cadence, PluginHost
-from node.execution.host.plugins import JobPlugins
-from node.execution.host.programs import NO_PROGRAMS, ProgramRules, Programs
+from node.execution.host.plugin_host import Cadence
+from node.execution.host.programs import NO_PROGRAMS, ProgramRules
 from node.execution.host.roots import FolderRoots
-from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs.bundle import BundleProgress
 from node.execution.jobs.failures import build_refusal_report, build_unstarted_report
-from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
+from node.execution.jobs.job import COMMIT_GRACE_SECONDS
 from node.execution.workers.watchdog import MemoryLimits
 from node.execution.workers.worker_pool import WorkerPool
 from node.execution.workers.worker_process import WorkerOwner
 from node.execution.workers.worker_protocol import WorkerSetup
-from node.job_catalog import handle_job
-from node.spec.companions import is_companion
-from node.spec.functions import list_sent_offers
-from plugins.http.session import SessionPool
 from plugins.registry import PluginRegistry
 from plugins.shared.network.net import NetworkRules
 
 INSTALLED_PLUGINS = "plugins.registry:Registry.from_entry_points"
 """The function with which a worker finds its plugins, unless the node names another."""
 TICK_INTERVAL = 0.25
-"""Seconds between two checks of deadlines and slow sources."""
+"""Seconds between two checks of the workers."""
 
 SHUTDOWN_TIMEOUT = 10.0
 """Seconds that running jobs get to commit when the node stops. After that their uncommitted rows are discarded."""
@@ -69,12 +64,15 @@ class _BundleEntry(NamedTuple):
 class _JobEntry:
     """A job that has not sent its last report yet.
 
-    `job_run`: set while the job runs on this event loop. `pooled`: the job runs in a worker process.
-    `successor`: the same job under a newer token; it starts when this one has ended.
+    Attributes:
+        job: The job, with its current rate.
+        pooled: Whether the job has left the runner's queue for the worker pool.
+        successor: The same job under a newer token. It starts when this one has ended.
+        stop_reason: Why the job was asked to stop, if it was.
+
     """
 
     job: Job
-    job_run: JobRun | None = None
     pooled: bool = False
     successor: Job | None = None
     stop_reason: StopReason | None = None
@@ -108,8 +106,8 @@ class Runner:
         credentials: dict[str, CredentialsConfig] | None = None,
     ) -> None:
         self._on_report = on_report
-        self._web = SessionPool(network)
-        self._sandboxes = Sandboxes(roots, network)
+        self._registry = registry
+        self._log = log
         self._policy_of = policy_of
         self.complete_job: Callable[[Job], Job] | None = None
         """Lets a private node add what only its command knows."""
@@ -123,21 +121,7 @@ class Runner:
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False
 
-        self._host = PluginHost(
-            registry=registry,
-            roots=roots,
-            secrets=secrets,
-            metrics=self._counters.get_metrics,
-            log=log,
-            http=self._web.get_session,
-            network=network,
-            sandboxes=self._sandboxes,
-            ask=ask,
-            programs=Programs(programs),
-            functions=programs.functions,
-            cadence=cadence or Cadence(),
-        )
-        self._loop = JobLoop(self._run_job, self._host.turn)
+        self._queue = JobQueue(self._start_job)
 
         setup = WorkerSetup(
             registry=worker_registry,
@@ -149,7 +133,7 @@ class Runner:
             wording=dict(wording),
             programs=programs,
             credentials=credentials or {},
-            cadence=self._host.cadence,
+            cadence=cadence or Cadence(),
         )
         owner = WorkerOwner(
             setup=setup,
@@ -174,7 +158,7 @@ class Runner:
         entry = self._find_job_entry(job.key)
         if entry is None:
             entry = self._entries[job.key] = _JobEntry(job)
-            self._loop.add(entry, job.tenant)
+            self._queue.add(entry, job.tenant)
         elif job.token > (entry.successor or entry.job).token:
             entry.successor = job
             self._request_stop(entry, StopReason.DRAIN)
@@ -202,9 +186,7 @@ class Runner:
         if (entry := self._find_job_entry(key)) is None:
             return
         entry.job = msgspec.structs.replace(entry.job, rate=rate)
-        if entry.job_run is not None:
-            entry.job_run.plugins.set_rate(rate)
-        elif entry.pooled:
+        if entry.pooled:
             self._pool.set_rate(key, rate)
 
     def list_running_jobs(self) -> tuple[JobKey, ...]:
@@ -247,7 +229,7 @@ class Runner:
             del self._unleased[job.key]
 
     async def start(self) -> None:
-        """Start the timer that checks deadlines. Worker processes start on first use."""
+        """Start the timer that checks the workers. Worker processes start on first use."""
         self._timer = asyncio.get_running_loop().call_later(TICK_INTERVAL, self._on_tick)
 
     async def close(self) -> None:
@@ -260,16 +242,13 @@ class Runner:
             try:
                 await asyncio.wait_for(self._all_ended.wait(), SHUTDOWN_TIMEOUT)
             except TimeoutError:
-                self._host.log(
+                self._log(
                     "jobs did not end in time and were cut off", jobs=len(self._entries), seconds=SHUTDOWN_TIMEOUT
                 )
         if self._timer is not None:
             self._timer.cancel()
-        self._loop.cancel()
-        await self._loop.join()
+        self._queue.clear()
         await self._pool.close()
-        await self._web.close()
-        await self._sandboxes.close()
 
     def _attach_tenant_policy(self, job: Job) -> Job:
         policy = self._policy_of(job.tenant)
@@ -282,34 +261,25 @@ class Runner:
                 self._entries[key] = _JobEntry(bundle_entry.bundle.build_job(key), pooled=True)
         return self._entries.get(key)
 
-    async def _run_job(self, entry: _JobEntry, task: "asyncio.Task[None]") -> None:
-        job = self._attach_tenant_policy(self.complete_job(entry.job) if self.complete_job else entry.job)
+    def _start_job(self, entry: _JobEntry) -> None:
         if entry.stop_reason is not None:
-            self._on_job_report(build_unstarted_report(job))
+            self._on_job_report(build_unstarted_report(entry.job))
             return
 
         try:
-            plugins = JobPlugins(job, self._host)
-            scopes = self.memory.find_scopes(job, plugins.facts.spec) if self.memory.limits else ()
-            # A job under a memory limit (`scopes`) needs a process that can be measured and killed. So does a suspect:
-            # a task that ran in a worker which has crashed or hung.
-            if not scopes and job.key.task not in self._pool.suspects.records and self._can_run_inline(plugins.facts):
-                entry.job_run = JobRun(plugins, self._host, self._on_job_report)
-            else:
-                entry.pooled = True
-                self._pool.submit_job(job, timeout=_compute_hard_timeout(plugins.facts), scopes=scopes)
-                if plugins.facts.spec.is_recurring:
-                    self._pool.keep_warm_worker(job.tenant)
+            job = self._attach_tenant_policy(self.complete_job(entry.job) if self.complete_job else entry.job)
+            facts = read_job_facts(job, self._registry)
+            scopes = self.memory.find_scopes(job, facts.spec) if self.memory.limits else ()
+            entry.pooled = True
+            self._pool.submit_job(job, timeout=_compute_hard_timeout(facts), scopes=scopes)
+            if facts.spec.is_recurring:
+                self._pool.keep_warm_worker(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
-            self._on_job_report(build_refusal_report(job, error))
-            return
-
-        if entry.job_run is not None:
-            await entry.job_run.run(handle_job, task)
+            self._on_job_report(build_refusal_report(entry.job, error))
 
     def _submit_bundle(self, bundle: JobBundle) -> None:
         unstarted = dict(bundle.specs)
-        with suppress_shortcut_error(self._host.log):  # each job meets the same error, and reports it
+        with suppress_shortcut_error(self._log):  # each job meets the same error, and reports it
             self._start_members(bundle, unstarted)
         for key in unstarted:
             self.submit_job(bundle.build_job(key))
@@ -320,7 +290,7 @@ class Runner:
         if suspects and any(key.task in suspects for key in unstarted):  # a suspect may need a worker to itself
             return
 
-        facts = JobPlugins(self._attach_tenant_policy(bundle.first), self._host).facts
+        facts = read_job_facts(self._attach_tenant_policy(bundle.first), self._registry)
         scopes = self.memory.find_scopes(facts.job, facts.spec)
         timeout = _compute_hard_timeout(facts)
 
@@ -352,31 +322,9 @@ class Runner:
             self._entries.setdefault(key, _JobEntry(bundle_entry.bundle.build_job(key), pooled=True))
             self._on_job_report(report)
 
-    def _can_run_inline(self, facts: JobFacts) -> bool:
-        """Check whether all plugins of the job may run on this event loop."""
-        spec = facts.spec
-        registry = self._host.registry
-        kind = facts.job.key.kind
-        # Comparisons, jobs with a sink on another node, and tasks with targets always run in a worker.
-        if is_companion(spec) or facts.job.sink_nodes or spec.targets:
-            return False
-        if kind == "steps":
-            return not any(step.sql for step in spec.steps)
-        if b'"code"' in facts.job.spec and list_sent_offers(spec):  # only a worker may import it
-            return False
-        # A job that publishes, and a replay of dead letters, do not read from the source.
-        if kind != "publish" and not facts.job.replay and not facts.source_class.inline:
-            return False
-        if kind != "plan" and not all(registry.get_sink(str(sink["plugin"])).inline for sink in spec.sink):
-            return False
-        # A plan runs the transforms too, on its sample.
-        return all(registry.get_transform(str(step["plugin"])).inline for step in spec.transform)
-
     def _request_stop(self, entry: _JobEntry, reason: StopReason) -> None:
         entry.stop_reason = reason
-        if entry.job_run is not None:
-            entry.job_run.control.request_stop(reason)
-        elif entry.pooled:
+        if entry.pooled:
             self._pool.stop_job(entry.job.key, drain=reason is StopReason.DRAIN)
 
     def _on_job_report(self, report: JobReport) -> None:
@@ -397,10 +345,6 @@ class Runner:
 
     def _on_tick(self) -> None:
         loop = asyncio.get_running_loop()
-        now = time.monotonic()
-        for entry in list(self._entries.values()):
-            if entry.job_run is not None:
-                entry.job_run.on_tick(now)
         self._pool.on_tick(loop.time())
         self._timer = loop.call_later(TICK_INTERVAL, self._on_tick)
 

@@ -55,7 +55,6 @@ class CountSource(Source):
         skip_to: int | None = None
         password: Secret = ""
 
-    inline: ClassVar[bool] = True
     options: Options
     acknowledged: ClassVar[list[Any]] = []
     opened: ClassVar[list[Any]] = []
@@ -137,9 +136,7 @@ class QueueSource(CountSource):
 
 
 class HeavySource(CountSource):
-    """The same, for worker processes."""
-
-    inline: ClassVar[bool] = False
+    """The same source under another name."""
 
 
 class FaultySource(HeavySource):
@@ -204,9 +201,7 @@ class LockedSource(CountSource):
 
 
 class LockedHeavySource(LockedSource):
-    """The same, for worker processes."""
-
-    inline: ClassVar[bool] = False
+    """The same source under another name."""
 
 
 class MemoryStore:
@@ -236,8 +231,6 @@ class MemorySink(Sink):
         store: str
         refuse: list[int] = []
         room: int = 1_000_000
-
-    inline: ClassVar[bool] = True
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)
@@ -288,8 +281,6 @@ class FileSink(MemorySink):
     class Options(PluginOptions, kw_only=True):
         path: str
 
-    inline: ClassVar[bool] = False
-
     async def initialize(self, context: PluginContext) -> None:
         self.options = MemorySink.Options(store="")
         self.path = context.roots.resolve(context.options.path)
@@ -335,8 +326,6 @@ class PickyTransform(Transform):
         drop: int = 0
         refuse: list[int] = []
 
-    inline: ClassVar[bool] = True
-
     def apply(self, batch: Batch) -> Batch:
         for record in batch.records:
             if record["n"] in self.options.refuse:
@@ -344,6 +333,16 @@ class PickyTransform(Transform):
         drop = self.options.drop
         records = [{**record, "seen": True} for record in batch.records if not drop or record["n"] % drop]
         return msgspec.structs.replace(batch, records=records)
+
+
+class InlineSource(CountSource):
+    """Up to version 3.4.0, this attribute let a plugin run on the node's event loop."""
+
+    inline = True
+
+
+class InlineSink(MemorySink):
+    inline = True
 
 
 def registry() -> Registry:
@@ -357,6 +356,8 @@ def registry() -> Registry:
     plugins.add("source", "queue", QueueSource)
     plugins.add("source", "locked-heavy", LockedHeavySource)
     plugins.add("sink", "memory", MemorySink)
+    plugins.add("source", "inline", InlineSource)
+    plugins.add("sink", "inline", InlineSink)
     plugins.add("sink", "file", FileSink)
     plugins.add("transform", "picky", PickyTransform)
     plugins.add("transform", "fields", FieldsTransform)

@@ -8,7 +8,8 @@ from typing import Any
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import MemoryStore
 
-MAX_GARBAGE_BYTES = 3000
+MAX_GARBAGE_BYTES = 4000
+"""The plugins of a job and its time zones refer to each other, and take about 3,400 bytes."""
 
 
 async def test_a_job_of_an_unknown_kind_asks_for_an_upgrade(bench: JobHarness) -> None:

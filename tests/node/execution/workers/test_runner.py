@@ -1,4 +1,4 @@
-"""The runner: many jobs on one loop, heavy ones in real worker processes that may be killed and replaced."""
+"""The runner: jobs run in real worker processes that may be killed and replaced."""
 
 import asyncio
 import json
@@ -93,30 +93,28 @@ def rename_job(job_: Job, task: str, **fields: Any) -> Job:
 
 
 @pytest.mark.slow
-async def test_thousands_of_small_jobs_share_the_loop(harness: RunnerHarness, store: StoreFactory) -> None:
-    sink, stored = store()
-    jobs = [rename_job(job({"total": 3}, sink, kind="solo"), f"task-{n}", token=(1, "n", n)) for n in range(3000)]
-    for job_ in jobs:
-        stored.positions.clear()
-        harness.runner.submit_job(job_)
-    rounds = 0
-    while len(harness.runner):
-        rounds += 1
-        stored.positions.clear()
-        await asyncio.sleep(0)
+@pytest.mark.processes
+async def test_each_of_thousands_of_small_jobs_ends_once(harness: RunnerHarness) -> None:
+    for number in range(3000):
+        job_ = job({"total": 3}, {"plugin": "memory", "store": str(number)}, kind="solo")
+        harness.runner.submit_job(rename_job(job_, f"task-{number}", token=(1, "n", number)))
+    await harness.until(lambda: not len(harness.runner))
     ended = [report for report in harness.reports if report.state != "progress"]  # some are told of on a slow machine
     assert {report.state for report in ended} == {"done"}
     assert len(ended) == len({report.key for report in ended}) == 3000
-    assert rounds > 5, "the loop went round in between"
 
 
-@pytest.mark.parametrize("source", [{"total": 3000, "size": 10}, {**SLOW, "total": 3000, "pause": 0.0}])
-async def test_a_running_job_takes_another_rate(
-    harness: RunnerHarness, store: StoreFactory, source: dict[str, Any]
-) -> None:
+@pytest.mark.processes
+async def test_a_plugin_that_says_inline_runs_in_a_worker_too(harness: RunnerHarness) -> None:
+    job_ = job({"plugin": "inline", "total": 3}, {"plugin": "inline", "store": "any"}, kind="solo")
+    harness.runner.submit_job(job_)
+    assert (await harness.wait_for_end(job_.key)).state == "done"
+    assert len(harness.runner.list_worker_pids()) == 1
+
+
+async def test_a_running_job_takes_another_rate(harness: RunnerHarness) -> None:
     """Three thousand records at twenty a second would take longer than the test waits."""
-    sink = FILE if "plugin" in source else store()[0]
-    job_ = job(source, sink, rate=20.0)
+    job_ = job({**SLOW, "total": 3000, "pause": 0.0}, FILE, rate=20.0)
     harness.runner.submit_job(job_)
     await harness.until(lambda: harness.reports)
     assert harness.reports[-1].state == "progress"
@@ -150,28 +148,24 @@ async def test_jobs_that_wait_do_not_hold_up_others(harness: RunnerHarness, stor
     assert {(await harness.wait_for_end(job_.key)).state for job_ in waiting} == {"stopped"}
 
 
-async def test_a_job_is_stopped_before_it_starts(harness: RunnerHarness, store: StoreFactory) -> None:
-    sink, stored = store()
-    job_ = job({}, sink, resume=4)
+async def test_a_job_is_stopped_before_it_starts(harness: RunnerHarness) -> None:
+    job_ = job({}, FILE, resume=4)
     harness.runner.submit_job(job_)
     harness.runner.stop_job(job_.key, drain=True)
     report = await harness.wait_for_end(job_.key)
-    assert (report.state, report.position, stored.all_records()) == ("stopped", 4, [])
+    assert (report.state, report.position, list(harness.folder.iterdir())) == ("stopped", 4, [])
 
 
-async def test_a_repeated_lease_is_ignored_and_a_newer_one_takes_over(
-    harness: RunnerHarness, store: StoreFactory
-) -> None:
-    sink, stored = store()
-    first = job({"total": 9, "size": 3, "hang_at": 6}, sink)
+async def test_a_repeated_lease_is_ignored_and_a_newer_one_takes_over(harness: RunnerHarness) -> None:
+    first = job({"total": 9, "size": 3, "hang_at": 6}, FILE)
     harness.runner.submit_job(first)
-    await asyncio.sleep(0.01)
+    await harness.until(lambda: harness.reports)
     harness.runner.submit_job(first)
-    harness.runner.submit_job(job({"total": 9, "size": 3}, sink, token=(2, "other", 1)))
+    harness.runner.submit_job(job({"total": 9, "size": 3}, FILE, token=(2, "other", 1)))
     await harness.until(lambda: any(report.state == "done" for report in harness.reports))
     ends = [(report.state, report.token) for report in harness.reports if report.state != "progress"]
     assert ends == [("stopped", (1, "node", 1)), ("done", (2, "other", 1))]
-    assert stored.all_records() == list(range(1, 10))
+    assert harness.read_written() == list(range(1, 10))
 
 
 async def test_unknown_plugins_and_damaged_specs_fail_for_good(harness: RunnerHarness, store: StoreFactory) -> None:
@@ -317,7 +311,7 @@ async def test_a_web_request_is_interrupted_without_a_blocked_loop(harness: Runn
 
     app = web.Application()
     app.router.add_get("/", never)
-    sink, stored = store()
+    sink, _ = store()
     async with TestServer(app, host="127.0.0.1") as server:
         for drain in (True, False):
             requested.clear()
@@ -326,9 +320,8 @@ async def test_a_web_request_is_interrupted_without_a_blocked_loop(harness: Runn
             await asyncio.wait_for(requested.wait(), HANG_TIMEOUT)
             harness.runner.stop_job(job_.key, drain=drain)
             assert (await harness.wait_for_end(job_.key)).state == "stopped"
-            harness.runner.submit_job(rename_job(job({"total": 3}, sink), f"after-{drain}"))
+            harness.runner.submit_job(rename_job(job({"total": 3}, store()[0]), f"after-{drain}"))
             assert (await harness.wait_for_end(JobKey(f"after-{drain}", "run", "shard", "part-0"))).state == "done"
-            stored.positions.clear()
             harness.reports.clear()
 
 

@@ -13,24 +13,12 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
 from node.cli.app import run_command
-from plugins.registry import Registry
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
 from tests.node.services.tenants.conftest import SMALL_TASK
 from tests.scenarios.mesh import wait_until
 
 LONG_HOST = "".join(map(chr, range(0x4E00, 0x4E00 + 300)))
-
-
-def test_only_plugins_without_expressions_and_input_run_in_the_node() -> None:
-    registry = Registry.from_entry_points()
-    inline = {
-        name
-        for kind in ("source", "sink", "transform")
-        for name in registry.list_names(kind)
-        if getattr(registry.find_plugin(kind, name), "inline", False)
-    }
-    assert inline == {"bench", "discard"}
 
 
 @pytest.mark.parametrize(("name", "more"), [("once", {}), ("often", {"schedule": "every 2s"})])
