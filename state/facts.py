@@ -1,7 +1,8 @@
 """Defines the facts of a ledger: their keys and their values.
 
-A key is `kind|submission|…|writer…`. The writer is part of every key, so no key has two writers. A value is a
-MessagePack array of the struct named next to the key. New fields are added at the end only, with defaults.
+A key is `kind|submission|…|writer…`, and `FactKind` names the kinds. The writer is part of every key, so no key has two
+writers. A value is a MessagePack array of the struct named next to the key. New fields are added at the end only, with
+defaults.
 
     b|submission|start|writer              SubmitPart      some tasks of a submit (immutable)
     o|submission|writer|n                  Outcomes        bitmaps of first runs that ended without incident (immutable)
@@ -20,7 +21,7 @@ MessagePack array of the struct named next to the key. New fields are added at t
 import builtins
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Annotated, Any, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 
 import msgspec
 import xxhash
@@ -30,6 +31,40 @@ from collect_node.plugin.nesting import check_packed_depth
 from collect_node.plugin.notices import Notices, convert_old_notices, merge_notices
 from sharding.ownership import NonNegativeInt, Token
 from state.envelope import Writer
+
+
+class FactKind:
+    """The record types of a ledger. Each value is the letter with which the stored key of such a fact begins.
+
+    These are plain strings instead of an enum, because they are compared with the key of every fact that is applied.
+    """
+
+    SUBMIT: Final = "b"
+    OUTCOMES: Final = "o"
+    COMMAND: Final = "w"
+    RUN: Final = "r"
+    PLAN: Final = "p"
+    PLAN_FRAGMENT: Final = "z"
+    PROGRESS: Final = "q"
+    FINISHED_SHARDS: Final = "d"
+    DEAD_LETTERS: Final = "l"
+    CLEARED_LETTERS: Final = "x"
+    SUMMARY_FRAGMENT: Final = "s"
+    CLAIM: Final = "e"
+
+
+DEAD_LETTER_KINDS = frozenset({FactKind.DEAD_LETTERS, FactKind.CLEARED_LETTERS})
+"""The kinds of facts that add dead letters to a run, or remove them."""
+KINDS_WITH_RECORDS = frozenset({FactKind.DEAD_LETTERS, FactKind.COMMAND})
+"""The kinds of facts that can hold collected records: dead letters, and the commands that replay them."""
+MUTABLE_RUN_KINDS = frozenset({FactKind.RUN, FactKind.PLAN, FactKind.PROGRESS})
+"""The kinds of facts about a run that their author may overwrite under the same key."""
+MUTABLE_KINDS = MUTABLE_RUN_KINDS | {FactKind.CLAIM}
+"""All kinds of facts that their author may overwrite under the same key."""
+RUN_KINDS = MUTABLE_RUN_KINDS | DEAD_LETTER_KINDS | {FactKind.PLAN_FRAGMENT, FactKind.FINISHED_SHARDS}
+"""The kinds of facts that are about one run."""
+TASK_HISTORY_KINDS = RUN_KINDS | {FactKind.SUMMARY_FRAGMENT}
+"""The kinds of facts that record the runs of one task, singly or as a summary. A later summary can replace them."""
 
 FIRST_RUN = "0-submit"
 """The run that a submit starts; every steward uses this name. Runs sort by age, because all later names begin
@@ -734,24 +769,30 @@ class StewardClaim(Fact, frozen=True, array_like=True):
     epoch: NonNegativeInt
 
 
-KINDS: dict[str, type[Fact]] = {
-    "b": SubmitPart,
-    "o": Outcomes,
-    "w": CommandFact,
-    "r": RunFact,
-    "p": RunPlan,
-    "z": FactFragment,
-    "q": RunProgress,
-    "d": FinishedShards,
-    "l": LetterList,
-    "x": ClearedLetters,
-    "s": FactFragment,
-    "e": StewardClaim,
+FACT_TYPES: dict[str, type[Fact]] = {
+    FactKind.SUBMIT: SubmitPart,
+    FactKind.OUTCOMES: Outcomes,
+    FactKind.COMMAND: CommandFact,
+    FactKind.RUN: RunFact,
+    FactKind.PLAN: RunPlan,
+    FactKind.PLAN_FRAGMENT: FactFragment,
+    FactKind.PROGRESS: RunProgress,
+    FactKind.FINISHED_SHARDS: FinishedShards,
+    FactKind.DEAD_LETTERS: LetterList,
+    FactKind.CLEARED_LETTERS: ClearedLetters,
+    FactKind.SUMMARY_FRAGMENT: FactFragment,
+    FactKind.CLAIM: StewardClaim,
 }
-_WRITER_POSITION = dict.fromkeys(KINDS, 4) | {"b": 3, "o": 2, "w": 3, "e": 1}
+_WRITER_POSITION = dict.fromkeys(FACT_TYPES, 4) | {
+    FactKind.SUBMIT: 3,
+    FactKind.OUTCOMES: 2,
+    FactKind.COMMAND: 3,
+    FactKind.CLAIM: 1,
+}
+"""For each kind of fact, the index of the writer among the parts of its key."""
 
 _encoder = msgspec.msgpack.Encoder()
-_decoders = {kind: msgspec.msgpack.Decoder(fact) for kind, fact in KINDS.items()}
+_decoders = {kind: msgspec.msgpack.Decoder(fact) for kind, fact in FACT_TYPES.items()}
 
 
 def encode_fact(fact: Fact) -> bytes:
@@ -812,8 +853,8 @@ def split_into_fragments(key: str, fact: Fact) -> Iterator[tuple[str, FactFragme
 def build_plan_facts(plan: RunPlan, *key_parts: object) -> list[tuple[str, Fact]]:
     """Return the keys and facts that record a plan. `key_parts`: submission, index, run and writer."""
     if len(encode_fact(plan)) <= MAX_FACT_BYTES:
-        return [(make_fact_key("p", *key_parts), plan)]
-    return list(split_into_fragments(make_fact_key("z", *key_parts), plan))
+        return [(make_fact_key(FactKind.PLAN, *key_parts), plan)]
+    return list(split_into_fragments(make_fact_key(FactKind.PLAN_FRAGMENT, *key_parts), plan))
 
 
 def assemble_fragments(

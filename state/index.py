@@ -13,9 +13,12 @@ from state.envelope import SegmentId, Writer, get_writer_boot, get_writer_node
 from state.facts import (
     MAX_INDEX,
     RESTARTED,
+    RUN_KINDS,
+    TASK_HISTORY_KINDS,
     ClearedLetters,
     CommandFact,
     FactFragment,
+    FactKind,
     FinishedShards,
     LetterFact,
     LetterList,
@@ -32,8 +35,6 @@ from state.snapshot import StoredFact, pack_facts, unpack_facts
 
 DECODE_ERRORS = (msgspec.DecodeError, ValueError, IndexError, OverflowError, RecursionError)
 """Errors that a malformed key or value can raise. No correct node writes such a fact, and it is skipped."""
-RUN_KINDS = frozenset("rpzqdlx")
-"""The kinds of facts that are about one run."""
 _NO_RUNS = RunHistory()
 
 
@@ -60,7 +61,7 @@ class PackedRun:
         return _decode_run(unpack_facts(self.data), {})
 
     def decode_run_facts(self) -> dict[Writer, RunFact]:
-        states = (fact for fact in unpack_facts(self.data) if fact.key[0] == "r")
+        states = (fact for fact in unpack_facts(self.data) if fact.key[0] == FactKind.RUN)
         return _decode_run(states, {}).facts
 
 
@@ -131,8 +132,7 @@ class FactIndex:
         if task.summaries and summaries.is_fact_summarized(task.summaries, kind, name, author):
             return
 
-        # Kinds of keys, as listed in `state.facts`: "s" is a fragment of a summary, and "r" the state of a run.
-        if isinstance(fact, FactFragment) and kind == "s":
+        if isinstance(fact, FactFragment) and kind == FactKind.SUMMARY_FRAGMENT:
             if summary := assemble_fragments(self.fragments, "|".join(parts), fact, PrunedRunsSummary):
                 _prune_packed_runs(task, summary)
                 summaries.add_summary(task, summary)
@@ -140,7 +140,7 @@ class FactIndex:
             task.erased |= set(fact.ids)
             if not summaries.is_run_pruned(task.summaries, name):
                 task.runs.open_run(name).writers.setdefault(author, [])
-        elif not (task.summaries and summaries.is_fact_summarized(task.summaries, "r", name, author)):
+        elif not (task.summaries and summaries.is_fact_summarized(task.summaries, FactKind.RUN, name, author)):
             # The usual case: the run has not been pruned.
             self._update_run(task.runs, parts, fact)
         elif isinstance(fact, LetterList):  # dead letters outlive their pruned run
@@ -184,7 +184,7 @@ class FactIndex:
         try:
             kind, submission, index, name, author, *_ = key.split("|")
             task_summaries = self.submissions[submission].tasks[int(index)].summaries
-            return kind in "rpzqdlxs" and summaries.is_fact_summarized(task_summaries, kind, name, author)
+            return kind in TASK_HISTORY_KINDS and summaries.is_fact_summarized(task_summaries, kind, name, author)
         except (KeyError, ValueError):
             return False
 
@@ -245,7 +245,9 @@ def _prune_packed_runs(task: TaskFacts, summary: PrunedRunsSummary) -> None:
             continue
         stored = unpack_facts(packed.data)
         kept = [
-            fact for fact in stored if not summaries.is_fact_summarized([summary], "r", name, fact.key.split("|")[4])
+            fact
+            for fact in stored
+            if not summaries.is_fact_summarized([summary], FactKind.RUN, name, fact.key.split("|")[4])
         ]
         if not kept:
             task.runs.remove(name)

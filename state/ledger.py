@@ -20,10 +20,10 @@ from state import facts as model
 from state.document import MAX_KEYS, Document, MalformedUpdate, ParsedUpdate, UpdateItem, parse_update
 from state.entries import RunHistory, SubmissionFacts
 from state.envelope import VERSION, BadEnvelope, Envelope, SegmentId, Writer, chunk_by_size
-from state.facts import LetterList
+from state.facts import DEAD_LETTER_KINDS, KINDS_WITH_RECORDS, MUTABLE_KINDS, FactKind, LetterList
 from state.index import DECODE_ERRORS, FactIndex, decode_specs, pack_run
-from state.snapshot import MUTABLE_KINDS, Snapshot, StoredFact, encode_snapshot, parse_submission_id, unpack_facts
 from state.snapshot import VERSION as SNAPSHOT_VERSION
+from state.snapshot import Snapshot, StoredFact, encode_snapshot, parse_submission_id, unpack_facts
 
 _UNKNOWN_SEQ = 1 << 62
 """The sequence number of a part that was restored from the archive. No snapshot counts as including it."""
@@ -145,7 +145,7 @@ class Ledger:
             for chunk in chunk_by_size(content, lambda item: len(item[1]) + _KEY_BYTES, CHUNK_BYTES)
         ]
         for key, _ in changes:
-            if key[0] == "b":  # a part of a submit; see `state.facts`
+            if key[0] == FactKind.SUBMIT:
                 self._recent_parts[key] = self.heads[author]
         return envelopes, changes
 
@@ -216,7 +216,7 @@ class Ledger:
                 ignored.append(key)
                 continue
             changes.append((key, fact))
-            if key[0] == "b":
+            if key[0] == FactKind.SUBMIT:
                 self._recent_parts[key] = envelope.seq
                 self._mark_fact_validated(key, value, fact)
         if ignored:
@@ -283,7 +283,7 @@ class Ledger:
             self._segments[segment].tasks += len(fact.specs)
 
     def _mark_fact_validated(self, key: str, value: bytes, fact: model.Fact) -> None:
-        if key[0] == "b" and isinstance(fact, model.SubmitPart) and len(fact.specs) > 1:
+        if key[0] == FactKind.SUBMIT and isinstance(fact, model.SubmitPart) and len(fact.specs) > 1:
             self._validated[key] = hash(value)
 
     # ---- compaction
@@ -331,8 +331,7 @@ class Ledger:
         for key, value in self._iter_stored_facts():
             if pruned and parse_submission_id(key) in pruned and self._index.is_fact_summarized(key):
                 continue
-            # Only dead letters ("l") and commands to replay them ("w") hold records.
-            letters = erased.get(parse_submission_id(key)) if key[:1] in "lw" else None
+            letters = erased.get(parse_submission_id(key)) if key[:1] in KINDS_WITH_RECORDS else None
             yield key, remove_erased_records(key, value, letters) if letters else value
 
     def _iter_stored_facts(self) -> Iterable[tuple[str, bytes]]:
@@ -406,7 +405,7 @@ class Ledger:
 
     def _can_pack_fact(self, key: str) -> bool:
         """Check whether decoding the stored fact again gives what the index has."""
-        is_about_letters = key[0] in "lx"  # an erasure changes those
+        is_about_letters = key[0] in DEAD_LETTER_KINDS  # an erasure changes these facts
         return not (is_about_letters or key in self._ignored_keys or self._index.is_fact_summarized(key))
 
     def _pop_stored_fact(self, key: str) -> StoredFact:
@@ -546,7 +545,7 @@ class Ledger:
                 continue  # memory has a value that is at least as new, or the same immutable fact
             if (change := self._merge_fact(self._apply_overwrites(fact), None)) is not None:
                 changes.append(change)
-                if fact.key[0] == "b":
+                if fact.key[0] == FactKind.SUBMIT:
                     self._recent_parts[fact.key] = _UNKNOWN_SEQ
             if location is not None:  # the author's next update may refer to the older value
                 self._keys_by_entry[location.client, location.clock] = fact.key

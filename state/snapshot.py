@@ -15,11 +15,9 @@ from collections.abc import Collection, Iterable
 import msgspec
 
 from collect_node.plugin.nesting import check_packed_depth
+from state.facts import FactKind
 
 VERSION = 1
-
-MUTABLE_KINDS = frozenset("rpqe")
-"""Kinds of facts that their author may overwrite under the same key; see `facts`."""
 
 
 class StoredFact(msgspec.Struct, frozen=True, array_like=True):
@@ -97,4 +95,4 @@ def decode_snapshot(data: bytes) -> Snapshot:
 def parse_submission_id(key: str) -> str | None:
     """Return the submission that a fact is about. None for claims."""
     parts = key.split("|", 2)
-    return None if parts[0] == "e" or len(parts) < 2 else parts[1]
+    return None if parts[0] == FactKind.CLAIM or len(parts) < 2 else parts[1]

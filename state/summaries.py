@@ -20,7 +20,7 @@ from collections.abc import Iterable
 
 from state.entries import RunFacts, TaskFacts
 from state.envelope import Writer
-from state.facts import PrunedRunsSummary
+from state.facts import DEAD_LETTER_KINDS, FactKind, PrunedRunsSummary
 
 ALL_WRITERS = "*"
 """Stands for all writers in `PrunedRunsSummary.through`. An import sets it, because it gives facts a new writer."""
@@ -44,7 +44,7 @@ def is_run_pruned(summaries: Iterable[PrunedRunsSummary], run: str) -> bool:
 
 def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: str, writer: str) -> bool:
     """Check whether a summary replaces the fact with these key parts. In a summary's own key, `run` is its name."""
-    if kind == "s":
+    if kind == FactKind.SUMMARY_FRAGMENT:
         number, _, first_writer = run.partition("-")
         return any(int(number) <= summary.replaces.get(first_writer, 0) for summary in summaries)
 
@@ -52,7 +52,7 @@ def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: s
         last_summarized = max(summary.through.get(writer, ""), summary.through.get(ALL_WRITERS, ""))
         if run > last_summarized or not is_run_pruned([summary], run):
             continue
-        keeps_letters = kind in "lx" and run in summary.with_letters  # "l": dead letters, "x": their removal
+        keeps_letters = kind in DEAD_LETTER_KINDS and run in summary.with_letters
         if run not in summary.unfinished and not keeps_letters:
             return True
     return False
@@ -68,7 +68,9 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
     """Add a summary that no other replaces, and forget what it replaces."""
     # Of two copies of one summary, the one that an import has extended to all writers wins.
     known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_last_imported_run)}
-    task.summaries = tuple(known[name] for name in sorted(known) if not is_fact_summarized([summary], "s", name, ""))
+    task.summaries = tuple(
+        known[name] for name in sorted(known) if not is_fact_summarized([summary], FactKind.SUMMARY_FRAGMENT, name, "")
+    )
 
     # Remove the replaced facts from the runs, but set their dead letters aside.
     letters = dict(task.old_letters)
@@ -76,7 +78,7 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
         if task.runs.find_packed(name):  # `FactIndex` has removed its replaced facts
             continue
         run = task.runs[name]
-        for writer in [writer for writer in run.writers if is_fact_summarized([summary], "r", name, writer)]:
+        for writer in [writer for writer in run.writers if is_fact_summarized([summary], FactKind.RUN, name, writer)]:
             letters[name, writer] = {letter: run.letters[letter] for letter in run.writers[writer]}
             _remove_writer_facts(task.runs.open_run(name), writer)
         if not run.writers:
@@ -86,7 +88,9 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
 
     # Keep the dead letters that the summary does not replace. The others need no erasure any more.
     task.old_letters = {
-        key: by_id for key, by_id in letters.items() if by_id and not is_fact_summarized([summary], "l", *key)
+        key: by_id
+        for key, by_id in letters.items()
+        if by_id and not is_fact_summarized([summary], FactKind.DEAD_LETTERS, *key)
     }
     # The mark that a dead letter is erased is no longer needed once the dead letter itself is gone.
     dropped_ids = set[str]().union(*letters.values()) - {letter for _, letter in task.collect_letters()}

@@ -22,7 +22,7 @@ from state import facts as model
 from state import merge
 from state.commands import ReplaceSpec
 from state.envelope import Writer
-from state.facts import CommandFact, SubmitPart
+from state.facts import CommandFact, FactKind, SubmitPart
 from state.snapshot import StoredFact, parse_submission_id
 
 MAX_PARALLEL_READS = 16
@@ -164,12 +164,11 @@ class BackupReplay:
 
     def _drop_facts_of_reused_name(self, slot: int, facts: dict[str, StoredFact]) -> Iterable[StoredFact]:
         """Drop the facts of a deleted task whose name was used again, because the mesh had forgotten them."""
-        # The first letter of a key is the kind of fact: "w" is a command of a user, and "b" a part of a submit.
-        commands = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "w")
+        commands = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == FactKind.COMMAND)
         deleted = [command.at_ms for command in commands if command.kind == "delete"]
         if not deleted:
             return facts.values()
-        parts = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == "b")
+        parts = (model.decode_fact(key, fact.value) for key, fact in facts.items() if key[0] == FactKind.SUBMIT)
         created = max((part.created_ms for part in parts), default=0)
         if created <= min(deleted):
             return facts.values()

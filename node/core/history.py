@@ -22,7 +22,16 @@ from state import facts as model
 from state import merge
 from state.entries import RunFacts
 from state.envelope import Writer
-from state.facts import Fact, FinishedShards, RunProgress, SubmitPart, build_plan_facts, split_into_fragments
+from state.facts import (
+    DEAD_LETTER_KINDS,
+    Fact,
+    FactKind,
+    FinishedShards,
+    RunProgress,
+    SubmitPart,
+    build_plan_facts,
+    split_into_fragments,
+)
 from state.ledger import Ledger
 from state.snapshot import StoredFact, parse_submission_id
 from state.summaries import ALL_WRITERS, is_run_pruned
@@ -105,34 +114,34 @@ class SubmissionHistory:
                 # Several nodes may have accepted a submit under the same name. Keep only the one that counts.
                 if self.submission.parts[fact.start].key == stored.key:
                     yield self._build_write(replace(fact, origin=origin, roots=dict(roots)), kind, fact.start, writer)
-            elif kind == "w":  # a user's command
+            elif kind == FactKind.COMMAND:
                 yield self._build_write(fact, kind, key_parts[0], writer, _hash_fact(fact))
-            elif kind == "o":  # outcomes of bulk tasks
+            elif kind == FactKind.OUTCOMES:
                 yield self._build_write(fact, kind, writer, _hash_fact(fact))
-            elif kind in "lx":  # dead letters, and those that were cleared
+            elif kind in DEAD_LETTER_KINDS:
                 yield self._build_write(fact, kind, *key_parts[:2], writer, _hash_fact(fact))
 
         for index, task in self.submission.tasks.items():
             for summary in task.summaries:
-                key = model.make_fact_key("s", self.id.submission, index, summary.name, writer)
+                key = model.make_fact_key(FactKind.SUMMARY_FRAGMENT, self.id.submission, index, summary.name, writer)
                 yield from ((self.id.submission, *fragment) for fragment in split_into_fragments(key, summary))
             for name, run in task.runs.items():
                 yield from self._rewrite_run(run, index, name, writer)
 
     def _rewrite_run(self, run: RunFacts, *key_parts: object) -> Iterator[FactWrite]:
         if known := merge.pick_run_fact(run.facts):
-            yield self._build_write(_clear_token(known), "r", *key_parts)
+            yield self._build_write(_clear_token(known), FactKind.RUN, *key_parts)
         if plan := merge.pick_plan(run):
             for key, fact in build_plan_facts(_clear_token(plan), self.id.submission, *key_parts):
                 yield self.id.submission, key, fact
         if running := merge.merge_live_shards(run):
             yield self._build_write(
-                RunProgress({key: _clear_token(live) for key, live in running.items()}), "q", *key_parts
+                RunProgress({key: _clear_token(live) for key, live in running.items()}), FactKind.PROGRESS, *key_parts
             )
         ends = [_clear_token(end) for end in run.ended.values()]
         for start in range(0, len(ends), MAX_SHARDS_PER_FACT):
             finished = FinishedShards(ends[start : start + MAX_SHARDS_PER_FACT])
-            yield self._build_write(finished, "d", *key_parts, _hash_fact(finished))
+            yield self._build_write(finished, FactKind.FINISHED_SHARDS, *key_parts, _hash_fact(finished))
 
     def _build_write(self, fact: Fact, kind: str, *key_parts: object) -> FactWrite:
         return self.id.submission, model.make_fact_key(kind, self.id.submission, *key_parts), fact

@@ -37,7 +37,7 @@ from sharding.ownership import NO_TOKEN, Ownership, OwnershipConfig, Token
 from sharding.placement import Candidate, Placement
 from sharding.slots import DEFAULT_REGION, SLOTS, is_valid_slot, make_slot
 from state.envelope import Writer, make_writer
-from state.facts import Fact, StewardClaim
+from state.facts import Fact, FactKind, StewardClaim
 from state.ledger import FactChange
 from state.replication.antientropy import FAR_INTERVAL, ROUTINE_DIGESTS, SyncSchedule
 from state.replication.copies import CopyTracker
@@ -550,8 +550,8 @@ class Core:
         submissions = []
         for key, _ in changes:
             submission = parse_submission_id(key)
-            # The fact is a submit ("b"), or belongs to a submission whose submit is not in memory.
-            if submission and (key[0] == "b" or not ledger.submissions[submission].parts):
+            # The fact is a submit, or belongs to a submission whose submit is not in memory.
+            if submission and (key[0] == FactKind.SUBMIT or not ledger.submissions[submission].parts):
                 submissions.append(submission)
 
         restored_keys: set[str] = set()

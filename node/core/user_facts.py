@@ -18,7 +18,7 @@ from state import merge
 from state.commands import Command, Edit, build_author, encode_bulk_command, encode_command
 from state.entries import SubmissionFacts, TaskFacts
 from state.envelope import Writer, chunk_by_size, get_writer_node
-from state.facts import AwaitedTaskBatch, ClearedLetters, Fact, SubmitPart
+from state.facts import AwaitedTaskBatch, ClearedLetters, Fact, FactKind, SubmitPart
 from state.ledger import CHUNK_BYTES, Ledger
 
 FactWrite = tuple[str | None, str, Fact]
@@ -98,7 +98,7 @@ def build_submit_facts(
             awaited=origin.awaited,
             who=origin.who if submission.name else "",
         )
-        facts.append((submission.id, model.make_fact_key("b", submission.id, start, origin.writer), part))
+        facts.append((submission.id, model.make_fact_key(FactKind.SUBMIT, submission.id, start, origin.writer), part))
         start += len(specs)
     return facts
 
@@ -129,7 +129,7 @@ def build_command_fact(
     fact = encode_command(command, revision=revision, at_ms=now_ms, indices=indices, by=by, author=author)
     return (
         submission,
-        model.make_fact_key("w", submission, derive_command_name(command.kind, key, indices), writer),
+        model.make_fact_key(FactKind.COMMAND, submission, derive_command_name(command.kind, key, indices), writer),
         fact,
     )
 
@@ -153,7 +153,7 @@ def build_bulk_command_fact(
     fact = encode_bulk_command(
         command, ledger.submissions[submission], indices, at_ms=now_ms, who=who, node=get_writer_node(writer)
     )
-    fact_key = model.make_fact_key("w", submission, derive_command_name(command.kind, key, []), writer)
+    fact_key = model.make_fact_key(FactKind.COMMAND, submission, derive_command_name(command.kind, key, []), writer)
     return submission, fact_key, fact
 
 
@@ -173,7 +173,9 @@ def build_erase_facts(
     return [
         (
             task.submission,
-            model.make_fact_key("x", task.submission, task.task_index, run, writer, f"{key}-{number}"),
+            model.make_fact_key(
+                FactKind.CLEARED_LETTERS, task.submission, task.task_index, run, writer, f"{key}-{number}"
+            ),
             ClearedLetters(chunk, erased=True),
         )
         for number, chunk in enumerate(chunk_by_size(sorted(ids), len, CHUNK_BYTES))

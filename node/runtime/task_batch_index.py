@@ -39,7 +39,7 @@ from node.runtime.storage import ArchivedSubmissions
 from sharding.ids import TaskId
 from state.entries import SubmissionFacts
 from state.envelope import Writer
-from state.facts import Outcomes
+from state.facts import TASK_HISTORY_KINDS, Outcomes
 from state.index import list_affected_indexes
 from state.ledger import FactChange, Ledger
 from state.merge import TERMINAL
@@ -49,8 +49,6 @@ from state.storage.archive_index import RowSearch
 
 MAX_TRACKED_BATCHES = 2000
 """Batches whose archived rows stay counted. That is twice the longest list."""
-_TASK_FACT_KINDS = frozenset("rpzqdlxs")
-"""The kinds of facts that concern one task; see `state.facts`."""
 
 
 class TaskBatchArchive(Protocol):
@@ -145,7 +143,7 @@ class TaskBatchIndex:
             name = parse_submission_id(key)
             if name is None or not self._has_batch(slot, name):
                 continue
-            is_about_runs = key[0] in _TASK_FACT_KINDS or isinstance(fact, Outcomes)
+            is_about_runs = key[0] in TASK_HISTORY_KINDS or isinstance(fact, Outcomes)
             self._mark_changed(slot, name, list_affected_indexes(key, fact) if is_about_runs else None)
             batch = submissions[name].tenant, submissions[name].batch
             if slot in self._slots and batch in self._slots[slot].archived:

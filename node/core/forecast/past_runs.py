@@ -19,7 +19,7 @@ from node.spec.units import format_duration
 from sharding.ownership import NO_TOKEN
 from state import merge
 from state.entries import RunFacts, TaskFacts
-from state.facts import RunFact, RunSample, StreamProfile, Totals, decode_checked_fact, encode_fact
+from state.facts import FactKind, RunFact, RunSample, StreamProfile, Totals, decode_checked_fact, encode_fact
 from state.summaries import is_run_pruned
 
 MAX_RECENT_RUNS = 60
@@ -110,7 +110,7 @@ class PastRun(NamedTuple):
 
     @property
     def fact(self) -> RunFact:
-        fact: RunFact = decode_checked_fact("r", self.encoded_fact)
+        fact: RunFact = decode_checked_fact(FactKind.RUN, self.encoded_fact)
         return fact
 
 

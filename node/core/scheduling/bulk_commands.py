@@ -10,7 +10,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import TaskKey
 from state.commands import FailWaiting, encode_bulk_command
 from state.entries import BulkState
-from state.facts import make_fact_key
+from state.facts import FactKind, make_fact_key
 
 _Treatment = tuple[bool, int]
 """Whether tasks are paused, and their priority. All waiting tasks of a group have the same."""
@@ -87,7 +87,7 @@ def fail_waiting_tasks(scheduler: SchedulerState, group: BulkGroup, error: str, 
 
     submission = scheduler.replicator.ensure_ledger(group.slot).submissions[group.submission]
     fact = encode_bulk_command(FailWaiting(error, fault), submission, waiting, at_ms=scheduler.wall_ms)
-    key = make_fact_key("w", group.submission, f"fail-{scheduler.next_serial()}", scheduler.writer)
+    key = make_fact_key(FactKind.COMMAND, group.submission, f"fail-{scheduler.next_serial()}", scheduler.writer)
     # Not with the next flush: until then, a command for one of these tasks would start it.
     scheduler.replicator.write(group.slot, [(group.submission, key, fact)], scheduler.now)
     scheduler.emit_bulk_notice(group.slot, group.submission, waiting, "failed", error=error, fault=fault)

@@ -20,6 +20,7 @@ from state.facts import (
     FIRST_RUN,
     CarriedState,
     Fact,
+    FactKind,
     OutcomeGroup,
     PrunedRunsSummary,
     Totals,
@@ -137,7 +138,9 @@ def build_summary_facts(live_task: LiveTask, names: list[str], writer: Writer) -
         samples=select_run_samples(old, live_task.desired),
     )
 
-    key = make_fact_key("s", live_task.id.submission, live_task.id.task_index, summary.name, writer)
+    key = make_fact_key(
+        FactKind.SUMMARY_FRAGMENT, live_task.id.submission, live_task.id.task_index, summary.name, writer
+    )
     return [
         (live_task.id.submission, *fragment)
         for fragment in split_into_fragments(key, _attach_letters(live_task, summary))

@@ -15,7 +15,7 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from state import merge
 from state.commands import Pause, encode_command
-from state.facts import make_fact_key
+from state.facts import FactKind, make_fact_key
 
 MAX_CRASHES = 3
 """Hangs and crashes without progress after which a task is quarantined."""
@@ -49,7 +49,7 @@ def count_crash(scheduler: SchedulerState, task: LiveTask, run: LiveRun, shard: 
     reason = f"it hung or crashed its worker {MAX_CRASHES} times without progress; last error: {shard.error}"
     revision = task.desired.revision + 1
     pause = encode_command(Pause(reason), revision=revision, at_ms=scheduler.wall_ms, indices=[index], by="quarantine")
-    key = make_fact_key("w", submission, f"quarantine-{scheduler.next_serial()}", scheduler.writer)
+    key = make_fact_key(FactKind.COMMAND, submission, f"quarantine-{scheduler.next_serial()}", scheduler.writer)
     scheduler.queue_fact(slot, submission, key, pause)
     scheduler.emit_notice(task, "paused", run=run.name, error=reason, fault=shard.fault)
     return True

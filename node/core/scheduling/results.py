@@ -62,6 +62,7 @@ from state.envelope import chunk_by_size
 from state.facts import (
     MAX_FACT_BYTES,
     ClearedLetters,
+    FactKind,
     FinishedShards,
     LetterList,
     PlannedShard,
@@ -373,7 +374,7 @@ class ResultRecorder:
         if reported:
             letters = build_letter_facts(run.origin or run.name, reported, shard.attempt, self.scheduler.wall_ms)
             for chunk in chunk_letters(letters):
-                self.scheduler.queue_run_fact(task, "l", run.name, LetterList(chunk), numbered=True)
+                self.scheduler.queue_run_fact(task, FactKind.DEAD_LETTERS, run.name, LetterList(chunk), numbered=True)
             run.letter_count += len(letters)
 
     def _clear_replayed_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
@@ -387,7 +388,9 @@ class ResultRecorder:
         failed_ids, new_letters = split_replayed_letters(run.request, report.letters)
         self._add_dead_letters(task, run, shard, new_letters)
         if cleared := [str(item["id"]) for item in originals if item["id"] not in failed_ids]:
-            self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(cleared), numbered=True)
+            self.scheduler.queue_run_fact(
+                task, FactKind.CLEARED_LETTERS, run.name, ClearedLetters(cleared), numbered=True
+            )
 
     # ---- steps of a run
 
@@ -669,7 +672,7 @@ class ResultRecorder:
         fact = run.to_fact(state, finished_ms=self.scheduler.wall_ms, error=error)
         if restarts:
             fact = msgspec.structs.replace(fact, error=f"started again, because {error}", error_code=model.RESTARTED)
-        self.scheduler.queue_run_fact(task, "r", run.name, fact)
+        self.scheduler.queue_run_fact(task, FactKind.RUN, run.name, fact)
 
         task.run = None
         task.mark_run_ended(run.name)
@@ -729,7 +732,7 @@ class ResultRecorder:
             old = _list_superseded_letters(task, run, replaced) if replaced else []
         for start in range(0, len(old), MAX_CLEARED_PER_FACT):
             ids = old[start : start + MAX_CLEARED_PER_FACT]
-            self.scheduler.queue_run_fact(task, "x", run.name, ClearedLetters(ids), numbered=True)
+            self.scheduler.queue_run_fact(task, FactKind.CLEARED_LETTERS, run.name, ClearedLetters(ids), numbered=True)
 
     # ---- flushing
 
@@ -756,7 +759,7 @@ class ResultRecorder:
             self._record_ended_shards(task, run)
             if run.facts_dirty:
                 run.facts_dirty = False
-                self.scheduler.queue_run_fact(task, "r", run.name, run.to_fact("running"))
+                self.scheduler.queue_run_fact(task, FactKind.RUN, run.name, run.to_fact("running"))
 
         if unrecorded and not self._progressed:
             self._next_progress = self.scheduler.now + PROGRESS_INTERVAL
@@ -776,12 +779,14 @@ class ResultRecorder:
         shards.sort(key=lambda shard: (shard.state == "pending", shard.position is None))
         live = ((shard.key, shard.to_progress(run.token)) for shard in shards if _has_progress(shard))
         if chunk := next(chunk_by_size(live, _measure_encoded_size, MAX_FACT_BYTES), None):
-            self.scheduler.queue_run_fact(task, "q", run.name, RunProgress(dict(chunk)))
+            self.scheduler.queue_run_fact(task, FactKind.PROGRESS, run.name, RunProgress(dict(chunk)))
 
     def _record_ended_shards(self, task: LiveTask, run: LiveRun) -> None:
         if run.unrecorded_ends:
             for ends in chunk_by_size(run.unrecorded_ends, _measure_encoded_size, CHUNK_BYTES):
-                self.scheduler.queue_run_fact(task, "d", run.name, FinishedShards(ends), numbered=True)
+                self.scheduler.queue_run_fact(
+                    task, FactKind.FINISHED_SHARDS, run.name, FinishedShards(ends), numbered=True
+                )
             run.unrecorded_ends = []
 
     def expedite_outcome(self, key: TaskKey) -> bool:
@@ -811,7 +816,9 @@ class ResultRecorder:
                 self.counters.add_bulk(group)
                 outcomes = group.take_outcomes(self.scheduler.wall_ms)
                 if outcomes is not None:
-                    key = model.make_fact_key("o", submission, self.scheduler.writer, self.scheduler.next_serial())
+                    key = model.make_fact_key(
+                        FactKind.OUTCOMES, submission, self.scheduler.writer, self.scheduler.next_serial()
+                    )
                     self.scheduler.queue_fact(slot, submission, key, outcomes)
             if remaining := [group for group in groups if len(group)]:
                 self.scheduler.bulk[submission_key] = remaining

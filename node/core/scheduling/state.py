@@ -21,7 +21,7 @@ from sharding.ids import TaskId, format_task_ids
 from sharding.ownership import Ownership, Token, next_token
 from state import facts as model
 from state.entries import SubmissionFacts
-from state.facts import FIRST_RUN, CommandFact, Fact
+from state.facts import FIRST_RUN, CommandFact, Fact, FactKind
 from state.merge import DesiredState, RunRequest, merge_commands
 from state.replication.lag import CatchUpTracker
 from state.replication.replicator import Replicator
@@ -219,7 +219,9 @@ class SchedulerState:
             token = claim if ours else next_token(claim, self.me, self.boot)
             self._released_slots.discard(slot)
             if token != claim:
-                self.queue_fact(slot, None, model.make_fact_key("e", self.writer), model.StewardClaim(token[0]))
+                self.queue_fact(
+                    slot, None, model.make_fact_key(FactKind.CLAIM, self.writer), model.StewardClaim(token[0])
+                )
             self.owned_slots[slot] = token
         return token
 

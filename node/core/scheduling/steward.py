@@ -49,7 +49,7 @@ from state import merge
 from state.commands import Requeue
 from state.entries import SubmissionFacts
 from state.envelope import Writer
-from state.facts import CommandFact, SubmitPart
+from state.facts import CommandFact, FactKind, SubmitPart
 from state.ledger import FactChange
 from state.merge import RunRequest
 from state.replication.messages import Send
@@ -173,10 +173,11 @@ class Steward:
                     self._adopted.pop((slot, submission), None)
             elif isinstance(fact, CommandFact):
                 self._dirty_tasks.update((slot, submission, index) for index in fact.indices)
-            elif author != self.scheduler.writer or kind == "l":  # shards also write dead letters, outside the steward
-                if kind == "e":  # a claim to the slot
+            elif author != self.scheduler.writer or kind == FactKind.DEAD_LETTERS:
+                # Dead letters count even if this node wrote them, because shards write them outside the steward.
+                if kind == FactKind.CLAIM:
                     self._dirty_slots.add(slot)
-                elif kind == "o":  # outcomes of bulk tasks
+                elif kind == FactKind.OUTCOMES:
                     self._dirty_submissions.add((slot, submission))
                     self._dirty_tasks.update(
                         live for live in self.scheduler.tasks.list_slot_keys(slot) if live[1] == submission
@@ -239,7 +240,9 @@ class Steward:
             epoch = scheduler.replicator.ensure_ledger(slot).get_claim()[0] + 1
             if slot not in scheduler.owned_slots and scheduler.me in scheduler.ownership.placement.get_replicas(slot):
                 scheduler.owned_slots[slot] = (epoch, scheduler.me, scheduler.boot)
-                scheduler.queue_fact(slot, None, model.make_fact_key("e", scheduler.writer), model.StewardClaim(epoch))
+                scheduler.queue_fact(
+                    slot, None, model.make_fact_key(FactKind.CLAIM, scheduler.writer), model.StewardClaim(epoch)
+                )
                 self._adopt_slot(slot)
 
     def handle_reports(self, sender: NodeId, reports: list[JobReport]) -> None:

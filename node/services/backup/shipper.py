@@ -21,6 +21,7 @@ from node.service import ServiceHost
 from sharding.slots import format_slot
 from state import facts as model
 from state.envelope import Writer
+from state.facts import KINDS_WITH_RECORDS
 from state.ledger import FactChange
 from state.snapshot import StoredFact
 from state.storage.archive import CorruptData
@@ -259,6 +260,6 @@ def _is_same_fact(local: StoredFact, restored: StoredFact | None) -> bool:
         return False
     if local.value == restored.value:
         return True
-    if local.key[0] in "lw" and len(local.value) < len(restored.value):  # dead letters were erased since
+    if local.key[0] in KINDS_WITH_RECORDS and len(local.value) < len(restored.value):  # dead letters were erased since
         return True
     return bool(model.decode_fact(local.key, local.value) == model.decode_fact(local.key, restored.value))

@@ -45,10 +45,14 @@ from state.commands import (
     Undelete,
 )
 from state.envelope import Writer
+from state.facts import MUTABLE_RUN_KINDS, FactKind
 from state.snapshot import StoredFact
 from state.storage.archive import compress_facts, decompress_facts
 
 ImportOutcome = Literal["imported", "exists", "differs"]
+
+_LAST_WRITTEN_KINDS = {FactKind.COMMAND: 1, FactKind.SUBMIT: 2}
+"""The kinds of facts that let an imported task run, with their sort order. All other kinds are written first."""
 
 
 class ReadTaskHistory(Call[bytes], name="task-history"):
@@ -223,9 +227,8 @@ class HistoryTransfer:
 
         existing_keys = set()
         if deleted is not None:
-            # The first letter of a key is the kind of fact; see `state.facts`. The keys of a run's state, plan and
-            # progress ("r", "p", "q") say nothing about their content, so these facts are always written.
-            existing_keys = {fact.key for fact in deleted.ledger.iter_facts() if fact.key[0] not in "rpq"}
+            # The key of a mutable fact says nothing about its content, so such a fact is always written.
+            existing_keys = {fact.key for fact in deleted.ledger.iter_facts() if fact.key[0] not in MUTABLE_RUN_KINDS}
             task = history.build_task()
             cancelled_at = task.desired.cancelled_at
             request = task.find_next_request()
@@ -247,12 +250,12 @@ class HistoryTransfer:
         new = {}
         for fact in history.rewrite_facts(self._core.writer, origin=call.origin, roots=call.roots):
             _, key, _ = fact
-            # "b" is the submit, which a mesh that remembers the task still has.
-            is_known = key in existing_keys or (deleted is not None and key[0] == "b")
+            # A mesh that remembers the deleted task still has its submit.
+            is_known = key in existing_keys or (deleted is not None and key[0] == FactKind.SUBMIT)
             if not is_known:
                 new[key] = fact
         # Facts may travel in several envelopes. Those that let the task run come last.
-        return sorted(new.values(), key=lambda fact: "wb".find(fact[1][0]))
+        return sorted(new.values(), key=lambda fact: _LAST_WRITTEN_KINDS.get(fact[1][0], 0))
 
     def _replace_run_if_connection_differs(self, history: SubmissionHistory) -> None:
         """Start an interrupted full run again if a connection of its name leads to another database in this mesh.

@@ -14,7 +14,7 @@ from node.service import ServiceHost
 from node.services.tasks.storage.store import TaskStore, require_disks
 from sharding.ids import parse_task_id
 from sharding.ownership import NO_TOKEN, Token
-from state.facts import LetterFact, LetterList, make_fact_key
+from state.facts import FactKind, LetterFact, LetterList, make_fact_key
 
 REPLICA_TIMEOUT = 10.0
 """Seconds to wait for one replica to answer."""
@@ -75,7 +75,7 @@ class LetterWrites:
     async def _write_fact(self, reader: TaskReader, run: str, letters: list[LetterFact]) -> None:
         (slot, submission, index) = reader.id
         driver = self._host.driver
-        key = make_fact_key("l", submission, index, run, driver.core.writer, uuid.uuid4().hex)
+        key = make_fact_key(FactKind.DEAD_LETTERS, submission, index, run, driver.core.writer, uuid.uuid4().hex)
         driver.compactor.restore_submission(slot, submission)
         require_disks(await driver.write_facts(slot, [(submission, key, LetterList(letters))]), None)
 

@@ -21,7 +21,7 @@ from node.spec.schedule import format_instant_after
 from sharding.ids import TaskId, parse_task_id
 from state.commands import Command, Delete, StartRun
 from state.entries import SubmissionFacts
-from state.facts import PrunedRunsSummary, make_fact_key, split_into_fragments
+from state.facts import FactKind, PrunedRunsSummary, make_fact_key, split_into_fragments
 from state.storage.archive_index import RowSearch
 
 
@@ -126,7 +126,7 @@ class TaskStore:
 
         if restored:
             summary = replace(restored, number=1, writer=writer)
-            fact_key = make_fact_key("s", task.submission, task.task_index, summary.name, writer)
+            fact_key = make_fact_key(FactKind.SUMMARY_FRAGMENT, task.submission, task.task_index, summary.name, writer)
             facts += [(task.submission, *fragment) for fragment in split_into_fragments(fact_key, summary)]
         return facts
 
