@@ -39,7 +39,7 @@ from node.problems import Refused, build_not_found, build_parameter_error, build
 from node.runtime.calls import NoAnswer
 from node.service import Service, ServiceHost
 from node.spec.connector_config import check_connector_config, list_connector_tables
-from node.spec.effective import decode_spec
+from node.spec.effective import decode_spec, may_have_key
 from node.spec.model import RequestBody
 
 SYNC_INTERVAL = 0.5
@@ -244,7 +244,7 @@ class ConnectorService(Service):
     async def _check_configs(self, _tenant: str, specs: Sequence[bytes]) -> None:
         known: dict[str, ConnectorDetails | None] = {}
         for data in specs:
-            if b'"program"' not in data:  # saves decoding most specs
+            if not may_have_key(data, "program"):
                 continue
             for pointer, table in list_connector_tables(decode_spec(data)):
                 if (name := table["program"]) not in known:

@@ -49,6 +49,7 @@ from node.spec.credentials import (
     refuse_sign_in_credentials,
     refuse_url_credentials,
 )
+from node.spec.effective import contains_placeholder
 from node.spec.fields import TransformStep, build_step, check_fields
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import FindConnection, PluginChecker, describe_plugin_usage
@@ -60,6 +61,7 @@ from node.spec.steps import check_steps, check_task_of_steps
 from node.spec.stream_rules import check_streams
 from node.spec.stream_sources import has_endpoints, names_endpoints
 from node.spec.streams import has_stream_keys
+from node.spec.target_templates import MARK
 from node.spec.tenant_grants import DEFAULT, UPSTREAM, restrict_context
 from node.spec.units import parse_amounts
 from plugins.capabilities import BUFFER_SINK
@@ -304,7 +306,7 @@ class SpecChecker:
         self._check_url_credentials(spec, problems)
 
         data = _encode_spec_within_limit(spec, problems)  # the size bounds the effort of checking the options
-        if b"{target." in data:
+        if contains_placeholder(data, MARK):
             if problems.has_error_at("/targets"):
                 problems.raise_if_invalid()
             target_rules.refuse_stray_placeholders(spec, problems)

@@ -101,7 +101,7 @@ def build_connection(
         # `tls` is a single value, and each other option is a table.
         if option not in _OPTIONS.get(kind, ()) or isinstance(value, dict) == (option == "tls"):
             raise InvalidOption("options", f"cannot have such a {option[:64]!r}", allowed=list(_OPTIONS.get(kind, ())))
-    if re.search(rb'\{"secret":"(?:[^"\\]|\\.)*"\}', msgspec.json.encode(given.options)):
+    if any(map(_is_secret_reference, _walk_values(given.options))):
         raise InvalidOption("options", "name a secret", remedy="give the value itself; it is stored as a secret")
 
     spec = _normalize_file(given, scheme) if scheme in addresses.DATABASE_FILES else _split_credentials(given, scheme)
@@ -662,9 +662,31 @@ def _check_request(request: PluginTable) -> None:
     for option in ("url", "params", "headers", "body"):
         if option not in request:
             continue
-        text = msgspec.json.encode(request[option])
-        if b"{token" in text or b'{"secret":' in text:
+        if any(map(_is_secret_or_token, _walk_values(request[option]))):
             raise InvalidOption(option, "cannot hold a secret or {token} if there is a connection", remedy=remedy)
+
+
+def _walk_values(value: Any) -> Iterator[Any]:
+    """Yield a decoded JSON value, and all keys and values that are nested in it."""
+    pending = [value]
+    while pending:
+        value = pending.pop()
+        yield value
+        if isinstance(value, dict):
+            pending += [*value.keys(), *value.values()]
+        elif isinstance(value, list | tuple):
+            pending += value
+
+
+def _is_secret_reference(value: Any) -> bool:
+    return isinstance(value, dict) and len(value) == 1 and isinstance(value.get("secret"), str)
+
+
+def _is_secret_or_token(value: Any) -> bool:
+    """Check whether a value is a text with `{token}`, or a table that begins like a reference to a secret."""
+    if isinstance(value, dict):
+        return next(iter(value), None) == "secret"
+    return isinstance(value, str) and "{token" in value
 
 
 def find_foreign_recipient(table: PluginTable, plugin: type[Plugin], options: Any) -> str | None:

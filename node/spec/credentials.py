@@ -33,9 +33,17 @@ _SIGN_IN_URLS = {
 """The path of an option -> where its credential belongs."""
 
 
+def _may_have_credentials(spec: TaskSpec) -> bool:
+    """Rule out most tasks by searching their JSON, which is much faster than walking all their options.
+
+    False is certain; see `_CREDENTIAL_PLACE`. After True, the options are examined one by one.
+    """
+    return _CREDENTIAL_PLACE.search(msgspec.json.encode(spec)) is not None
+
+
 def list_credential_warnings(spec: TaskSpec) -> list[str]:
     """Return one warning for each credential, with its location and the remedy."""
-    if not _CREDENTIAL_PLACE.search(msgspec.json.encode(spec)):
+    if not _may_have_credentials(spec):
         return []
 
     sections = {"source": spec.source, "sink": list(spec.sink), "transform": list(spec.transform)}

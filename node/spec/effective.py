@@ -51,10 +51,18 @@ def cache_checked_spec(raw: bytes, checked: TaskSpec) -> None:
     """Cache the checked spec for `decode_spec`. Options are sorted as they are in `raw`."""
     if checked.source is NO_SOURCE:  # a copy of that default would be encoded
         return
-    if b"null" not in raw and not checked.streams:  # null may stand for nan or inf
+    if not _may_have_nan_or_infinity(raw) and not checked.streams:
         tables = {"source": checked.source, "sink": checked.sink, "transform": checked.transform}
         fields = msgspec.structs.asdict(checked) | msgspec.to_builtins(tables, order="deterministic")
         _cache_spec(raw, TaskSpec(**fields))
+
+
+def _may_have_nan_or_infinity(raw: bytes) -> bool:
+    """Check without decoding whether a canonical spec can have lost such a number, which JSON encodes as null.
+
+    A wrong True only means that the spec is decoded later instead of being cached now.
+    """
+    return b"null" in raw
 
 
 def _cache_spec(raw: bytes, spec: TaskSpec) -> TaskSpec:
@@ -65,6 +73,25 @@ def _cache_spec(raw: bytes, spec: TaskSpec) -> TaskSpec:
         _recent.popitem(last=False)
     _recent[raw] = spec
     return spec
+
+
+def may_have_key(encoded: bytes, key: str) -> bool:
+    """Check cheaply whether canonical specs can have a key with this name, at any depth.
+
+    A bulk submit asks this for each task, and searching a spec is several times faster than decoding it. False is
+    certain, because the canonical form escapes no letter. True is not: a value or a column may have that name. So use
+    it only to skip work that would be harmless.
+    """
+    return b'"%b"' % key.encode() in encoded
+
+
+def contains_placeholder(encoded: bytes, placeholder: str) -> bool:
+    """Check whether any string or key in a canonical spec contains a placeholder, such as `{stream}`, or its start.
+
+    This runs for each task, and searching the JSON is much faster than walking all decoded options. The answer is
+    exact: outside of strings, JSON never has a letter after a brace.
+    """
+    return placeholder.encode() in encoded
 
 
 def is_recurring_spec(raw: bytes) -> bool:

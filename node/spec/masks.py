@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from collect_node.schema.spec import PluginTable, TaskSpec
+from node.spec.effective import may_have_key
 from node.spec.functions import get_function_name
 from node.spec.streams import choose_cursor_field, list_all_transforms, merge_stream_rules
 from plugins.traits import get_traits
@@ -84,7 +85,7 @@ class _Protections:
 
 def may_hide_values(specs: bytes) -> bool:
     """Check canonical specs without decoding them."""
-    return b'"transform"' in specs
+    return may_have_key(specs, "transform")
 
 
 def hides_values(spec: TaskSpec) -> bool:

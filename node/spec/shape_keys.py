@@ -14,6 +14,7 @@ import re
 import msgspec
 
 from collect_node.schema.spec import TaskSpec
+from node.spec.effective import may_have_key
 
 CROSS_CHECKED_OPTIONS = (
     "placement", "program", "connection_url", "idle_timeout", "temporary_slot", "allow_hidden_rows",
@@ -47,7 +48,7 @@ def derive_shapes(specs: list[bytes]) -> list[bytes]:
     So they need the same of a node, have the same limits, and may run in one bundle.
     """
     shapes = list(map(msgspec.json.encode, map(_decode_shape, specs)))
-    if b'"secret"' not in b"".join(specs):
+    if not may_have_key(b"".join(specs), "secret"):
         return shapes
     # A node may lack a secret that a plain option names.
     references = (b"".join(_SECRET_REFERENCE.findall(spec)) for spec in specs)

@@ -25,16 +25,18 @@ from msgspec.structs import replace
 
 from collect_node.plugin import PluginOptions, Source
 from collect_node.plugin.nesting import MAX_TASK_DEPTH
+from collect_node.plugin.tables import STREAM_PLACEHOLDER
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.spec.check import CheckedSpec, SpecChecker, encode_spec
 from node.spec.credentials import list_url_credentials
-from node.spec.effective import has_placed_sides
+from node.spec.effective import contains_placeholder, has_placed_sides
 from node.spec.model import SpecContext
 from node.spec.placeholders import CHECKED_OPTIONS
 from node.spec.shape_keys import CROSS_CHECKED_OPTIONS, SHAPE_OPTIONS
 from node.spec.streams import knows_keys
+from node.spec.target_templates import MARK
 from plugins.shared.options.decoding import OptionErrors, build_converter
 from plugins.traits import get_traits
 
@@ -171,8 +173,7 @@ class ShapeChecker:
 
     def _split_task(self, text: bytes) -> tuple[bytes, PluginTable, int] | None:
         """Return the key of a task's shape, its source and its priority. None if it can have no shape."""
-        may_be_deep = text.count(b"[") + text.count(b"{") > MAX_TASK_DEPTH
-        if may_be_deep or len(text) > MAX_TASK_BYTES:
+        if _may_be_too_deep(text) or len(text) > MAX_TASK_BYTES:
             return None
         try:
             task = _decode(text)
@@ -214,9 +215,8 @@ class ShapeChecker:
         text = _encode(source)
         if len(text) > MAX_SOURCE_BYTES:
             return False
-        may_name_something = b"/" in text or b"{" in text[1:]  # a URL, a placeholder, or a table such as a secret
-        if shape.convert is None or may_name_something:
-            return b"{target." not in text and self._checker.accepts_source(shape.sample.spec, source)
+        if shape.convert is None or _may_have_references(text):
+            return not contains_placeholder(text, MARK) and self._checker.accepts_source(shape.sample.spec, source)
 
         options = {**source}
         del options["plugin"]
@@ -294,7 +294,7 @@ def _has_shape(checked: CheckedSpec) -> bool:
     if spec.targets is not None or spec.sites is not None or has_placed_sides(spec):
         return False
 
-    names_streams = bool(spec.streams) or b"{stream}" in checked.data
+    names_streams = bool(spec.streams) or contains_placeholder(checked.data, STREAM_PLACEHOLDER)
     # A bound keeps its spelling if the source sends it to an API.
     has_bounds = spec.range is not None or (spec.incremental is not None and spec.incremental.start is not None)
     return not (names_streams or has_bounds)
@@ -313,3 +313,20 @@ def _needs_only_types(source: type[Source], table: PluginTable) -> bool:
     )
     names_places = not CHECKED_OPTIONS.isdisjoint(source.Options.__struct_encode_fields__)
     return not (has_own_checks or names_places or "connection" in table or "function" in table)
+
+
+def _may_be_too_deep(task: bytes) -> bool:
+    """Check whether a task's JSON has enough brackets to exceed the limit of nesting, which makes decoding it unsafe.
+
+    Brackets in strings count too. A wrong True only sends the task to the full check.
+    """
+    return task.count(b"[") + task.count(b"{") > MAX_TASK_DEPTH
+
+
+def _may_have_references(source: bytes) -> bool:
+    """Check whether an encoded source can hold a URL, a placeholder, or a nested table such as a secret.
+
+    This runs for each task of a bulk submit, and is much faster than walking the options. A wrong True only means that
+    the source gets the slower, complete check.
+    """
+    return b"/" in source or b"{" in source[1:]

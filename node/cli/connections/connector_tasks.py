@@ -108,6 +108,14 @@ def list_option_rows(schema: Any, prefix: str = "") -> Iterator[dict[str, Any]]:
                 yield from list_option_rows(form, f"{prefix}{name}{mark}.")
 
 
+def _contains_null(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_contains_null, value.values()))
+    if isinstance(value, list):
+        return any(map(_contains_null, value))
+    return value is None
+
+
 def _draft_value(program: str, name: str, schema: Any, depth: int = 0) -> Any:
     """Return a value of the right form, for the user to replace."""
     schema = next(iter(get_part(schema, "oneOf", list)), schema)
@@ -115,7 +123,7 @@ def _draft_value(program: str, name: str, schema: Any, depth: int = 0) -> Any:
         return {"secret": re.sub(r"\W", "_", f"{program}_{name}").upper()[-64:]}
 
     default = schema.get("default") if isinstance(schema, dict) else None
-    if default is not None and b"null" not in msgspec.json.encode(default):  # TOML has no null
+    if not _contains_null(default):  # TOML has no null
         return default
     if choices := [choice for choice in list_choices(schema) if choice is not None]:
         return choices[0]

@@ -76,7 +76,7 @@ class BulkCode:
 
     async def pin_line(self, line: bytes) -> bytes:
         """Return the line as the mesh gets it. An invalid line stays as it is, and the node explains its error."""
-        if b'"function"' not in line:  # most files need not be parsed
+        if not _may_name_function(line):
             return line
         try:
             spec = msgspec.json.decode(line, type=dict[str, Any])
@@ -214,3 +214,11 @@ def _explain_refusal(function: str, error: ProblemError) -> str:
     if error.problem.status == 403:
         reason = "only an admin of the whole mesh may send code; use such a token"
     return sanitize_text(f"the code of {function} was not sent: {reason}")
+
+
+def _may_name_function(line: bytes) -> bool:
+    """Check cheaply whether a line of JSON can have the key `function`, so that most of a bulk file is not decoded.
+
+    False is certain, because the key can be spelled differently only with a Unicode escape.
+    """
+    return b'"function"' in line or b"\\u00" in line

@@ -12,6 +12,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Annotated, Any
 
+import msgspec
 from cyclopts import Parameter
 from msgspec.structs import replace
 
@@ -369,11 +370,27 @@ def _read_line_chunks(path: Path) -> Iterator[dict[int, bytes]]:
         raise UsageError(f"{path}: cannot be read: {error.strerror}") from None
 
 
+class _BatchDependency(msgspec.Struct):
+    """The only field of a task that decides when its line is sent. Decoding skips all others."""
+
+    after_batch: Any = None
+
+
+_decode_dependency = msgspec.json.Decoder(_BatchDependency).decode
+
+
+def _has_after_batch(line: bytes) -> bool:
+    try:
+        return _decode_dependency(line).after_batch is not None
+    except (msgspec.DecodeError, ValueError, RecursionError):  # the node explains what is wrong with the line
+        return False
+
+
 def _defer_after_batch(lines: Iterable[tuple[int, bytes]]) -> Iterator[tuple[int, bytes]]:
     """Move the lines with `after_batch` to the end, because such a task waits only for tasks that were stored first."""
     deferred = []
     for number, line in lines:
-        if b'"after_batch"' in line:
+        if _has_after_batch(line):
             deferred.append((number, line))
         else:
             yield number, line

@@ -220,8 +220,16 @@ def _replace_first_lines(path: Path, lines: list[bytes]) -> None:
 
 
 def _is_entry_expired(line: bytes, tenant: str, before: str) -> bool:
-    entry = _parse_entry(line) if tenant.encode() in line else None
+    entry = _parse_entry_if_it_mentions(line, tenant)
     return entry is not None and entry.tenant == tenant and entry.at < before
+
+
+def _parse_entry_if_it_mentions(line: bytes, name: str) -> AuditEntry | None:
+    """Parse a line only if it contains the name of a tenant or an operation, so that a scan of the whole log is fast.
+
+    JSON escapes no character of such a name, so no entry is missed. The caller must still compare the decoded field.
+    """
+    return _parse_entry(line) if name.encode() in line else None
 
 
 def _parse_entry(line: bytes) -> AuditEntry | None:
@@ -248,7 +256,7 @@ def _check_stubs(files: Sequence[Path]) -> None:
     for path in files:
         for line in _read_lines(path):
             stubs[path.name] += _is_stub(line)
-            entry = _parse_entry(line) if EXPIRE_OPERATION.encode() in line else None
+            entry = _parse_entry_if_it_mentions(line, EXPIRE_OPERATION)
             if entry and entry.operation == EXPIRE_OPERATION:
                 recorded[entry.on] = entry.changes.get("/stubs", (0, 0))[1]
     if unrecorded := stubs - recorded:

@@ -14,7 +14,7 @@ from node.services.resources.limits import LIMITS, apply_resource_limits
 from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
-from node.spec.effective import decode_spec
+from node.spec.effective import decode_spec, may_have_key
 from plugins.traits import takes_turns_with_key
 
 
@@ -36,7 +36,7 @@ class ResourceService(Service):
 
     async def _check_rate_keys(self, tenant: str, specs: Sequence[bytes]) -> None:
         """Refuse a `limits.rate_key` that has no setting and no rate, or whose source does not count its requests."""
-        for spec in (decode_spec(raw) for raw in specs if b'"rate_key"' in raw):
+        for spec in (decode_spec(raw) for raw in specs if may_have_key(raw, "rate_key")):
             if key := spec.limits.rate_key:
                 if self._permits.get_setting(name := qualify_rate_key(tenant, key)) is None:
                     self._rates.get_rate(name, spec.limits.rate)

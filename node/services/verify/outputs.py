@@ -23,6 +23,7 @@ from node.execution.host.roots import FolderRoots, split_root
 from node.runtime.driver import CoreDriver
 from node.services.verify.findings import SlotHashes, TaskOutputs
 from node.spec.companions import is_companion_name
+from node.spec.effective import decode_spec
 from node.spec.model import DEFAULT_ROOT
 from node.spec.streams import narrow_spec
 from node.spec.tenant_grants import get_tenant_folder
@@ -106,7 +107,7 @@ SPECS_PER_YIELD = 200
 MAX_SPECS_PER_PAGE = 20_000
 ACTIVE_STATES = frozenset({"pending", "running"})
 """States in which a task's folder may change at any moment."""
-_DISCARDS = b'"sink":[{"plugin":"discard"}]'
+_DISCARDING_SINKS = [{"plugin": "discard"}]
 
 
 @dataclass(eq=False, repr=False)
@@ -173,7 +174,7 @@ class SlotInspector:
         """Open a task, unless it was deleted or cannot have stored anything."""
         entry = ledger.submissions.get(name)
         # A task without facts of its own has either not run, or has ended without incident and is in `done`.
-        if entry is not None and index not in entry.tasks and (index not in entry.done or _DISCARDS in spec):
+        if entry is not None and index not in entry.tasks and (index not in entry.done or _discards_rows(spec)):
             return None
         task = TaskId(ledger.slot, name, index)
         try:
@@ -311,3 +312,7 @@ def _count_written_records(reader: TaskReader) -> dict[str, int]:
         for run in reader.list_runs()
         if run.state in ("succeeded", "partial") and run.id not in origins
     }
+
+
+def _discards_rows(spec: bytes) -> bool:
+    return list(decode_spec(spec).sink) == _DISCARDING_SINKS

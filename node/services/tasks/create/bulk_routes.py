@@ -36,7 +36,7 @@ from node.services.tasks.create.submit import Durability, Force, TaskSubmits, bu
 from node.services.tasks.hosts.addresses import Destination
 from node.services.tasks.hosts.roots import may_have_paths
 from node.spec.check import CheckedSpec
-from node.spec.effective import get_placement
+from node.spec.effective import get_placement, may_have_key
 from node.spec.problems import InvalidSpec
 from node.spec.rules import LEAVE_BATCH_REMEDY, NEVER_ENDS, find_recurring_key
 from node.spec.shapes import ShapeChecker
@@ -261,7 +261,7 @@ def split_group(checked: Iterable[tuple[int, CheckedSpec]]) -> list[tuple[str, l
     parts: defaultdict[str, list[tuple[int, CheckedSpec]]] = defaultdict(list)
     for index, spec in checked:
         part = "" if spec.name is None else f"/{index}"
-        if not part and b'"placement"' in spec.data and may_have_paths(spec):
+        if not part and may_have_key(spec.data, "placement") and may_have_paths(spec):
             placements = [get_placement(spec.spec, table) for table in (spec.spec.source, *spec.spec.sink)]
             part = "/at-" + hashlib.blake2b(msgspec.json.encode(placements), digest_size=8).hexdigest()
         if spec.spec.after_batch is not None:  # an unknown batch refuses the whole submit

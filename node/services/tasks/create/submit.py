@@ -263,10 +263,7 @@ class TaskSubmits:
 
     def require_sent_code(self, specs: Sequence[CheckedSpec]) -> None:
         """Raise Refused 422 if a task names code that was not sent for its function and its tenant."""
-        needed: set[str] = set()
-        for checked in specs:
-            if b'"code"' in checked.data:
-                needed.update(list_sent_offers(checked.spec))
+        needed = {offer for checked in specs for offer in list_sent_offers(checked.spec)}
         if not needed:
             return
         if missing := needed - self._host.health.build_spec_context().programs:
@@ -538,7 +535,8 @@ class TaskCreator:
                 raise _refuse_conflict(submission)
 
         for submission in call.submissions:
-            if submission.name and b'"diff":' in submission.specs[0]:  # a scheduled comparison is a companion task
+            # A scheduled comparison is a companion task.
+            if submission.name and decode_spec(submission.specs[0]).diff is not None:
                 await update_companions(self._store, submission.ids[0], call.key)
         # A named task that was deleted has been restored or refused above.
         resent = [group for group in call.submissions if group.name is None and group not in new]

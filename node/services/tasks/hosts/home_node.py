@@ -27,7 +27,7 @@ from node.services.tasks.hosts.roots import TaskRoots, may_have_paths
 from node.services.tasks.storage.replicas import Replicas, TaskRef
 from node.services.tasks.storage.store import TaskStore
 from node.spec.check import CheckedSpec
-from node.spec.effective import decode_spec
+from node.spec.effective import decode_spec, may_have_key
 from state.commands import Home
 
 Users = Mapping[PathKey, Sequence[PathUser]]
@@ -68,7 +68,7 @@ class TaskHomes:
         if not here.roots:
             return HomeChoice(here)
         sample = list(itertools.islice(filter(may_have_paths, specs), MAX_INDEXED_TASKS))
-        is_placed = any(b'"placement"' in checked.data for checked in sample)
+        is_placed = any(may_have_key(checked.data, "placement") for checked in sample)
         if not (is_placed or self.locator.has_separate_hosts()):
             return HomeChoice(here)
         return await self.choose_among_hosts([checked.spec for checked in sample], here, reserve=reserve)
