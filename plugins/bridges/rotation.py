@@ -20,7 +20,14 @@ POLL_INTERVAL = 0.05
 """Seconds between two looks at the config file."""
 MAX_MESSAGE_BYTES = 1 << 20
 REFRESH_TOKEN = re.compile(r"refresh[-_]?token", re.IGNORECASE)
-_MARKER = b'"CONNECTOR_CONFIG"'
+
+
+def _may_have_config_message(output: bytes) -> bool:
+    """Check cheaply whether a connector's output can announce a new configuration, so that no record is decoded twice.
+
+    After True, the line is decoded and its type is checked.
+    """
+    return b'"CONNECTOR_CONFIG"' in output
 
 
 class ConfigWatcher:
@@ -40,11 +47,11 @@ class ConfigWatcher:
         text = self._partial_line + data
         end = text.rfind(b"\n") + 1
         self._partial_line = text[end:][-MAX_MESSAGE_BYTES:]
-        if _MARKER not in text:
+        if not _may_have_config_message(text):
             return
         for line in text[:end].splitlines():
             with contextlib.suppress(msgspec.DecodeError, RecursionError):
-                match msgspec.json.decode(line) if _MARKER in line else None:
+                match msgspec.json.decode(line) if _may_have_config_message(line) else None:
                     case {"type": "CONTROL", "control": {"connectorConfig": {"config": dict(config)}}}:
                         self._note_changes(config)
 

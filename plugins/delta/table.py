@@ -422,7 +422,8 @@ class DeltaLakeTable(LakeTable[Any]):
             "configuration": self._choose_settings(log, change),
             "createdTime": created_at,
         }
-        return [*_upgrade_protocol(log, needs_datetimes='"timestamp_ntz"' in schema), {"metaData": metadata}]
+        needs_datetimes = _has_datetimes(msgspec.json.decode(schema))
+        return [*_upgrade_protocol(log, needs_datetimes=needs_datetimes), {"metaData": metadata}]
 
     def _choose_settings(self, log: _Log | None, change: TableCommit) -> dict[str, str]:
         """Return the properties of the table after a commit.
@@ -483,6 +484,15 @@ def _find_obstacle(log: _Log) -> str:
         if _DECLARED_TEXT in to_text(field) and not _read_max_length(field):
             return f"its column {name} has a char or varchar inside"
     return "it has deletion vectors" if log.masked else ""
+
+
+def _has_datetimes(delta_type: str | dict[str, Any]) -> bool:
+    """Check whether a type in a Delta schema is a timestamp without a time zone, or has one nested in it."""
+    if isinstance(delta_type, str):
+        return delta_type == "timestamp_ntz"
+    nested = [field["type"] for field in delta_type.get("fields", ())]
+    nested += [delta_type[part] for part in ("elementType", "keyType", "valueType") if part in delta_type]
+    return any(map(_has_datetimes, nested))
 
 
 def _upgrade_protocol(log: _Log | None, *, needs_datetimes: bool) -> list[dict[str, Any]]:
