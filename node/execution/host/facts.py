@@ -13,12 +13,12 @@ from collect_node.plugin.copies import CopyContext
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.faults import FULL_REFRESH
 from collect_node.plugin.remedies import Rerun
-from collect_node.plugin.tables import choose_on_delete, rename_site_in_key
+from collect_node.plugin.tables import STREAM_PLACEHOLDER, choose_on_delete, rename_site_in_key
 from collect_node.schema.spec import PluginTable, TaskSpec
 from node.core.protocol.jobs import LIST_HINT, Job, JobKind, JobStep
 from node.execution.host.change_rules import choose_change_modes, holds_mirror
 from node.execution.host.checkpoints import NO_CIPHER, CheckpointCipher
-from node.spec.effective import deletes_rows, require_sections
+from node.spec.effective import contains_placeholder, deletes_rows, require_sections
 from node.spec.masks import hides_values
 from node.spec.streams import (
     bind_transform,
@@ -364,7 +364,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
 def read_job_facts(job: Job, registry: PluginRegistry) -> JobFacts:
     spec = task_spec = decode_job_spec(job.spec)
-    if job.stream is not None or b"{stream}" in job.spec:
+    if job.stream is not None or contains_placeholder(job.spec, STREAM_PLACEHOLDER):
         spec = narrow_spec(spec, job.stream, registry)
     source = str(spec.source["plugin"])
     captures_changes = job.mode == "incremental" and not job.replay and registry.get_source(source).captures_changes

@@ -187,7 +187,7 @@ def read_installation(environment: Path) -> Installation:
 def check_local_configs(tasks: "list[CheckedSpec]", programs: Programs) -> "list[CheckedSpec]":
     """Check the `config` of connectors as a submit does, for a command without a mesh. Raises InvalidSpec."""
     for task in tasks:
-        if b'"program"' in task.data:
+        if any("program" in table for table in (task.spec.source, *task.spec.sink)):
             from node.spec.connector_config import check_connector_config, list_connector_tables
 
             for pointer, table in list_connector_tables(task.spec):
