@@ -20,11 +20,11 @@ from gossip.member import LIVE, Member, MemberState
 from gossip.messages import Alive, Ping
 
 BOOT_QUERY = 0
-"""The sequence of a ping that only asks for the member's boot. Probes count from 1, so the Ack matches no probe."""
+"""The sequence number of a ping that only asks for a member's boot. Probes count from 1, so its Ack matches none."""
 
 
 class BootVerifier:
-    """The boots that members report about each other."""
+    """Checks reports that a member has restarted, and detects when this node's own boot number is outdated."""
 
     def __init__(self, core: SwimContext) -> None:
         self._core = core
@@ -48,7 +48,7 @@ class BootVerifier:
         return False
 
     def record_boot(self, node: NodeId, boot: Boot, sender: NodeId) -> None:
-        """Record whether the boot that is about to be accepted for this member is hearsay."""
+        """Mark a member's new boot number as hearsay if another node has reported it, and not the member itself."""
         known = self._core.table.members.get(node)
         if sender != node and (known is None or boot > known.boot):
             self._hearsay.add(node)

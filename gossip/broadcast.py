@@ -11,14 +11,20 @@ from operator import attrgetter
 from gossip.identity import NodeId
 
 MIN_MESSAGE_BYTES = 20
-"""Bytes of the shortest possible message. With less room there is no need to search."""
+"""The size of the shortest gossip message. A packet with less free space than this is full."""
 
 
 @dataclass(slots=True)
 class Broadcast:
-    """A queued message.
+    """A gossip message in the queue.
 
-    rank: times sent, then length and age as negative numbers. The smallest rank goes first.
+    Attributes:
+        subject: The member that the message is about.
+        encoded: The message as it is sent.
+        accuses: Whether the message says that the member is suspect or dead.
+        rank: The sort key: how often it was sent, its negated length, and its negated position in the order of arrival.
+            The message with the smallest rank is sent first.
+
     """
 
     subject: NodeId
@@ -62,9 +68,13 @@ class BroadcastQueue:
         self._queue.clear()
 
     def take_messages(self, free_bytes: int, max_sends: int, dead: NodeId | None = None) -> list[bytes]:
-        """Take messages of at most `free_bytes` in total. A message that was sent `max_sends` times leaves the queue.
+        """Choose the messages for one packet, and count them as sent.
 
-        dead: the receiver, if this node considers it dead. It then gets no accusations against other members.
+        Args:
+            free_bytes: The space that is left in the packet.
+            max_sends: A message leaves the queue when it has been sent this many times.
+            dead: The receiver, if this node considers it dead. It then gets no accusations against other members.
+
         """
         queue = self._queue
         position = 0

@@ -27,8 +27,9 @@ _visible_fields = attrgetter("state", "boot", "address", "meta")
 
 MIN_BURST = 8
 REFILL_PER_INTERVAL = 4.0
-"""New suspicions per probe interval. A correct member starts one of its own; the rest is room for the suspicions that
-it relays.
+"""How many new suspicions a member may start in each probe interval.
+
+A correct member starts one of its own. The rest is room for the suspicions that it relays.
 """
 
 
@@ -57,8 +58,10 @@ class SuspicionLimiter:
 
 
 class ClaimHandler:
-    """Claims about members other than this node. sender: the member that passed the claim on. Methods that take
-    a claim raise Malformed if no correct node could have made it.
+    """Applies claims that another member is alive, suspect, dead or has left to this node's member list.
+
+    In all methods, `sender` is the member that passed the claim on, which need not be the one that made it. A method
+    that takes a claim raises Malformed if no correct node could have made it.
     """
 
     def __init__(self, core: SwimContext, contacts: Contacts, boots: BootVerifier) -> None:
@@ -97,10 +100,10 @@ class ClaimHandler:
             self._core.emit_change(member, None if known is None else known.state)
 
     def apply_suspect_claim(self, claim: Suspect, sender: NodeId, now: float) -> None:
-        """Apply a suspicion: it beats an Alive of the same incarnation, and anything of a smaller one.
+        """Apply a claim that a member is suspect. It overrides an Alive of the same incarnation, and all older claims.
 
-        A repeated suspicion is passed on while its accuser still counts. Raises Malformed also if the sender
-        has used up its allowance.
+        A repeated suspicion is passed on if its accuser is new and shortens the timeout. Raises Malformed if the sender
+        has exceeded its rate limit for new suspicions.
         """
         if (known := self._find_member_with_boot(claim.id, claim.boot, claim.incarnation)) is None:
             return
@@ -125,10 +128,10 @@ class ClaimHandler:
         self._suspicions[claim.id].reported_dead = True
 
     def apply_departed_claim(self, claim: Departed, sender: NodeId, now: float) -> None:
-        """Apply a leave. It beats everything else of its incarnation.
+        """Apply a claim that a member has left the mesh. It overrides all other claims of the same incarnation.
 
-        One of these must hold: the member itself says so, two others say so, or the member is dead here
-        already.
+        The claim is believed only if the member itself makes it, if two other members do, or if this node already
+        considers the member dead.
         """
         known = self._find_member_with_boot(claim.id, claim.boot, claim.incarnation)
         if known is None or not is_newer_claim(claim.incarnation, MemberState.LEFT, known):
@@ -202,7 +205,7 @@ class ClaimHandler:
         self._core.broadcasts.discard(subject)
 
     def reap_member(self, subject: NodeId) -> None:
-        """Remove a member whose retention has ended."""
+        """Remove a dead or departed member from the list, after it has been remembered for `SwimConfig.retention`."""
         self._limiter.forget_sender(subject)
         self._boots.forget_member(subject)
         self._core.table.remove(subject)

@@ -13,11 +13,11 @@ from gossip.messages import NEWEST_KIND, Address, BootNumber, Incarnation, Messa
 
 VERSION = 1
 MAX_PACKET = 60 * 1024
-"""Bytes. The control plane refuses messages above 64 KiB."""
+"""The largest gossip packet, in bytes. The transport refuses messages above 64 KiB."""
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True):
-    """The sender's boot, incarnation and address, so that any receiver can answer it, then its messages."""
+    """A decoded gossip packet. Its header describes the sender, so that any receiver can answer it."""
 
     boot: BootNumber
     incarnation: Incarnation
@@ -53,7 +53,7 @@ def encode_header(boot: Boot, incarnation: int, address: str) -> bytes:
 
 
 def encode_packet(header: bytes, parts: list[bytes]) -> bytes:
-    """Join messages that are already encoded. Gossip is encoded once and sent many times."""
+    """Build a packet from a header and messages that are already encoded. Gossip is encoded once and sent often."""
     count = len(parts)
     # MessagePack's prefix of an array: one byte for up to 15 items, otherwise three.
     array = bytes((0x90 | count,)) if count < 16 else b"\xdc" + count.to_bytes(2, "big")

@@ -9,28 +9,35 @@ from gossip.errors import BadConfig
 
 
 class SwimConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """All times are in seconds. The defaults are memberlist's (config.go, DefaultLANConfig) where it has the
-    setting.
+    """The timing of failure detection and gossip.
 
-    probe_interval: time between two probes; a probe is judged at its end. Larger: less traffic, later
-        detection.
-    probe_timeout: time to wait for a direct answer before helpers are asked. Must be below probe_interval.
-    indirect_probes: number of helpers. Larger: fewer false suspicions when messages are lost, and more traffic
-        then.
-    nack_share: a helper that gets no answer sends a Nack after this share of the probe timeout (Lifeguard: 0.8).
-    gossip_interval, gossip_fanout: while there is gossip, this many members get it in each interval.
-    suspicion_mult: a confirmed suspicion lasts mult * max(1, log10 n) probe intervals.
-    suspicion_max_mult: an unconfirmed suspicion lasts this many times longer. Larger: fewer false deaths, later
-        detection.
-    retransmit_mult: each piece of gossip is sent mult * ceil(log10(n + 1)) times.
-    sync_interval: time between push-pulls with one random member, in a mesh of up to 32 members; longer in
-        larger ones.
-    gossip_to_dead: time for which a dead member still gets gossip, so that it can refute.
-    reconnect_interval: longest time between two attempts to reach a dead member or an unmet contact. Small
-        meshes try sooner.
-    leave_timeout: time after which a node stops trying to announce its leave.
-    retention: time for which dead and departed members, and contacts, are remembered.
-    awareness_max: local health ranges from 0 to max - 1. Larger: a sick node gives others more time.
+    All times are in seconds, and n is the number of live members. The defaults are taken from HashiCorp's memberlist
+    (config.go, DefaultLANConfig) where it has the setting.
+
+    Attributes:
+        probe_interval: The time between two probes. A probe fails if it has no answer by then. A larger value means
+            less traffic and later detection.
+        probe_timeout: How long to wait for a direct answer before other members, the helpers, are asked to ping the
+            target. It must be below `probe_interval`.
+        indirect_probes: The number of helpers. When messages are lost, a larger value means fewer false suspicions and
+            more traffic.
+        nack_share: A helper that gets no answer sends a Nack after this share of the probe timeout (Lifeguard: 0.8).
+        gossip_interval: The time between two rounds of gossip, while there is any to send.
+        gossip_fanout: The number of members that get gossip in each round.
+        suspicion_mult: A confirmed suspicion lasts `suspicion_mult * max(1, log10 n)` probe intervals.
+        suspicion_max_mult: An unconfirmed suspicion lasts this many times longer. A larger value means fewer false
+            deaths and later detection.
+        retransmit_mult: Each gossip message is sent `retransmit_mult * ceil(log10(n + 1))` times.
+        sync_interval: The time between two exchanges of the whole member list (push-pulls) with a random member. It
+            grows in a mesh of more than 32 members.
+        gossip_to_dead: How long a dead member still gets gossip, so that it can refute its death.
+        reconnect_interval: The longest time between two attempts to reach a dead member, or a contact that has never
+            answered. Small meshes try sooner.
+        leave_timeout: How long a node tries to announce that it is leaving.
+        retention: How long contacts, dead members and departed members are remembered.
+        awareness_max: The local health score ranges from 0 to `awareness_max - 1`. With a larger value, an unhealthy
+            node gives others more time to answer.
+
     """
 
     probe_interval: float = 1.0

@@ -13,20 +13,21 @@ MAX_UNREACHED = 256
 MIN_RECONNECT_INTERVALS = 5.0
 """Shortest pause between two attempts to reach a dead member, in probe intervals."""
 INTERVALS_PER_MEMBER = 0.5
-"""The pause grows by this many probe intervals for each live member, because a push-pull is as large as the mesh."""
+"""The pause between two attempts to reach a dead member, in probe intervals for each live member.
+
+It grows with the mesh, because each attempt sends the whole member list.
+"""
 HEAL_FANOUT = 8
 """While a partition heals, this many dead members per probe interval are told that they are considered dead."""
 
 
 class Contacts:
-    """The addresses at which this node looks for other nodes.
-
-    `_unreached`: address, expiry and attempts of contacts that never answered. Members are in the table.
-    """
+    """Decides when and at which addresses this node tries to reach seeds, discovered nodes and dead members."""
 
     def __init__(self, core: SwimContext) -> None:
         self._core = core
         self._unreached: dict[NodeId, tuple[str, float, int]] = {}
+        """For each contact that has not answered yet: its address, when to give up, and the number of attempts."""
         self._returns = (-math.inf, -math.inf)
         """The last two times at which a member that was declared dead came back."""
 
@@ -91,7 +92,7 @@ class Contacts:
         self.on_member_died(now)
 
     def on_member_died(self, now: float) -> None:
-        """Schedule a notice to dead members if a partition is healing: about half of those verdicts are wrong."""
+        """While a partition heals, schedule a notice to dead members, because about half of them are really alive."""
         if self.is_partition_healing(now) and ("heal", "") not in self._core.timers:
             self._core.timers.set(("heal", ""), now + self._core.config.probe_interval * self._core.rng.random())
 

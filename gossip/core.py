@@ -14,7 +14,7 @@ from gossip.table import MemberTable
 from gossip.timers import Timers
 
 PACKET_BYTES = 1400
-"""Bytes of one gossip packet: memberlist's UDP budget, one Ethernet frame."""
+"""The size up to which a packet is filled with gossip. It fits one Ethernet frame, as in HashiCorp's memberlist."""
 LAG_LIMIT = 0.5
 LAG_PERIOD = 5.0
 """A node whose timers fire more than LAG_LIMIT seconds late for LAG_PERIOD seconds stops accusing others. It
@@ -23,13 +23,21 @@ starts again after LAG_PERIOD seconds without such a delay.
 
 
 class LocalHealth:
-    """How far this node can trust its own failure detector: Lifeguard's local health, and how late its timers fire.
+    """Tracks how far this node can trust its own failure detector, from its failed probes and its late timers.
 
-    score: from 0 (healthy) to limit - 1. Probes get `score + 1` times the normal time.
+    Attributes:
+        score: Lifeguard's local health score, where 0 is healthy. Probes get `score + 1` times the normal time.
+
     """
 
     def __init__(self, *, limit: int, spacing: float) -> None:
-        """spacing: seconds within which two late timers count as one stall."""
+        """Start with a healthy score.
+
+        Args:
+            limit: The score always stays below this number.
+            spacing: Two late timers within this many seconds count as one stall.
+
+        """
         self.score = 0
         self._limit = limit
         self._spacing = spacing
@@ -61,7 +69,7 @@ class LocalHealth:
 
 
 class SwimContext:
-    """The state that the parts of the machine share, and their way to send packets and report effects."""
+    """The state that all parts of the SWIM state machine share. They also send packets and emit effects through it."""
 
     def __init__(self, me: Member, encoded_meta: bytes, config: SwimConfig, rng: random.Random) -> None:
         self.me = me.id

@@ -7,7 +7,7 @@ from gossip.member import Member, MemberState, Meta
 
 
 class Tick(msgspec.Struct, frozen=True):
-    """The time that `next_deadline()` returned has come. Pass in all received packets first."""
+    """The event that the time from `Swim.next_deadline()` has come. Pass in all received packets first."""
 
 
 class Received(msgspec.Struct, frozen=True):
@@ -18,8 +18,9 @@ class Received(msgspec.Struct, frozen=True):
 
 
 class Contact(msgspec.Struct, frozen=True):
-    """A node may be reachable at this address: a seed or a discovery result. The machine tries it for 24 h,
-    with growing pauses.
+    """The event that a node may be reachable at an address, which comes from a seed or from discovery.
+
+    The address is tried for 24 hours, with growing pauses.
     """
 
     id: NodeId
@@ -39,11 +40,11 @@ class SetAddress(msgspec.Struct, frozen=True):
 
 
 class Leave(msgspec.Struct, frozen=True):
-    """This node is about to stop on purpose. The effect Left follows."""
+    """The event that this node is about to stop on purpose. The effect `Left` follows when that has been announced."""
 
 
 class Lagged(msgspec.Struct, frozen=True):
-    """The driver called `handle` this many seconds late."""
+    """The event that the caller has run `Swim.handle` this many seconds late, which lowers this node's local health."""
 
     seconds: float
 
@@ -63,7 +64,7 @@ class Retire(msgspec.Struct, frozen=True):
 
 
 class Readmit(msgspec.Struct, frozen=True):
-    """A node that was forgotten may take part again."""
+    """The event that undoes `Forget`: the node's packets are accepted again."""
 
     id: NodeId
 
@@ -72,7 +73,10 @@ Event = Tick | Received | Contact | SetMeta | SetAddress | Leave | Lagged | Forg
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send these bytes; they may get lost. Gossip takes up to 1400 bytes, a part of a push-pull up to 60 KiB."""
+    """The effect that asks the caller to send a packet, which may get lost.
+
+    A packet of gossip has up to 1400 bytes, and a part of a member list up to 60 KiB.
+    """
 
     to: NodeId
     address: str
@@ -80,7 +84,13 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """A member's state, boot, address or metadata changed. before: its former state; None for a new member."""
+    """The effect that reports a change of a member's state, boot, address or metadata.
+
+    Attributes:
+        member: The member after the change.
+        before: Its previous state, or None for a new member.
+
+    """
 
     member: Member
     before: MemberState | None
@@ -100,7 +110,7 @@ class Conflict(msgspec.Struct, frozen=True):
 
 
 class Left(msgspec.Struct, frozen=True):
-    """The leave was announced, or its time is up. The driver may exit."""
+    """The effect that this node has announced its leave, or has given up on that. The process may now exit."""
 
 
 Effect = Send | Changed | Conflict | Left

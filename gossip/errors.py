@@ -2,11 +2,11 @@
 
 
 class MetaTooLarge(Exception):
-    """The operator must shorten a field of this node's own metadata."""
+    """This node's metadata exceeds the size that gossip can carry. The operator must shorten one of its fields."""
 
 
 class BadConfig(ValueError):
-    """The operator must correct a timing value."""
+    """A timing value of `SwimConfig` is out of range. The operator must correct it."""
 
 
 class Malformed(Exception):

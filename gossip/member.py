@@ -13,7 +13,7 @@ from gossip.identity import Boot, NodeId
 from gossip.versions import OLDEST_PROTOCOL, PROTOCOL
 
 META_BYTES = 512
-"""memberlist's limit for metadata: two Alive messages fit one packet of 1400 bytes."""
+"""The size limit of a node's encoded metadata, as in memberlist. Two Alive messages then fit one packet."""
 
 MAX_BOOT = 2**31 - 1
 MAX_INCARNATION_JUMP = 2**20
@@ -23,7 +23,7 @@ the numbers that the subject needs to refute.
 
 
 _REGION = re.compile(r"^[a-z0-9]{1,9}\Z")
-"""Slot numbers are derived from the region's name (`sharding.slots`)."""
+"""The form of a region's name. It is restricted because slot numbers encode the name; see `sharding.slots`."""
 
 
 class MemberState(enum.StrEnum):
@@ -38,19 +38,25 @@ LIVE = frozenset({MemberState.ALIVE, MemberState.SUSPECT})
 
 
 class Meta(msgspec.Struct, frozen=True):
-    """What a node announces about itself; at most META_BYTES when encoded.
+    """The metadata that a node announces about itself. Encoded, it has at most `META_BYTES`.
 
-    protocol, oldest: the newest and the oldest protocol that it speaks (`gossip.versions`).
-    weight: share of the slots, relative to 1.0. A drained node has 0 and owns none.
-    ready: whether the node may own slots. reason: why it is not ready, in a few words.
-    roles: what the node does; empty if it does everything.
-    machine: nodes with the same value share a file system.
-    plugins: hash of the plugin list.
-    http, join: advertised addresses, "host:port".
-    stopping: whether it is handing over its data and its vote before it exits. None: its version cannot do that.
-    busy: whether its event loop has been late recently, so that it should not get the slots of a slow node.
-    overloaded: whether its event loop is so late that submits are throttled.
-    behind: whether it has yet to catch up after its start, so that it should coordinate no rate key.
+    Attributes:
+        weight: The node's share of the slots, relative to 1.0. A drained node has 0 and owns none.
+        roles: The kinds of work that the node does. Empty if it does everything.
+        machine: An id that is equal for nodes which share a file system.
+        protocol: The newest protocol that the node speaks; see `gossip.versions`.
+        plugins: A hash of the node's list of plugins.
+        ready: Whether the node may own slots.
+        http: The advertised "host:port" of its HTTP API.
+        join: The advertised "host:port" at which new nodes join.
+        reason: Why the node is not ready, in a few words.
+        oldest: The oldest protocol that the node speaks.
+        stopping: Whether the node is handing over its data and its vote before it exits. None if its version cannot do
+            that.
+        busy: Whether its event loop has been late recently, so that it should not get the slots of a slow node.
+        overloaded: Whether its event loop is so late that submits are throttled.
+        behind: Whether it has yet to catch up after its start, so that it should coordinate no rate key.
+
     """
 
     name: str
@@ -76,7 +82,12 @@ class Meta(msgspec.Struct, frozen=True):
 class Member(msgspec.Struct, frozen=True):
     """One node of the mesh, as this node knows it.
 
-    address: "host:port" of the gossip and control plane. since: local time of the last change of state.
+    Attributes:
+        boot: A counter that the member raises each time it starts.
+        incarnation: The version of the member's entry. The member raises it to announce a change or refute a suspicion.
+        address: The "host:port" at which it receives gossip and control messages.
+        since: When its state last changed, by this node's monotonic clock.
+
     """
 
     id: NodeId
@@ -99,7 +110,7 @@ class PeerRotation:
         self._per_turn = per_turn
 
     def take_turn(self, peers: Iterable[NodeId]) -> list[NodeId]:
-        """Return the next `per_turn` of these peers, or all if there are no more."""
+        """Return the next `per_turn` peers in the order of their ids, or all peers if there are fewer."""
         ordered = sorted(peers)
         start = bisect.bisect_right(ordered, self._last)
         taken = (ordered[start:] + ordered[:start])[: self._per_turn]

@@ -22,7 +22,7 @@ EncodedMeta = Annotated[bytes, msgspec.Meta(max_length=META_BYTES)]
 
 
 class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
-    """A prober, or a helper on its behalf, sends this to the target. Only the target answers, with Ack."""
+    """Asks the target whether it is alive. A prober or its helper sends it, and the target answers with Ack."""
 
     sequence: Sequence
     target: Id
@@ -35,16 +35,18 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
-    """A helper sends this if it has no Ack after 0.8 probe timeouts. It proves that helper and prober can reach
-    each other. Nothing answers it.
+    """Tells a prober that its helper has had no Ack from the target within 0.8 probe timeouts. Nothing answers it.
+
+    It proves that the helper and the prober can reach each other.
     """
 
     sequence: Sequence
 
 
 class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
-    """A prober without an Ack after the probe timeout sends this to its helpers. They answer with Nack, Ack, or
-    both in turn.
+    """Asks another member, the helper, to ping a target that has not answered within the probe timeout.
+
+    The helper answers with Ack, with Nack, or with Nack and then a late Ack.
     """
 
     sequence: Sequence
@@ -53,7 +55,10 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False)
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
-    """The subject sends this at its start, after a change, or to refute an accusation. Every member passes it on."""
+    """Claims that the member `id` is alive. Every member passes the claim on.
+
+    The member sends it when it starts, when its address or metadata changes, and to refute an accusation.
+    """
 
     id: Id
     boot: BootNumber
@@ -63,8 +68,9 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """The accuser sends this after a failed probe, and every member passes it on. The subject answers with a
-    newer Alive.
+    """Claims that the member `id` may have failed. Every member passes the claim on.
+
+    The accuser sends it after a failed probe. The suspected member answers with a newer Alive.
     """
 
     id: Id
@@ -74,8 +80,9 @@ class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
 
 
 class Dead(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
-    """A member sends this when its suspicion of the subject expires, and every member passes it on. If the
-    subject gets it, it answers with a newer Alive.
+    """Claims that the member `id` is dead. Every member passes the claim on.
+
+    A node sends it when its suspicion expires. If the member receives it, it answers with a newer Alive.
     """
 
     id: Id
@@ -84,7 +91,7 @@ class Dead(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
 
 
 class Departed(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
-    """The subject sends this when it leaves, and every member passes it on. Nothing answers it."""
+    """Claims that the member `id` has left on purpose. That member sends it, others pass it on, and none answers."""
 
     id: Id
     boot: BootNumber
@@ -92,8 +99,12 @@ class Departed(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
 
 
 class MemberRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One member in a Sync. age: seconds since its state changed, so that passing a death on does not extend
-    its retention.
+    """One entry of the member list in a `Sync` message.
+
+    Attributes:
+        age: The seconds since the member died or left, so that passing this on does not extend its retention. 0 for a
+            live member.
+
     """
 
     id: Id
@@ -106,8 +117,11 @@ class MemberRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Sync(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
-    """A part of the sender's member list. The last part of a push asks for the receiver's list; the parts of
-    that answer do not ask again.
+    """A part of the sender's member list, in a push-pull exchange.
+
+    Attributes:
+        answer: Whether the receiver should reply with its own list. Only the last part of a push sets it.
+
     """
 
     answer: bool
@@ -116,4 +130,4 @@ class Sync(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
 
 Message = Ping | Ack | Nack | PingRequest | Alive | Suspect | Dead | Departed | Sync
 NEWEST_KIND = 9
-"""The largest tag. A larger one belongs to a later protocol and is skipped."""
+"""The largest message tag that this version knows. Messages with a larger tag are skipped."""

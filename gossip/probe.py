@@ -11,17 +11,26 @@ from gossip.member import Member, MemberState
 from gossip.messages import Ack, Dead, Nack, Ping, PingRequest, Suspect
 
 MAX_PING_RETRIES = 4
-"""Pings after the probe timeout. A single ping may be lost, and every false suspicion is gossip for the whole
-mesh. With one ping, a thousand members that lose a quarter of their messages raise more suspicions than gossip can
-carry (docs/internals/membership.md).
+"""How many more pings a probe sends after its first one has timed out.
+
+A single ping may be lost, and every false suspicion is gossip for the whole mesh. With one ping, a thousand members
+that lose a quarter of their messages raise more suspicions than gossip can carry (docs/internals/membership.md).
 """
 MAX_RELAYS = 1024
-"""Probes on behalf of others that may run at once (memberlist's handler queue)."""
+"""How many probes this node runs at once on behalf of others. The number is from memberlist's handler queue."""
 
 
 @dataclass(slots=True)
 class Probe:
-    """The probe under way. pause: seconds between two pings once the probe timeout has passed."""
+    """The state of the probe that this node is running.
+
+    Attributes:
+        pause: The seconds between two pings, once the probe timeout has passed.
+        repeats: How many pings were sent after the first.
+        helpers: The members that were asked to ping the target too.
+        nacks: The helpers that have reported that the target does not answer them.
+
+    """
 
     sequence: int
     target: NodeId
@@ -34,7 +43,15 @@ class Probe:
 
 @dataclass(slots=True)
 class Relay:
-    """A probe on behalf of `requester`, which knows it by the number `sequence`."""
+    """A ping that this node has sent as a helper for another member's probe.
+
+    Attributes:
+        requester: The member that runs the probe.
+        address: The address of that member.
+        sequence: The sequence number under which that member expects the answer.
+        nacked: Whether that member has been sent a Nack already.
+
+    """
 
     requester: NodeId
     address: str
@@ -169,8 +186,9 @@ class Prober:
         core.send(request.target, request.address, encode(Ping(sequence, request.target)), *accusation)
 
     def on_relay_timeout(self, sequence: int, now: float) -> None:
-        """Send the Nack the first time the timer fires. An interval later it drops the relay, since an Ack would
-        be too late.
+        """Handle the timer of a ping that this node has sent as a helper, and that the target has not answered.
+
+        The first time, send a Nack to the requester. One probe interval later, stop waiting for the Ack.
         """
         core = self._core
         relay = self._relays[sequence]
@@ -182,7 +200,10 @@ class Prober:
         core.send(relay.requester, relay.address, encode(Nack(relay.sequence)))
 
     def encode_accusation(self, member: Member | None) -> list[bytes]:
-        """Return the accusation that the member has to refute. It travels with the ping (Lifeguard's buddy system)."""
+        """Encode the claim that a member is suspect or dead. Returns an empty list for any other member.
+
+        The claim is sent along with a ping, so that the member can refute it at once (Lifeguard's buddy system).
+        """
         if member is not None and member.state is MemberState.SUSPECT:
             return [encode(Suspect(member.id, member.boot, member.incarnation, self._core.me))]
         if member is not None and member.state is MemberState.DEAD:

@@ -10,12 +10,15 @@ from gossip.identity import NodeId
 
 @dataclass(slots=True)
 class Suspicion:
-    """The suspicion of one incarnation of a member.
+    """A running suspicion that a member has failed. When it expires, the member is declared dead.
 
-    shortest, longest: bounds of its duration, in seconds.
-    needed: confirmations that bring it down to the shortest duration.
-    accusers: the members that count, the first accuser included.
-    reported_dead: another member has already declared the subject dead.
+    Attributes:
+        shortest: Its duration in seconds once it is fully confirmed.
+        longest: Its duration in seconds while no other member confirms it.
+        needed: The number of confirmations that bring it down to the shortest duration.
+        accusers: The first accuser, and the members that have confirmed the suspicion.
+        reported_dead: Whether another member has already declared the suspected member dead.
+
     """
 
     started: float
@@ -30,7 +33,7 @@ class Suspicion:
         return cls(now, *config.suspicion_bounds(n), config.count_confirmations(n), [accuser])
 
     def add_accuser(self, accuser: NodeId) -> bool:
-        """Return True if the accuser is new and still counts. Only then is its accusation passed on."""
+        """Count a confirmation, and return True, unless the accuser is known or there are enough confirmations."""
         if accuser in self.accusers or len(self.accusers) > self.needed:
             return False
         self.accusers.append(accuser)
@@ -38,7 +41,10 @@ class Suspicion:
 
     @property
     def duration(self) -> float:
-        """Seconds from the start: longest - (longest - shortest) * ln(C + 1) / ln(K + 1) for C of K confirmations."""
+        """How many seconds the suspicion lasts in total.
+
+        With C of the K needed confirmations, that is `longest - (longest - shortest) * ln(C + 1) / ln(K + 1)`.
+        """
         if self.needed == 0:
             return self.shortest
         share = math.log(len(self.accusers)) / math.log(self.needed + 1)

@@ -45,16 +45,18 @@ timeouts were false without this rule, none with it.)
 FAILURE_TIMERS = frozenset({"indirect", "verdict", "suspicion"})
 PART_BYTES = MAX_PACKET - 4096
 RECORD_BYTES = 420
-"""The most that a record takes besides its metadata: an id of 64 bytes, an address of 262, and numbers."""
+"""The largest size of a `MemberRecord` without its metadata: an id of 64 bytes, an address of 262, and numbers."""
 
 
 class Swim:
-    """One node's view of the mesh. The same seed and the same events give the same effects.
+    """The SWIM state machine, which keeps one node's view of the members of the mesh.
 
-    members: all known members, this node included. Dead and departed members stay for 24 h.
-    rejected: packets and messages that were dropped because no correct node sends them.
+    The same random seed and the same events give the same effects. After the effect `Left`, all events are ignored.
 
-    After the effect Left the machine ignores all events.
+    Attributes:
+        members: All known members, including this node. Dead and departed members stay for 24 hours.
+        rejected: The number of packets and messages that were dropped because no correct node sends them.
+
     """
 
     def __init__(
@@ -68,9 +70,15 @@ class Swim:
         rng: random.Random,
         contacts: Iterable[tuple[NodeId, str]] = (),
     ) -> None:
-        """contacts: seeds, and members known before the restart.
+        """Create the state machine. It starts with the first event.
 
-        Raises MetaTooLarge, and ValueError for a boot out of range.
+        Args:
+            contacts: The ids and addresses of the seeds, and of the members that were known before the restart.
+
+        Raises:
+            MetaTooLarge: The metadata does not fit into a gossip message.
+            ValueError: The boot is out of range.
+
         """
         if not 0 <= boot <= MAX_BOOT:
             raise ValueError(f"boot is {boot}; it must be from 0 to {MAX_BOOT}")
@@ -103,7 +111,10 @@ class Swim:
         return self._contacts.list_addresses() if self._started else sorted(self._first_contacts)
 
     def handle(self, event: Event, now: float) -> list[Effect]:  # noqa: C901 -- one case for each event
-        """Handle an event. now: local time in seconds, monotonic. Raises only MetaTooLarge, for SetMeta."""
+        """Process an event and return its effects. `now` is the monotonic time in seconds.
+
+        The only error that it raises is MetaTooLarge, for the event `SetMeta`.
+        """
         core = self._core
         core.effects = []
         if self._left:
@@ -177,7 +188,7 @@ class Swim:
         for message in packet.messages:
             try:
                 if stale:
-                    message = _strip_claims(message)  # noqa: PLW2901  a replay, or an earlier boot
+                    message = _strip_claims(message)  # noqa: PLW2901 -- the packet is from an earlier boot
                 accused |= self._handle_message(sender, packet.address, message, now)
             except Malformed:
                 self.rejected += 1

@@ -8,9 +8,13 @@ from gossip.member import LIVE, Member
 
 
 class MemberTable:
-    """The member list.
+    """The member list, and the order in which its members are probed.
 
-    members: all known members, this node included. live_count: how many are alive or suspect.
+    Attributes:
+        members: All known members, including this node.
+        metas: The metadata of each member, encoded as it is sent.
+        live_count: The number of members that are alive or suspect.
+
     """
 
     def __init__(self, me: Member, encoded_meta: bytes, rng: random.Random) -> None:

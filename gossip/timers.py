@@ -9,9 +9,12 @@ TimerKey = tuple[str, str | int]
 
 
 class Timer(NamedTuple):
-    """One timer. Timers are ordered by due time, then by the order of setting.
+    """A pending timer. Timers are ordered by their due time, and then by the order in which they were set.
 
-    span: seconds that the timer was set for. postponed: it fired late once and was set again.
+    Attributes:
+        span: The number of seconds for which the timer was set.
+        postponed: Whether it has fired late once, and was therefore set again.
+
     """
 
     due: float
