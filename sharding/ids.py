@@ -22,8 +22,12 @@ _INDEX_SUFFIXES = [f"{index:03x}" for index in range(_CACHED_INDICES)]
 class TaskId(NamedTuple):
     """The parts of a task id.
 
-    slot: the slot number, which includes the region. submission: the id of the submission. task_index: position in
-    the submission, 0 to 4095. A task that was submitted alone is a submission of one.
+    Attributes:
+        slot: The slot number, which includes the region.
+        submission: The id of the group of tasks that were stored together. A task that was submitted alone is a
+            submission of one.
+        task_index: The position of the task in its submission, from 0 to 4095.
+
     """
 
     slot: int
@@ -59,7 +63,10 @@ def is_single_submission(ids: list[str]) -> bool:
 
 
 def derive_submission_id(digest: bytes) -> str:
-    """Encode bytes 4 to 13 of a 16-byte digest as 13 base32 characters (65 bits). Bytes 0 to 3 choose the slot."""
+    """Derive the id of a submission from its 16-byte digest.
+
+    The id is 13 base32 characters (65 bits) of the bytes 4 to 13. The bytes 0 to 3 choose the slot.
+    """
     return base64.b32encode(digest[4:14]).decode().lower()[:SUBMISSION_ID_LENGTH]
 
 

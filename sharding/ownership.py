@@ -49,13 +49,15 @@ def next_token(claim: Token, me: NodeId, boot: int) -> Token:
 class OwnershipConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The delays after which slots move to other nodes. All times are in seconds.
 
-    takeover_delay: time from a steward's death to the takeover. Shorter: faster recovery, but more tasks run
-        twice after a false death.
-    stable_after: time that a returning replica must stay alive before it gets its slots back; longer if it died
-        often (see `FlapDamping`). Shorter: slots move more often when a node flaps.
-    replace_after: time for which a dead member still counts as a replica, so that a restart copies no data.
-    region_takeover: time for which a whole region must be dead before another takes over its tasks. Shorter:
-        more tasks run twice after a partition.
+    Attributes:
+        takeover_delay: The time from a steward's death to the takeover of its slots. A shorter time means faster
+            recovery, but more tasks run twice after a false death.
+        stable_after: How long a returning replica must stay alive before it gets its slots back. `FlapDamping` extends
+            this for a node that has died often. With a shorter time, slots move more often when a node flaps.
+        replace_after: How long a dead member still counts as a replica, so that a restart copies no data.
+        region_takeover: How long a whole region must be dead before another takes over its tasks. With a shorter time,
+            more tasks run twice after a partition.
+
     """
 
     takeover_delay: float = 2.0
@@ -69,14 +71,14 @@ class OwnershipConfig(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Ownership:
-    """The members as gossip last reported them, and the steward of each slot that follows from them."""
+    """Decides which node is the steward of each slot, from the members that gossip last reported."""
 
     def __init__(self, me: NodeId, config: OwnershipConfig, region: str = DEFAULT_REGION) -> None:
         self.me = me
         self.regions = RegionTracker(region, config.region_takeover)
         self.config = config
         self.members: Mapping[NodeId, Member] = {}
-        """Replace it as a whole: `get_live_nodes` does not notice changes made in place."""
+        """All known members. Replace the mapping as a whole: `get_live_nodes` does not notice changes in place."""
         self._live: tuple[object, frozenset[NodeId]] = self.members, frozenset()
         self.placement = Placement((), slots=1)
         self.damping = FlapDamping()
@@ -98,9 +100,9 @@ class Ownership:
         return _is_live(member) and member.meta.ready
 
     def find_steward(self, slot: int, claim: Token, now: float) -> NodeId | None:
-        """Return the steward of a slot. claim: the largest claim in the slot's ledger.
+        """Return the steward of a slot, given the largest claim in the slot's ledger.
 
-        None while the takeover delay of a dead steward runs, or if no replica is ready.
+        Returns None while the takeover delay of a dead steward runs, or if no replica is ready.
         """
         _, holder, boot = claim
         if holder and self.is_node_ready(holder, boot):
@@ -110,8 +112,10 @@ class Ownership:
         return self._pick_default_steward(slot, now)
 
     def _pick_default_steward(self, slot: int, now: float) -> NodeId | None:
-        """Return the first ready replica. If the home region is dead, the node in another region that keeps the copy;
-        no other region may take the slot while the home region is alive.
+        """Choose the steward of a slot that no ready node has claimed: its first ready replica.
+
+        If the slot's home region is dead, choose the node in another region that keeps the copy. No other region may
+        take the slot while the home region is alive.
         """
         replica = next(filter(self.is_node_ready, self.placement.get_replicas(slot)), None)
         at_home = not self.placement.is_region_empty(slot)
@@ -124,7 +128,10 @@ class Ownership:
         return copy if copy is not None and self.is_node_ready(copy) else None
 
     def find_stewards(self, slots: range, claims: Mapping[int, Token], now: float) -> list[NodeId | None]:
-        """Run `find_steward` for slots of one region. Faster, because unclaimed slots share a few replica lists."""
+        """Return the steward of each of these slots, which must be in one region.
+
+        This is faster than calling `find_steward` for each, because unclaimed slots share a few lists of replicas.
+        """
         replicas = self.placement.list_replicas(slots)
         at_home = not self.placement.is_region_empty(slots[0])
         first = {owners: next(filter(self.is_node_ready, owners), None) for owners in set(replicas) if at_home}
@@ -151,8 +158,9 @@ class Ownership:
         )
 
     def find_successor(self, slot: int, now: float) -> NodeId | None:
-        """Return the replica that should get the slot from this node, once it is stable. None if this node keeps the
-        slot.
+        """Return the replica to which this node should hand the slot over, or None if this node keeps it.
+
+        That is the first replica which ranks before this node, is ready, and has been alive for long enough.
         """
         for node in self.placement.get_replicas(slot):
             if node == self.me:
@@ -194,17 +202,17 @@ class Ownership:
 
 
 FLAP_WINDOW = 600.0
-"""Seconds for which a death counts against a node."""
+"""How many seconds a node's death is remembered when deciding whether the node is flapping."""
 FLAP_BACKOFF_FACTOR = 4.0
-"""Each further death makes the waiting time this many times longer: 10, 40, 160 s in the default profile."""
+"""Each further death multiplies the time until a node gets its slots back by this: 10, 40, 160 s by default."""
 MIN_FLAP_DELAY = 300.0
-"""Shortest waiting time of a flapping node, in seconds."""
+"""The shortest time that a flapping node must stay alive before it gets its slots back, in seconds."""
 FLAP_THRESHOLD = 3
-"""A node with this many deaths within the window is flapping."""
+"""A node that has died this many times within `FLAP_WINDOW` counts as flapping."""
 
 
 class FlapDamping:
-    """Counts the deaths of other nodes that this node has seen."""
+    """Counts the recent deaths of other nodes, so that a node that keeps failing waits longer for its slots."""
 
     def __init__(self) -> None:
         self._last_seen: dict[NodeId, tuple[Boot, MemberState]] = {}
@@ -222,7 +230,7 @@ class FlapDamping:
             del self._last_seen[node]
 
     def count_deaths(self, node: NodeId, now: float) -> int:
-        """Count the deaths of a node within the window."""
+        """Count the deaths of a node within the last `FLAP_WINDOW` seconds."""
         death_times = self._deaths.get(node)
         while death_times and death_times[0] <= now - FLAP_WINDOW:
             death_times.popleft()
@@ -231,7 +239,9 @@ class FlapDamping:
     def compute_return_delay(self, node: NodeId, base_delay: float, now: float) -> float:
         """Return the seconds that a returning node must stay alive before it gets its slots back.
 
-        base_delay: the value for a node that never died.
+        Args:
+            base_delay: The delay for a node that has died at most once recently.
+
         """
         deaths = self.count_deaths(node, now)
         delay = base_delay * FLAP_BACKOFF_FACTOR ** min(max(0, deaths - 1), 16)
@@ -271,11 +281,16 @@ class RegionTracker:
 
     @property
     def may_take_over(self) -> bool:
-        """Whether at least half of all regions answer."""
+        """Whether this node may take over from a dead region: it knows all regions, and at least half answer."""
         return self.knows_all and 2 * len(self.answering) >= len(self.known)
 
     def observe_members(self, members: Mapping[NodeId, Member], now: float, remembered: Iterable[str] = ()) -> None:
-        """Call this whenever the members change. `remembered`: the regions of members that gossip does not list."""
+        """Update the state of the regions. Call this whenever the members change.
+
+        Args:
+            remembered: The regions of members that the caller knows of, but that gossip does not list.
+
+        """
         if self._began is None:
             self._began = now
         before = self.alive

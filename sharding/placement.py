@@ -25,7 +25,7 @@ _HASH_RANGE = float(1 << 64)
 
 
 class Candidate(NamedTuple):
-    """A member as placement sees it. A member with `weight` 0 owns nothing."""
+    """A member that can hold slots, with the properties by which it is ranked. With a `weight` of 0 it holds none."""
 
     id: NodeId
     weight: float = 1.0
@@ -39,8 +39,10 @@ _Column = tuple[NodeId, float, Sequence[float]]
 
 @lru_cache(maxsize=2048)  # with more members than this, each placement hashes all of them again
 def _compute_distances(node: NodeId, slots: int) -> Sequence[float]:
-    """Return `-ln(u)` for each slot and this node, with u uniform in (0, 1]. The smallest distance divided by
-    weight ranks first.
+    """Return the node's pseudo-random distance from each slot, for rendezvous hashing.
+
+    A distance is `-ln(u)`, with u uniform in (0, 1]. The node with the smallest distance divided by its weight ranks
+    first.
     """
     prefix = f"{node}:"
     digest = xxhash.xxh3_64_intdigest
@@ -48,7 +50,15 @@ def _compute_distances(node: NodeId, slots: int) -> Sequence[float]:
 
 
 class Placement:
-    """The ranking of the candidates for every slot. Immutable; each slot is ranked when it is first asked for."""
+    """Assigns each slot to its replicas, by rendezvous hashing over a fixed set of candidates.
+
+    A placement is immutable. The nodes for a slot are ranked when the slot is first asked for.
+
+    Args:
+        replicas: The replication factor R: how many nodes of its home region hold a slot.
+        slots: The number of slots in each region.
+
+    """
 
     def __init__(self, candidates: Iterable[Candidate], *, replicas: int = 3, slots: int = SLOTS) -> None:
         self.candidates: tuple[Candidate, ...] = tuple(sorted(c for c in candidates if c.weight > 0))
@@ -73,7 +83,7 @@ class Placement:
         return hash((self.candidates, self.replicas, self.slots))
 
     def inherit_rankings(self, previous: Self) -> None:
-        """Rank the slots that `previous` has ranked, at a cost that does not grow with the number of members.
+        """Fill the cache of rankings from the previous placement, at a cost that does not grow with the mesh.
 
         A node that did not hold a slot cannot get it while all its holders stay. So only the holders and the added
         candidates are ranked, and the result equals that of ranking all. Other slots are ranked when asked for.
@@ -129,7 +139,7 @@ class Placement:
         return replicas
 
     def list_replicas(self, slots: range) -> list[tuple[NodeId, ...]]:
-        """Return `get_replicas` of each slot. Callers share the list, so do not change it."""
+        """Return the replicas of each of these slots. Callers share the list, so do not change it."""
         if slots not in self._ranges:
             self._ranges[slots] = list(map(self.get_replicas, slots))
         return self._ranges[slots]
@@ -178,11 +188,23 @@ def rank_nodes(key: str, nodes: Iterable[NodeId]) -> list[NodeId]:
 
 
 MAX_LOAD_FACTOR = 1.25
-"""No node gets more than 1.25 times the mean load. Smaller: more even loads. Larger: affinity is kept more often."""
+"""`choose_node` gives no node more than this multiple of the mean load.
+
+A smaller value spreads the load more evenly. With a larger one, work runs on its preferred node more often.
+"""
 
 
 def choose_node(affinity: str, loads: Mapping[NodeId, float]) -> NodeId | None:
-    """Return the best ranked node whose load stays below the cap after one more unit. None if there is no node."""
+    """Choose the node for a unit of work, by consistent hashing with bounded loads.
+
+    Args:
+        affinity: Work with the same value prefers the same nodes.
+        loads: The current load of each node that could do the work.
+
+    Returns:
+        The most preferred node that stays within `MAX_LOAD_FACTOR` of the mean load, or None if there are no nodes.
+
+    """
     if not loads:
         return None
     limit = max(1.0, math.ceil(MAX_LOAD_FACTOR * (sum(loads.values()) + 1) / len(loads)))

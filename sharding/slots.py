@@ -89,7 +89,7 @@ def format_slot(slot: int, own: str = "") -> str:
 
 
 GROUP_LINES = 500
-"""Lines of a bulk submit that are stored together in one slot."""
+"""How many lines of a bulk submit are stored together, as one submission in one slot."""
 
 
 def digest_to_slot(digest: bytes, slots: int = SLOTS) -> int:
@@ -103,12 +103,22 @@ def hash_name(tenant: str, name: str) -> bytes:
 
 
 def hash_task_name(tenant: str, name: str) -> bytes:
-    """Hash like `hash_name`, but give all tasks NAME.SINK of one source the same slot as a task NAME."""
+    """Return the 16 bytes that identify a named task and choose its slot.
+
+    Only the part of the name before the first dot chooses the slot. So the tasks `NAME.SINK` of one source are in the
+    same slot as a task `NAME`.
+    """
     return _hash_parts("name", tenant, name.partition(".")[0])[:4] + _hash_parts("name", tenant, name)[4:]
 
 
 def hash_submission(tenant: str, key: str, number: int) -> bytes:
-    """Return 16 bytes that identify one submission of a submit under an Idempotency-Key, the same on every node."""
+    """Return the 16 bytes that identify a submission of unnamed tasks. They are the same on every node.
+
+    Args:
+        key: The Idempotency-Key of the request.
+        number: Tells apart the submissions into which one request is split.
+
+    """
     return _hash_parts("group", tenant, key, str(number))
 
 
