@@ -16,14 +16,19 @@ from state.facts import AwaitedTaskBatch, CommandFact, Millis
 
 
 class Command(msgspec.Struct, frozen=True):
-    """A change to a task. `kind`: the name under which the command is stored."""
+    """The base class of all changes to a task. `kind` is the name under which a subclass is stored."""
 
     kind: ClassVar[str]
 
 
 class Pause(Command, frozen=True):
-    """Pauses a task. `quarantine`: the reason, if the steward pauses the task because it keeps crashing its worker.
-    `superseded_by`: the id of the task that keeps the name, if the steward pauses this one because they share it.
+    """Pauses a task.
+
+    Attributes:
+        quarantine: The reason, if the steward pauses the task because it keeps crashing its worker.
+        superseded_by: If the steward pauses the task because another one has the same name, the id of that other task,
+            which keeps the name.
+
     """
 
     kind = "pause"
@@ -32,9 +37,11 @@ class Pause(Command, frozen=True):
 
 
 class NoteDuplicate(Command, frozen=True):
-    """Notes that another task had the same name.
+    """Records that this task has superseded a task of the same name in another region.
 
-    `task`: the id of a task in another region that was superseded by this one.
+    Attributes:
+        task: The id of the superseded task.
+
     """
 
     kind = "duplicate"
@@ -46,14 +53,26 @@ class Resume(Command, frozen=True):
 
 
 class Cancel(Command, frozen=True):
-    """Cancels a task. `whole_batch`: the request is for all tasks of its batch, so no task runs after that batch."""
+    """Cancels a task.
+
+    Attributes:
+        whole_batch: Whether the user has cancelled the whole task batch. Tasks that wait for that batch then do not
+            run.
+
+    """
 
     kind = "cancel"
     whole_batch: bool = False
 
 
 class Delete(Command, frozen=True):
-    """Deletes a task. `whole_batch`: as in `Cancel`. `moved`: another mesh continues its runs."""
+    """Deletes a task.
+
+    Attributes:
+        whole_batch: Whether the user has deleted the whole task batch. Tasks that wait for that batch then do not run.
+        moved: Whether the task was moved to another mesh, which continues its runs.
+
+    """
 
     kind = "delete"
     whole_batch: bool = False
@@ -61,10 +80,13 @@ class Delete(Command, frozen=True):
 
 
 class Undelete(Command, frozen=True):
-    """Undoes a deletion.
+    """Brings a deleted task back, because it is restored, moved back, or submitted again under its name.
 
-    Without `cancelled_at`, a deleted task is created again under its name. With it, the task is restored or moved
-    back, and both fields say how it was before the deletion.
+    Attributes:
+        cancelled_at: The revision of the task's last cancel before the deletion, which applies again. None if the task
+            is submitted again.
+        paused: Whether the restored task is paused. It is ignored if `cancelled_at` is None.
+
     """
 
     kind = "undelete"
@@ -81,15 +103,21 @@ class FailWaiting(Command, frozen=True):
 
 
 class Requeue(Command, frozen=True):
-    """Undoes `FailWaiting`, so that the tasks wait for their first run again. It is only a bulk command too."""
+    """Lets tasks that `FailWaiting` has failed wait for their first run again. It exists only as a bulk command."""
 
     kind = "requeue"
 
 
 class Edit(Command, frozen=True, kw_only=True):
-    """A change of the task's definition. Its fields say what the author knew, so that concurrent edits can be merged.
+    """The base class of changes to a task's definition.
 
-    `base`: the spec before the edit. `base_generation`: the generation. `known_edits`: the number of earlier edits.
+    Its fields record what the author knew, so that concurrent edits can be detected and merged.
+
+    Attributes:
+        base: The spec before the edit.
+        base_generation: The task's generation before the edit.
+        known_edits: The number of earlier edits that the author had seen.
+
     """
 
     base: bytes = b""
@@ -121,11 +149,19 @@ class ChangeRetryPolicy(Edit, frozen=True):
 class ReplaceSpec(Edit, frozen=True):
     """Replaces the spec of a task.
 
-    `added_generations`: how much to add to the task's generation; above 0, the task starts over. `edited`: it does so
-    because the spec changed. `rescheduled`: the schedule has changed. `cursor`: where the next run continues.
-    `checkpoint_key`: set if the edit hides a field of a task that was submitted without a key; see `SubmitPart`.
-    `stream_cursors`: stream -> its generation, and the cursor from which its next run continues.
-    `adopted_ms`: the identity of the `collect copy --follow` that the task takes over, with its replication slot.
+    Attributes:
+        spec: The new spec, in its canonical form.
+        added_generations: How much to add to the task's generation. Above 0, the task starts over.
+        rescheduled: Whether the schedule has changed.
+        edited: Whether this counts as an edit of the spec. Otherwise an added generation means that the user has asked
+            the task to start over.
+        cursor: The cursor from which the next run continues, if the user has set one.
+        checkpoint_key: The key that encrypts the task's checkpoints. It is set if the edit hides a field of a task that
+            was submitted without such a key.
+        stream_cursors: For each stream whose cursor is set: its generation, and the cursor for its next run.
+        adopted_ms: If the task takes over a `collect copy --follow` with its replication slot, the creation time that
+            identifies that copy.
+
     """
 
     kind = "replace"
@@ -140,14 +176,20 @@ class ReplaceSpec(Edit, frozen=True):
 
 
 class Home(msgspec.Struct, frozen=True):
-    """The folders that a task uses. `roots`: name -> fingerprint. `node`: has them, even if a fingerprint changes."""
+    """Says where the local files of a task are.
+
+    Attributes:
+        roots: The fingerprint of each root folder that the task uses, by the root's name.
+        node: The node that has these folders. It still counts as having them if a fingerprint changes.
+
+    """
 
     roots: dict[str, str]
     node: str
 
 
 class SetHome(Command, frozen=True):
-    """Replaces the `Home` that the task got at its submit."""
+    """Moves a task to other root folders or another node, by replacing the `Home` that it got when it was submitted."""
 
     kind = "home"
     roots: dict[str, str]
@@ -155,9 +197,12 @@ class SetHome(Command, frozen=True):
 
 
 class CommandSites(Command, frozen=True):
-    """For a task with `sites`: what one site should do, or all of them if `site` is empty.
+    """Tells the sites of a task with `sites` to do something.
 
-    `action`: pause, resume, run, accept, accept-new, refresh, refresh-streams, reload, retry or replay.
+    Attributes:
+        action: One of pause, resume, run, accept, accept-new, refresh, refresh-streams, reload, retry and replay.
+        site: The site that is meant, or "" for all sites.
+
     """
 
     kind = "sites"
@@ -175,12 +220,18 @@ class RunCommand(Command, frozen=True):
 class StartRun(RunCommand, frozen=True):
     """Starts a run.
 
-    `force`: collect covered ranges again. `accept_sink`: continue with the sinks as they are. `refreshes`: the
-    generation that this full refresh begins. `streams`: names or patterns of the streams that start over.
-    `accepted`: the tables and columns that are no longer held back, as in `BoundNames.held_back`.
-    `may_take_over`: the user has confirmed this refresh, so it may replace the copy of a deleted task.
-    `targets`: the run collects only those with these ids. `refreshes_targets`: they start over.
-    `reloads_targets`: they read all rows again, and update them by key. `awaited`: as in `SubmitPart`.
+    Attributes:
+        force: Whether to collect ranges again that earlier runs have covered.
+        accept_sink: Whether to continue with the sinks as they are, although they differ from what the task expects.
+        refreshes: For a full refresh, the generation that it begins.
+        streams: The names or patterns of the streams that start over.
+        accepted: The new columns that are no longer held back, by table. An empty list stands for a whole table.
+        targets: If not empty, the run collects only the targets with these ids.
+        refreshes_targets: Whether these targets start over.
+        reloads_targets: Whether these targets read all rows again, and update them by key.
+        may_take_over: Whether the user has confirmed this refresh, so that it may replace the rows of a deleted task.
+        awaited: For a task with `after_batch`, the task batch that the run waits for.
+
     """
 
     kind = "run"
@@ -197,7 +248,13 @@ class StartRun(RunCommand, frozen=True):
 
 
 class RetryRun(RunCommand, frozen=True):
-    """Starts a run that retries an earlier one. `origin`: the run that it continues. `targets`: those of that run."""
+    """Starts a run that retries an earlier one.
+
+    Attributes:
+        origin: The id of the run that it continues.
+        targets: The ids of the targets to which that run was limited, if any.
+
+    """
 
     kind = "retry"
     origin: str = ""
@@ -205,7 +262,12 @@ class RetryRun(RunCommand, frozen=True):
 
 
 class ReplayLetters(RunCommand, frozen=True):
-    """Starts a run that replays dead letters. `letters`: the `id` and the `record` of each dead letter."""
+    """Starts a run that replays dead letters.
+
+    Attributes:
+        letters: The `id` and the `record` of each dead letter.
+
+    """
 
     kind = "letters"
     letters: list[dict[str, Any]]
@@ -233,11 +295,11 @@ COMMAND_TYPES = {
 
 
 class CommandAuthor(msgspec.Struct, frozen=True, array_like=True):
-    """Who has given a command, and what the replica knew that stored it. It is only used to report conflicts.
+    """Records who gave a command, and which other commands were known then. It is only used to report conflicts.
 
     Attributes:
         who: The name of the user's token, or "" if the mesh has given the command itself.
-        node: The id of the replica.
+        node: The id of the replica that stored the command.
         known: A version vector: the highest revision that the replica had from each node. The node "" stands for the
             commands without an author.
 
@@ -253,7 +315,14 @@ _AUTHOR_ARGUMENT = "author"
 
 
 def build_author(who: str, node: str, earlier: Iterable[CommandFact]) -> CommandAuthor:
-    """Describe the author of a new command. `earlier`: the known commands for the same tasks."""
+    """Describe the author of a new command.
+
+    Args:
+        who: The name of the user's token, or "" for the mesh itself.
+        node: The id of the replica that stores the command.
+        earlier: The known commands for the same tasks.
+
+    """
     known: dict[str, int] = {}
     for fact in earlier:
         other = decode_author(fact).node
@@ -263,7 +332,7 @@ def build_author(who: str, node: str, earlier: Iterable[CommandFact]) -> Command
 
 
 def decode_author(fact: CommandFact) -> CommandAuthor:
-    """Read the author of a command. Version 3.4.0 stores none."""
+    """Read the author of a command. Returns `NO_AUTHOR` if it has none, as with commands of version 3.4.0."""
     try:
         return msgspec.convert(fact.arguments[_AUTHOR_ARGUMENT], CommandAuthor)
     except (KeyError, msgspec.ValidationError):

@@ -1,6 +1,6 @@
 """Computes unions, gaps and overlaps of half-open ranges `[from, to)`.
 
-order: maps a bound to a comparable value, since instants and numbers may come as strings.
+Each function takes `order`, which maps a bound to a comparable value, since timestamps and numbers may come as strings.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -22,7 +22,14 @@ class MalformedUpdate(ValueError):
 
 
 class UpdateItem(NamedTuple):
-    """One entry. If `key` is None, it replaces the client's entry at clock `origin` and has the same key."""
+    """One entry that a CRDT update writes to the map.
+
+    Attributes:
+        clock: The number of the entry among all entries of its client.
+        key: The key, or None if the entry overwrites an earlier one and so has the same key.
+        origin: The clock of the entry that it overwrites, or -1.
+
+    """
 
     clock: int
     key: str | None
@@ -31,8 +38,13 @@ class UpdateItem(NamedTuple):
 
 
 class ParsedUpdate(NamedTuple):
-    """What an update does: it adds entries `first..first + entries - 1` to one client's clock. An empty update
-    has no `client`.
+    """The content of a CRDT update, which adds consecutive entries of one client.
+
+    Attributes:
+        client: The Yjs client id of the writer, or None for an empty update.
+        first: The clock of the first new entry.
+        entries: The number of new entries.
+
     """
 
     client: int | None
@@ -47,7 +59,12 @@ _EMPTY = ParsedUpdate(None, 0, 0)
 
 
 class Document:
-    """A flat map, merged by Yrs. client_id: a random 53-bit number of this process."""
+    """A map from keys to bytes, which replicas merge with the CRDT library Yrs.
+
+    Args:
+        client_id: A random 53-bit number that identifies this process's writes. It must never be used again.
+
+    """
 
     __slots__ = ("_clients", "_doc", "_keys", "_map", "_subscription", "_update", "last_update")
 
@@ -140,15 +157,18 @@ class Document:
 
 
 _NEW_KEY = 0x28
-"""parentSub present (0x20), content Any (8), no origin: the entry names its parent."""
+"""The first byte of a Yjs entry that adds a key: it names its parent and key (0x20), and its content is Any (8)."""
 _OVERWRITE = 0xA8
-"""The same with an origin (0x80): the client's own earlier value, which gives parent and key."""
+"""The first byte of a Yjs entry that overwrites a key: `_NEW_KEY` plus the flag for an origin (0x80).
+
+The origin is the client's own earlier entry, which supplies the parent and the key.
+"""
 _ROOT_PARENT = bytes([1, len(ROOT)]) + ROOT.encode()
 """The parent of an entry: a root type (1), and its name."""
 _ONE_BYTE_STRING = bytes([1, 116])
 """The content of an entry: one value, whose lib0 `Any` type is a byte string (116)."""
 _MAX_VARINT = 9
-"""Bytes of a number of 63 bits."""
+"""The most bytes that a variable-length integer may have. That is enough for 63 bits."""
 MAX_KEYS = 4096
 
 

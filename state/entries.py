@@ -33,7 +33,17 @@ from state.facts import (
 
 @dataclass(slots=True, eq=False)
 class RunFacts:
-    """All facts about one run, by author where authors may differ."""
+    """All facts about one run. Several stewards may have written about it, so some are kept by author.
+
+    Attributes:
+        facts: The state of the run, as each author last recorded it.
+        plans: The plan that each author has recorded.
+        live: The progress of the running shards, as each author last recorded it.
+        ended: The outcome of each shard that has ended, by shard key.
+        letters: The run's dead letters, by id.
+        cleared: The ids of the dead letters that this run has replayed.
+
+    """
 
     facts: dict[Writer, RunFact] = field(default_factory=dict)
     plans: dict[Writer, RunPlan] = field(default_factory=dict)
@@ -58,7 +68,7 @@ class EncodedRun(Protocol):
 
 @functools.lru_cache(maxsize=1)
 def _get_read_cache(_history_id: int) -> dict[EncodedRun, RunFacts]:
-    """Return the packed runs that were decoded for a task. They are dropped when those of another task are read."""
+    """Return the cache of decoded runs for one task's history. It is dropped when another task's runs are read."""
     return {}
 
 
@@ -141,7 +151,7 @@ class RunHistory(Mapping[str, RunFacts]):
         return [(name, self[name]) for name in sorted(self._unsettled)]
 
     def read_run_facts(self, name: str) -> Mapping[Writer, RunFact]:
-        """Return `RunFacts.facts`, without decoding the shards of a packed run. Empty if the run is unknown."""
+        """Return a run's state as each author recorded it, without decoding its shards. Empty for an unknown run."""
         if (run := self._runs.get(name)) is None:
             return {}
         return run.facts if isinstance(run, RunFacts) else run.decode_run_facts()
@@ -177,7 +187,7 @@ class RunHistory(Mapping[str, RunFacts]):
         return run
 
     def add_times(self, fact: RunFact) -> None:
-        """Update `scheduled_times` and `last_load_ms`."""
+        """Add the times of a run's fact to `scheduled_times` and `last_load_ms`."""
         position = bisect_left(self.scheduled_times, fact.scheduled_ms)
         if self.scheduled_times[position : position + 1] != [fact.scheduled_ms]:
             self.scheduled_times.insert(position, fact.scheduled_ms)
@@ -193,7 +203,7 @@ class RunHistory(Mapping[str, RunFacts]):
             self.folds = {key: fold for key, fold in self.folds.items() if fold[0] < name}
 
     def replace_form(self, name: str, run: RunFacts | EncodedRun) -> None:
-        """Pack or unpack a run."""
+        """Replace a decoded run by its packed form, or a packed run by its decoded form."""
         self._runs[name] = run
         _get_read_cache.cache_clear()
 
@@ -205,7 +215,12 @@ class RunHistory(Mapping[str, RunFacts]):
         _get_read_cache.cache_clear()
 
     def forget_pruned_runs(self, due_ms: int) -> None:
-        """Drop what was derived from the runs before a new summary. `due_ms`: that of the summary."""
+        """Drop the cached values and scheduled times that came from runs which a new summary replaces.
+
+        Args:
+            due_ms: The time for which the last run in the summary was scheduled.
+
+        """
         self.folds = {}
         del self.scheduled_times[: bisect_left(self.scheduled_times, due_ms)]
 
@@ -222,7 +237,7 @@ class TaskFacts:
     old_letters: dict[tuple[str, Writer], dict[str, LetterFact]] = field(default_factory=dict)
     """The dead letters of runs that a summary has replaced."""
     forecast: object = None
-    """What this node has learned from the runs, kept for the next reader; see `find_past_runs`."""
+    """The cached statistics of the task's runs, from which forecasts are made; see `find_past_runs`."""
 
     def collect_letters(self) -> dict[tuple[str, str], LetterFact]:
         """Return all dead letters by run and id, including those that are no longer listed."""
@@ -232,7 +247,13 @@ class TaskFacts:
 
 
 class BulkOutcome(NamedTuple):
-    """First runs that ended the same way. `bits`: their indices, decoded."""
+    """The outcome of a group of tasks whose first runs ended in the same way.
+
+    Attributes:
+        at_ms: When the outcome was recorded.
+        bits: The indices of the tasks, decoded from `group.bits`.
+
+    """
 
     at_ms: int
     group: OutcomeGroup
@@ -244,20 +265,20 @@ class BulkOutcome(NamedTuple):
         return 0 if self.group.elapsed_ms is None else max(0, self.at_ms - self.group.elapsed_ms)
 
     def get_bytes(self, index: int) -> int:
-        """Return what one of the tasks has read from its source."""
+        """Return how many bytes the task with this index has read from its source."""
         sizes = self.group.sizes
         return sizes[self.bits.rank(index) - 1] if len(sizes) == len(self.bits) else self.group.bytes
 
 
 class BulkCommand(NamedTuple):
-    """A command for many tasks. `bits`: their indices, decoded."""
+    """A command for many tasks of a submission, together with the decoded bitmap of their indices."""
 
     fact: CommandFact
     bits: BitMap
 
 
 class BulkFailure(NamedTuple):
-    """Tasks that have failed together without having run; see `FailWaiting`. `bits`: their indices."""
+    """A failure of tasks that were still waiting for their first run. `bits` holds the indices of these tasks."""
 
     at_ms: int
     error: str
@@ -266,10 +287,16 @@ class BulkFailure(NamedTuple):
 
 
 class BulkState(NamedTuple):
-    """The result of a submission's bulk commands, as indices. It holds for the tasks without facts of their own.
+    """The combined effect of a submission's bulk commands, as bitmaps of task indices.
 
-    `cancelled` includes `deleted`. `priorities`: priority -> the tasks that have got it. Do not change the bitmaps.
-    A task is in at most one of the `failures`. Read them through `SubmissionFacts`, because a run overrides them.
+    It is valid for the tasks that have no facts of their own. Do not change the bitmaps.
+
+    Attributes:
+        cancelled: The cancelled tasks, including the deleted ones.
+        priorities: For each priority that a command has set, the tasks that have it.
+        failures: The tasks that failed before they ran. Each task is in at most one failure. Read them through
+            `SubmissionFacts`, because a recorded run overrides a failure.
+
     """
 
     paused: BitMap
@@ -287,7 +314,10 @@ NO_BULK_STATE = BulkState(BitMap(), BitMap(), BitMap(), {})
 
 
 class PartLocation(NamedTuple):
-    """Where a part is stored. If two parts hold the same tasks, the earlier one wins; on a tie, the smaller key."""
+    """Says where a `SubmitPart` is stored, and when and by which node it was accepted.
+
+    If two parts hold the same tasks, the earlier one counts. On a tie, the smaller origin and key decide.
+    """
 
     created_ms: int
     origin: str
@@ -297,9 +327,16 @@ class PartLocation(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class SubmissionFacts:
-    """The facts about a submission: tasks that were stored together. `parts`: where their specs are, by first index.
+    """The facts about a submission, which is a group of tasks that were stored together.
 
-    A fact of another author may arrive before the first part. Until then the fields of the submit have their defaults.
+    The fields from `tenant` to `awaited` are copied from its `SubmitPart`. A fact of another author may arrive before
+    the first part, and until then they have their defaults.
+
+    Attributes:
+        present: The indices of the tasks whose specs have arrived.
+        done: The indices of the tasks whose first run is recorded in `outcomes`.
+        parts: Where the specs are stored, by the index of the first task of each part.
+
     """
 
     segment: SegmentId
@@ -314,19 +351,22 @@ class SubmissionFacts:
     message_id: str = ""
     awaited: AwaitedTaskBatch | None = None
     batch_cancelled_ms: int = 0
-    """The time of the last command with `whole_batch`; see `Cancel`."""
+    """When a user last cancelled or deleted the whole task batch of this submission, or 0."""
     count: int = 0
     created_ms: int = 1 << 62
     duplicate_created_ms: tuple[int, ...] = ()
-    """When other nodes accepted a submit of this submission, before they had heard of the first."""
+    """The times at which other nodes accepted the same submission, before they had heard of the first submit."""
     present: BitMap = field(default_factory=BitMap)
     done: BitMap = field(default_factory=BitMap)
     outcomes: list[BulkOutcome] = field(default_factory=list)
     findings: tuple[tuple[BitMap, FindingGroup], ...] = ()
-    """What the runs in `outcomes` have found, each with the decoded indices."""
+    """The fields and names that the runs in `outcomes` found in their sources, each with the indices of its tasks."""
     parts: dict[int, PartLocation] = field(default_factory=dict)
     conflicting_submits: dict[str, tuple[int, str]] | None = None
-    """Set if different submits used the same name or Idempotency-Key: content -> when and where it was accepted."""
+    """The submits that used the same name or Idempotency-Key for different specs. None if there is no conflict.
+
+    It maps the hash of each submit's specs to the time and the node at which it was accepted.
+    """
     submitters: tuple[tuple[int, str], ...] = ()
     """For a task with a name: the time of each submit, and who has sent it."""
     command_names: set[str] = field(default_factory=set)
@@ -380,9 +420,7 @@ class SubmissionFacts:
 
     @property
     def losing_submits(self) -> list[tuple[int, str]]:
-        """Submits that were accepted but do not count, because another took the name or the key: when, and by
-        which node.
-        """
+        """The time and the node of each accepted submit that does not count, because another took its name or key."""
         if not self.conflicting_submits:
             return []
         return sorted(when for content, when in self.conflicting_submits.items() if content != self.content)
@@ -434,14 +472,15 @@ class SubmissionFacts:
         return None
 
     def list_failures(self, indices: BitMap) -> list[BulkFailure]:
-        """Return the bulk failures, narrowed to these tasks. They must have no runs of their own."""
+        """Return the bulk failures, narrowed to these tasks. The tasks must have no runs of their own."""
         narrowed = (each._replace(bits=(each.bits & indices) - self.done) for each in self.bulk_state.failures)
         return [failure for failure in narrowed if failure.bits]
 
     def merge_findings(self, index: int) -> Totals:
-        """Return the `fields` and `names` of the task's first run, if it has a bulk outcome.
+        """Return the fields and names that a task's first run found in its source, if that run has a bulk outcome.
 
-        Two stewards may both have recorded that run. The order of their facts does not matter here.
+        Only `fields` and `names` of the result are set. Two stewards may both have recorded the run, and the order of
+        their facts does not matter here.
         """
         groups = sorted((group for bits, group in self.findings if index in bits), key=repr)
         return functools.reduce(Totals.add, (Totals(fields=g.fields, names=g.names) for g in groups), _NO_FINDINGS)

@@ -14,7 +14,10 @@ from gossip.member import MAX_BOOT
 
 VERSION = 1
 MAX_UPDATE_BYTES = 1 << 20
-"""Bytes. Applying 4.4 MB blocked the interpreter for 132 ms, longer than a probe timeout."""
+"""The size limit of one CRDT update.
+
+Applying 4.4 MB blocked the interpreter for 132 ms, which is longer than a probe timeout.
+"""
 
 MAX_SLOT = 1 << 59
 """All slots are smaller than this; a slot combines a region and a number (`sharding.slots`)."""
@@ -42,9 +45,13 @@ def get_writer_boot(writer: Writer) -> Boot:
 
 
 class SegmentId(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """Identifies a segment.
+    """Identifies a segment, which is one of the CRDT documents that make up a slot's ledger.
 
-    `(slot, opener, number)`. Only the opener adds tasks to a segment. Any replica adds facts about them.
+    Attributes:
+        opener: The writer that created the segment. Only it adds tasks to the segment, but any replica adds facts about
+            them.
+        number: Counts the opener's segments in this slot, from 1.
+
     """
 
     slot: int
@@ -53,7 +60,13 @@ class SegmentId(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class Envelope(msgspec.Struct, frozen=True, array_like=True):
-    """seq: counts the author's envelopes of this slot from 1, without gaps. update: one CRDT update."""
+    """One author's update of one segment of a ledger. It is the unit that is logged, replicated and applied.
+
+    Attributes:
+        seq: The sequence number. It counts the author's envelopes in this slot from 1, without gaps.
+        update: The encoded CRDT update.
+
+    """
 
     version: int
     segment: SegmentId

@@ -67,8 +67,9 @@ TASK_HISTORY_KINDS = RUN_KINDS | {FactKind.SUMMARY_FRAGMENT}
 """The kinds of facts that record the runs of one task, singly or as a summary. A later summary can replace them."""
 
 FIRST_RUN = "0-submit"
-"""The run that a submit starts; every steward uses this name. Runs sort by age, because all later names begin
-with an instant.
+"""The id of the run that a submit starts. Every steward uses the same id.
+
+Run ids sort by age, because all later ones begin with a timestamp.
 """
 
 MAX_INDEX = (1 << 32) - 1
@@ -76,7 +77,7 @@ MAX_INDEX = (1 << 32) - 1
 
 TaskIndex = Annotated[int, msgspec.Meta(ge=0, le=MAX_INDEX)]
 BoundedInt = Annotated[int, msgspec.Meta(ge=-(1 << 53), le=1 << 53)]
-"""Bounded, so that sums of these numbers can still be stored and sent."""
+"""An integer that is small enough for sums of such numbers to be stored and sent."""
 
 Millis = Annotated[int, msgspec.Meta(ge=-62_135_596_800_000, le=253_402_300_799_999)]
 """Unix time in milliseconds, in the years 1 to 9999."""
@@ -87,7 +88,7 @@ StageTimes = tuple[BoundedInt, ...]
 
 
 LOST_SPEC = b'{"sink":[{"plugin":"lost"}],"source":{"plugin":"lost"}}'
-"""Replaces a spec that its author has overwritten with something else. A run of it fails."""
+"""The spec that stands in for one which a faulty node has overwritten. A run of it fails."""
 MAX_FACT_BYTES = 900 << 10
 """The size of the largest fact that fits into an envelope, in bytes."""
 FRAGMENT_BYTES = 200 << 10
@@ -95,15 +96,17 @@ MAX_ASSEMBLED_BYTES = 64 << 20
 
 
 class Fact(msgspec.Struct, frozen=True, array_like=True):
-    """Base of all values."""
+    """The base class of the values in a ledger, and of the structs nested in them. Each is stored as an array."""
 
 
 class AwaitedTaskBatch(NamedTuple):
-    """What the submit of a task with `after_batch` has found in that batch.
+    """The task batch that a task with `after_batch` waits for, as it was when that task was submitted.
 
-    cutoff_ms: the task waits for the submissions created up to this time. None: too few nodes have answered to tell, so
-        it waits for all.
-    cancelled_ms: a cancel of the batch up to this time came before the submit, and does not concern the task.
+    Attributes:
+        cutoff_ms: The task waits for the batch's submissions that were created up to this time. None if too few nodes
+            answered to tell; it then waits for all.
+        cancelled_ms: A cancel of the batch up to this time came before the submit, and does not affect the task.
+
     """
 
     name: str
@@ -112,19 +115,24 @@ class AwaitedTaskBatch(NamedTuple):
 
 
 class SubmitPart(Fact, frozen=True, array_like=True):
-    """Tasks `start..start + len(specs) - 1` of a submission of `count`.
+    """The fact that creates tasks: the specs of some consecutive tasks of a submission.
 
-    key: the Idempotency-Key.
-    content: hash of all specs of the submit, to notice a reused key with other specs.
-    origin: the node that accepted the submit.
-    roots: name -> fingerprint, for that node's unshared roots that the specs use.
-    checkpoint_key: encrypts the checkpoints in the sinks. It is stored here, so that a backup and a move keep it.
-        Tasks without a name or a transform, which may be millions, have none; see `ReplaceSpec`. Neither has a task
-        of version 3.0.0.
-    batch: the batch to which all tasks of the submission belong; "" if none.
-    message_id: that of the RabbitMQ message that has submitted the task.
-    awaited: only for tasks with `after_batch`.
-    who: the name of the token that has submitted a task with a name. Two submits may conflict over that.
+    Attributes:
+        key: The Idempotency-Key of the request.
+        start: The index in the submission of the first task in `specs`.
+        count: The number of tasks in the whole submission.
+        specs: The canonical spec of each task.
+        origin: The node that accepted the submit.
+        content: A hash of all specs of the submit, which reveals a key that is reused with other specs.
+        roots: The fingerprint of each unshared root folder of that node that the specs use, by name.
+        checkpoint_key: The key that encrypts the checkpoints in the sinks. It is stored here, so that a backup and a
+            move keep it. Tasks with neither a name nor a transform, which may be millions, have none until a
+            `ReplaceSpec` adds one. Tasks of version 3.0.0 have none either.
+        batch: The task batch to which all tasks of the submission belong, or "".
+        message_id: The id of the RabbitMQ message that submitted the task, or "".
+        awaited: For tasks with `after_batch`, the task batch that they wait for.
+        who: For a named task, the name of the token that submitted it. It is used to report conflicting submits.
+
     """
 
     tenant: str
@@ -145,11 +153,17 @@ class SubmitPart(Fact, frozen=True, array_like=True):
 
 
 class CommandFact(Fact, frozen=True, array_like=True):
-    """A command for some tasks. `state.commands` explains `kind`, `arguments` and `run`.
+    """The stored form of a command, such as pause or retry, for some tasks of a submission.
 
-    indices: the tasks, by index in the submission.
-    bits: in their place, a serialized bitmap of the tasks. Such a *bulk command* gives no task facts of its own. It
-        pauses, resumes, cancels, deletes, fails, requeues or sets the priority.
+    Attributes:
+        revision: Orders the commands of a task. It is above the revision of all commands that its author knew.
+        kind: The `kind` of the command's class in `state.commands`.
+        indices: The indices of the tasks in the submission.
+        arguments: The fields of the command, except for `run` and for those with their default value.
+        run: The id of the run that the command is about, or "".
+        bits: A serialized bitmap of the tasks, used instead of `indices`. Such a *bulk command* gives no task facts of
+            its own. It pauses, resumes, cancels, deletes, fails, requeues or sets the priority.
+
     """
 
     revision: BoundedInt
@@ -167,7 +181,10 @@ MAX_REASONS = 8
 OTHER_REASONS = "other reasons"
 
 Drops = dict[str, tuple[BoundedInt, str, bool]]
-"""Why records were left out: reason -> (how many, an example, whether the task asked for that)."""
+"""Counts of dropped records or changed values, by reason.
+
+Each entry has the count, an example, and whether the task asked for the drop or change.
+"""
 
 
 def merge_drop_counts(drops: Drops, other_drops: Drops) -> Drops:
@@ -185,7 +202,7 @@ def merge_drop_counts(drops: Drops, other_drops: Drops) -> Drops:
 
 
 Fields = dict[str, list[str]]
-"""Stream -> names of fields."""
+"""The names of fields, by the name of their stream."""
 
 
 def merge_fields(fields: Fields, more: Fields) -> Fields:
@@ -197,11 +214,13 @@ def merge_fields(fields: Fields, more: Fields) -> Fields:
 
 
 class BoundNames(Fact, frozen=True, array_like=True):
-    """What runs have learned about the names in their source; see `node.execution.host.binding`.
+    """The names of tables and columns that runs have found in their source; see `node.execution.host.binding`.
 
-    columns: the tables and columns that may reach the sinks. A table has an empty list until it is read.
-    bound: the names in the task that have matched, by stream.
-    held_back: the new columns that were held back. An empty list stands for a whole table.
+    Attributes:
+        columns: The tables and columns that may reach the sinks. A table has an empty list until it is read.
+        bound: The names in the task's spec that have matched something in the source, by stream.
+        held_back: The new columns that are kept from the sinks. An empty list stands for a whole table.
+
     """
 
     columns: Fields = {}
@@ -237,10 +256,15 @@ def subtract_fields(fields: Fields, known: Fields) -> Fields:
 
 
 class OutcomeGroup(Fact, frozen=True, array_like=True):
-    """Tasks whose first run ended the same way. bits: their indices as a serialised bitmap. node: it ran them.
+    """A group of tasks whose first runs ended in the same way.
 
-    elapsed_ms: from their lease until `Outcomes.at_ms`. None if version 3.2.0 has run them.
-    sizes: the `bytes` of each task, in the order of their indices. Empty if all have read the same number.
+    Attributes:
+        state: The final state of the runs.
+        bits: The indices of the tasks, as a serialized bitmap.
+        node: The node that ran them.
+        elapsed_ms: The time from their lease until `Outcomes.at_ms`. None if version 3.2.0 ran them.
+        sizes: The bytes that each task has read, in the order of their indices. Empty if each has read `bytes`.
+
     """
 
     state: str
@@ -255,7 +279,14 @@ class OutcomeGroup(Fact, frozen=True, array_like=True):
 
 
 class FindingGroup(Fact, frozen=True, array_like=True):
-    """Tasks whose first run has found the same `Totals.fields` and `Totals.names`. bits: as in `OutcomeGroup`."""
+    """A group of tasks whose first runs found the same fields and names in their sources.
+
+    Attributes:
+        bits: The indices of the tasks, as a serialized bitmap.
+        fields: The fields that the runs have found, by stream.
+        names: The tables and columns that the runs have found and matched.
+
+    """
 
     bits: bytes
     fields: Fields = {}
@@ -263,7 +294,14 @@ class FindingGroup(Fact, frozen=True, array_like=True):
 
 
 class Outcomes(Fact, frozen=True, array_like=True):
-    """The ends of first runs. `findings` are apart from `groups`, because most tasks differ only in their counts."""
+    """The fact that records, compactly, how the first runs of many tasks of a submission ended.
+
+    Attributes:
+        groups: The tasks, grouped by their final state and their counts.
+        findings: The tasks, grouped by what they found in their sources. This is a separate list, because most tasks
+            differ only in their counts.
+
+    """
 
     at_ms: Millis
     groups: list[OutcomeGroup]
@@ -276,7 +314,14 @@ def merge_schema_changes(changes: tuple[str, ...], more: tuple[str, ...]) -> tup
 
 
 class SinkWrites(Fact, frozen=True, array_like=True):
-    """The sum of the last `WriteReport` of some sinks. waits_since_ms: 0 if nothing waits."""
+    """The combined latest `WriteReport` of several sinks.
+
+    Attributes:
+        day_bytes: The bytes that the task has written to these sinks in the last 24 hours.
+        wait: Why committed records are not visible yet, or "" if all are.
+        waits_since_ms: When the first of these records was committed, or 0 if all are visible.
+
+    """
 
     day_bytes: BoundedInt = 0
     wait: str = ""
@@ -293,10 +338,18 @@ MAX_TARGET_ERRORS = 5
 
 
 class TargetTotals(Fact, frozen=True, array_like=True):
-    """The targets of a task after a run, or those of one shard. A target that the run leaves out counts as it was.
+    """Counts the targets of a task, or of one of its shards, by their state after a run.
 
-    missing: they have left the list. oldest_success_ms: of the listed ones; without a success, when it was listed.
-    errors: the id, the error and the fault of a few failed ones. list_error: why the run uses the previous list.
+    A target that the run has left out is counted with its earlier state.
+
+    Attributes:
+        listed: The number of targets in the list.
+        missing: The number of targets that have disappeared from the list.
+        oldest_success_ms: The earliest of the listed targets' last successes. For a target that has never succeeded,
+            the time at which it was listed counts.
+        errors: The id, the error and the fault of a few failed targets.
+        list_error: Why the run had to use the previous list, or "".
+
     """
 
     listed: BoundedInt = 0
@@ -322,15 +375,23 @@ class TargetTotals(Fact, frozen=True, array_like=True):
 
 
 class Totals(Fact, frozen=True, array_like=True):
-    """Numbers of records, and bytes read from the source.
+    """The counts and findings of a shard or a run.
 
-    fields: the fields that were new to the task.
-    changed: the values that were not stored exactly, by reason.
-    schema_changes: what was changed in the columns of the sinks.
-    warnings: what the plugins have to say about the run, for example that it was not read from one snapshot.
-    names: what the run has added to the task's `BoundNames`.
-    writes: None unless a sink reports them. targets: None unless the task has some.
-    notices: some texts of `changed`, `schema_changes` and `warnings` as values. None if there are no texts.
+    Attributes:
+        dead: The number of dead letters.
+        bytes: The bytes that were read from the source.
+        drops: The records that were left out, by reason.
+        fields: The fields that were new to the task.
+        changed: The values that were not stored exactly, by reason.
+        schema_changes: Descriptions of the changes to the columns of the sinks.
+        warnings: The plugins' warnings about the run, for example that it was not read from one snapshot.
+        names: The tables and columns that the run has added to the task's `BoundNames`.
+        writes: How much the sinks have written, and whether records wait to become visible. None unless a sink reports
+            that.
+        targets: The counts of the task's targets. None for a task without targets.
+        notices: The machine-readable form of some texts in `changed`, `schema_changes` and `warnings`. None if there
+            are no such texts.
+
     """
 
     read: BoundedInt = 0
@@ -385,14 +446,25 @@ class Totals(Fact, frozen=True, array_like=True):
 
 
 class StreamProfile(Fact, frozen=True, array_like=True):
-    """What one stream delivered. fields: name -> bits of `node.core.forecast.streams`; None if they are unknown."""
+    """Describes what one stream delivered in a run, so that later runs can be compared with it.
+
+    Attributes:
+        fields: For each field, the flags that `node.core.forecast.streams` defines. None if the fields are unknown.
+
+    """
 
     records: BoundedInt
     fields: dict[str, BoundedInt] | None = None
 
 
 class FinishedLoad(Fact, frozen=True, array_like=True):
-    """A load that is published, and that `[[steps]]` follow. state: how the run ends if the steps succeed."""
+    """Records that a run has published its rows, so that only the task's `[[steps]]` remain.
+
+    Attributes:
+        run: The id of the run that loaded the rows.
+        state: The state in which the run ends if the steps succeed.
+
+    """
 
     run: str
     state: str
@@ -400,9 +472,13 @@ class FinishedLoad(Fact, frozen=True, array_like=True):
 
 
 class HostFailure(Fact, frozen=True, array_like=True):
-    """The last failure of a task on one node, if the cause may lie with its host. `fault.host` names that host.
+    """The last failure of a task on one node, if the cause may lie with that node's host.
 
-    kind: of the job. succeeded_on: the names of some hosts on which the task has worked since.
+    Attributes:
+        kind: The kind of the job that failed.
+        fault: The machine-readable form of `error`. Its `host` names the host.
+        succeeded_on: The names of some hosts on which the task has worked since.
+
     """
 
     node: str
@@ -414,27 +490,34 @@ class HostFailure(Fact, frozen=True, array_like=True):
 
 
 RESTARTED = "restarted"
-"""The error code of a run that has a successor; see `node.core.scheduling.restarts`."""
+"""The error code of a run that was abandoned and started again as a new run; see `node.core.scheduling.restarts`."""
 
 
 class RunFact(Fact, frozen=True, array_like=True):
-    """A run as one steward saw it. state: running, succeeded, partial, failed, cancelled.
+    """The state of a run, as one steward has recorded it.
 
-    origin: the run whose positions the sinks continue; a retry resumes the failed run.
-    revision: the revision of the spec.
-    cursor: the new cursor; set when the run succeeded.
-    ranges: ranges that the run was to collect, in range mode.
-    published: the finished shards are part of the published result.
-    sink_generation: set if that check stopped the run: the newest generation in the sink.
-    crashes: how often the task has hung or crashed a worker of its own since its last progress.
-    load_ms: see `PluginContext.load_time`.
-    loaded: set once only the steps remain. A retry of the steps has the load of the run that it retries.
-    upstream: if `after` has started the run: the name of each upstream task -> its last successful run.
-    error_code: the code of the failure that `error` describes. fault: that failure as a value.
-    fingerprint: of the definition with which the run began; see `EffectiveSpec.compute_fingerprint`.
-    spec: that definition, while the run is open. The next steward continues with it, even if the task was edited.
-        Both are empty for the definition that was submitted.
-    host_failures: those of this run, and those that it has inherited; see `node.core.scheduling.avoidance`.
+    Attributes:
+        token: The claim under which that steward held the slot.
+        state: One of running, succeeded, partial, failed and cancelled.
+        origin: For a retry, the id of the failed run whose checkpoints it continues from.
+        revision: The revision of the task's spec.
+        cursor: The new cursor. It is set when the run has succeeded.
+        ranges: In range mode, the ranges that the run was to collect.
+        published: Whether the rows of the finished shards have been published.
+        sink_generation: If the run was stopped because a sink disagrees with the mesh about earlier runs, the newest
+            generation in that sink.
+        crashes: How often the task has hung or crashed a worker of its own since its last progress.
+        load_ms: The time that plugins see as `PluginContext.load_time`. It rises from run to run.
+        loaded: Set once the rows are published and only the steps remain. A retry of the steps inherits it.
+        upstream: If `after` has started the run, the last successful run of each upstream task, by the task's name.
+        error_code: The code of the failure that `error` describes.
+        fingerprint: The `EffectiveSpec.compute_fingerprint` of the definition with which the run began. Empty if that
+            is the definition that was submitted.
+        spec: That definition, while the run is open. The next steward continues with it, even if the task was edited.
+            Empty if it is the definition that was submitted.
+        fault: The machine-readable form of `error`.
+        host_failures: The hosts on which this run or earlier ones have failed; see `node.core.scheduling.avoidance`.
+
     """
 
     token: Token
@@ -470,7 +553,10 @@ class RunFact(Fact, frozen=True, array_like=True):
 
 
 class PlannedShard(Fact, frozen=True, array_like=True):
-    """See `ShardPlan`. The `affinity` of a pinned shard is the node that made the plan."""
+    """One shard in the stored plan of a run. Its fields are documented in the plugin API's `ShardPlan`.
+
+    For a pinned shard, `affinity` is the id of the node that made the plan.
+    """
 
     key: str
     start: Any = None
@@ -486,7 +572,7 @@ class PlannedShard(Fact, frozen=True, array_like=True):
 
 
 def make_shard_key(stream: str, shard: str) -> str:
-    """Return the key of a shard in a run of several streams. `shard`: the key that the source has given it."""
+    """Return the key of a shard in a run of several streams, from the key that the source has given the shard."""
     return f"{stream}/{shard}"
 
 
@@ -505,32 +591,46 @@ def split_shard_key(key: str) -> tuple[str, str]:
 
 
 class SinkSettings(Fact, frozen=True, array_like=True):
-    """The `mode` and `key` of a sink for one stream. Without a mode, a full run replaces and any other appends."""
+    """The write mode and the key columns that one sink uses for one stream.
+
+    Without a mode, a full run replaces the rows, and any other run appends.
+    """
 
     mode: str = ""
     key: list[str] = []
 
 
 class StreamPlan(Fact, frozen=True, array_like=True):
-    """How a run collects one stream. name: "" if the task has only one.
+    """The part of a run's plan that says how one stream is collected.
 
-    label: stands for `{stream}` if the name cannot.
-    status: "" if the run collects the stream; otherwise skipped, missing, or failed with `error`. In a retry also
-    succeeded: the retried run has appended it.
-    cursor: the cursor before the run. since: where the run starts reading, as (value, inclusive).
-    generation: the one that its sinks see. task_generation, rules_hash, reset: the stream starts over if one of them
-    changes. They are the task's generation, a hash of its `[streams]` settings, and the revision of its last refresh.
-    refreshes: the user has asked for this generation, so it replaces whatever the sinks hold.
-    sink_generation: the newest generation in a sink that has stopped the stream.
-    source_state: values that later runs pass to the source. schema: the inferred types, as JSON text to save memory.
-    after: the streams that run first, because its records refer to theirs in a sink.
-    serial: by default it does not run together with other streams, because each starts a program that calls one API.
-    reload: the revision of the task's last reload by key. The cursors and source state of earlier runs do not count.
-    copied: the job that planned has also copied and published the stream, with these totals. None of its shards runs,
-    and `cursor` is the one after the run.
-    together: it is published with the streams that run after it, because of a cycle of foreign keys, or because
-    its triggers write their tables. has_triggers: its table in a sink has triggers.
-    missing_field: the cursor field that the stream lacks, if it is copied in full for that reason.
+    A stream starts over when `task_generation`, `rules_hash` or `reset` changes.
+
+    Attributes:
+        name: The name of the stream, or "" if the task has only one.
+        label: The text that replaces the placeholder `{stream}`, if the name is not suitable for that.
+        status: "" if the run collects the stream. Otherwise skipped, missing, or failed with `error`. In a retry it can
+            also be succeeded, if the retried run has already appended the stream.
+        cursor: The cursor before the run, or after it if `copied` is set.
+        since: The value at which the run starts reading, and whether that value is included.
+        generation: The generation that the stream's sinks see.
+        task_generation: The generation of the whole task.
+        rules_hash: A hash of the stream's settings in `[streams]`.
+        reset: The revision of the stream's last refresh.
+        refreshes: Whether the user has asked for this generation, so that it replaces whatever the sinks hold.
+        sink_generation: If a sink has stopped the stream because it disagrees about earlier runs, the newest generation
+            in that sink.
+        source_state: Values that later runs pass to the source.
+        schema: The inferred types, as JSON text to save memory.
+        after: The streams that must run first, because this stream's records refer to theirs in a sink.
+        serial: Whether the stream by default runs alone, because each stream starts a program that calls the same API.
+        reload: The revision of the task's last reload by key. The cursors and source state of earlier runs do not
+            count.
+        copied: The stream's totals, if the planning job has already copied and published it. None of its shards runs.
+        together: Whether the stream is published with the streams that run after it, because of a cycle of foreign
+            keys, or because its triggers write their tables.
+        has_triggers: Whether the stream's table in a sink has triggers.
+        missing_field: The cursor field that the stream lacks, if it is copied in full for that reason.
+
     """
 
     name: str
@@ -566,10 +666,15 @@ class StreamPlan(Fact, frozen=True, array_like=True):
 
 
 class StreamState(Fact, frozen=True, array_like=True):
-    """What the runs of a stream's newest generation pass on. plan: that of `run`, the last run that had the stream.
+    """The state that the runs of a stream's newest generation pass on to the next run.
 
-    published, published_with_records: the last runs that published it, by the id under which the sinks know them.
-    attempted: the runs since then that may have written to its sinks.
+    Attributes:
+        plan: The stream's plan in the last run that included it.
+        run: The id of that run.
+        published: The last run that published the stream, by the id under which the sinks know it.
+        published_with_records: The last run that published any records of the stream, by the same kind of id.
+        attempted: The runs since the last publication that may have written to the stream's sinks.
+
     """
 
     plan: StreamPlan
@@ -582,11 +687,14 @@ class StreamState(Fact, frozen=True, array_like=True):
 
 
 class RunPlan(Fact, frozen=True, array_like=True):
-    """The shards of a run. If there are two plans, the one with the lower token counts.
+    """The plan of a run, which lists its shards. If two stewards have each stored a plan, the lower token counts.
 
-    notes: values that later runs pass to the source, by name.
-    schema: the types that the plan has inferred for its shards.
-    warnings: what the plugins had to say while they planned. notices: see `Totals`.
+    Attributes:
+        notes: Values that later runs pass to the source, by name.
+        schema: The types that the plan has inferred for its shards.
+        warnings: The warnings that the plugins gave while they planned.
+        notices: The machine-readable form of some of these warnings.
+
     """
 
     token: Token
@@ -601,9 +709,15 @@ class RunPlan(Fact, frozen=True, array_like=True):
 
 
 class ShardProgress(Fact, frozen=True, array_like=True):
-    """A running shard. position: what its sink has committed. error, code, fault: from the last attempt.
+    """The progress of a shard that has not ended yet.
 
-    waits: the earlier attempts that have only waited for a server, and so do not count against the retry policy.
+    Attributes:
+        position: The checkpoint up to which the sink has committed the shard's rows.
+        error: The error of the last attempt, or "".
+        code: The code of that error.
+        fault: The machine-readable form of that error.
+        waits: How many earlier attempts only waited for a server. They do not count against the retry policy.
+
     """
 
     token: Token
@@ -658,14 +772,18 @@ class FinishedShards(Fact, frozen=True, array_like=True):
 
 HIDDEN_VALUE = "***"
 WHOLE_RECORD = ""
-"""In `LetterFact.hidden`: the record could not be split into fields, so no part of it is shown."""
+"""The entry of `LetterFact.hidden` that hides a whole record, because it could not be split into fields."""
 
 
 class LetterFact(Fact, frozen=True, array_like=True):
-    """A record that was set aside. Its `id` is derived from (run, shard, position), so the same record never gives two
-    dead letters. types: what the JSON form of the record does not show; only the node that replays it reads them.
+    """A dead letter: a record that was set aside because it could not be processed or stored.
 
-    hidden: the fields that the task masks or drops at a later step, and that are never shown. None: it hides nothing.
+    Attributes:
+        id: Derived from the run, the shard and the position, so that one record never gives two dead letters.
+        types: The type information that the record's JSON form lacks. Only the node that replays the record reads it.
+        hidden: The fields that the task masks or drops at a later step, and that are therefore never shown. None if the
+            task hides nothing.
+
     """
 
     id: str
@@ -687,16 +805,28 @@ class LetterList(Fact, frozen=True, array_like=True):
 
 
 class ClearedLetters(Fact, frozen=True, array_like=True):
-    """erased: the dead letters were not replayed. They leave the list at once, and their records are deleted."""
+    """The fact that removes dead letters from a task's list, because they were replayed or erased.
+
+    Attributes:
+        erased: Whether they were erased instead of replayed. They then leave the list at once, and their records are
+            deleted.
+
+    """
 
     ids: list[str]
     erased: bool = False
 
 
 class CarriedState(Fact, frozen=True, array_like=True):
-    """The state that the runs of one revision pass on to later runs. run: the last of them.
+    """The state that the runs of one revision of a task pass on to later runs.
 
-    published: the last of them that was published, by the id under which the sinks know it.
+    Attributes:
+        run: The id of the last of these runs.
+        notes: Values that later runs pass to the source, by name.
+        fields: The fields that the published runs have found.
+        covered: The parts `[from, to)` of a range that the runs have collected.
+        published: The last of these runs that was published, by the id under which the sinks know it.
+
     """
 
     run: str
@@ -710,7 +840,14 @@ class CarriedState(Fact, frozen=True, array_like=True):
 
 
 class RunSample(Fact, frozen=True, array_like=True):
-    """A good run's figures, for predictions. errors: failed attempts. streams: records per stream, if several."""
+    """The figures of one good run, which are kept after the run is pruned in order to make forecasts.
+
+    Attributes:
+        dead: The number of dead letters.
+        errors: The number of failed attempts.
+        streams: The number of records of each stream, if the task has several.
+
+    """
 
     generation: BoundedInt
     scheduled_ms: Millis
@@ -724,14 +861,20 @@ class RunSample(Fact, frozen=True, array_like=True):
 
 
 class PrunedRunsSummary(Fact, frozen=True, array_like=True):
-    """Takes the place of a task's old runs; see `state.summaries`.
+    """A summary that replaces the facts of a task's old runs, so that its history stays small; see `state.summaries`.
 
-    replaces: writer -> the number of its last summary that this summary includes.
-    through: writer -> the last run whose facts it replaces. last: the latest of all. due_ms: when that run was due.
-    requested: the runs that users had asked for, and how they ended.
-    unfinished: runs whose facts stay.
-    with_letters: runs whose dead letters stay, and how many are listed. erased: ids of the others.
-    states: the number of runs by final state. totals: summed over the good runs.
+    Attributes:
+        replaces: For each writer, the number of its last summary that this one includes.
+        through: For each writer, the last run whose facts this summary replaces.
+        last: The id of the latest pruned run.
+        due_ms: The time for which that run was scheduled.
+        requested: The final state of each pruned run that a user had asked for, by run id.
+        unfinished: Pruned runs whose facts are kept, because they became known late and their end may still arrive.
+        with_letters: The runs whose dead letters are kept, each with the number that are still listed.
+        erased: The ids of kept dead letters that are no longer listed.
+        states: The number of pruned runs in each final state.
+        totals: The sum of the totals of the good runs.
+
     """
 
     number: NonNegativeInt = 0
@@ -757,14 +900,14 @@ class PrunedRunsSummary(Fact, frozen=True, array_like=True):
 
 
 class FactFragment(Fact, frozen=True, array_like=True):
-    """One of `count` fragments of another fact; see `split_into_fragments`."""
+    """One of the `count` pieces of a compressed fact that may be too large for a single envelope."""
 
     count: NonNegativeInt
     data: bytes
 
 
 class StewardClaim(Fact, frozen=True, array_like=True):
-    """This writer has been the slot's steward since `epoch`. The largest (epoch, node, boot) wins."""
+    """The fact that its writer has been the slot's steward since `epoch`. The largest (epoch, node, boot) wins."""
 
     epoch: NonNegativeInt
 
@@ -807,9 +950,11 @@ def skip_validation(_: Fact) -> None:
 
 
 def decode_fact(key: str, value: bytes, check: FactValidator = skip_validation) -> Any:
-    """Return the fact under this key. Raises ValueError for an unknown kind or a malformed value.
+    """Decode a fact, whose key says which type it has. Raises ValueError for an unknown kind or a malformed value.
 
-    check: called with the fact. It raises ValueError if no node could use the fact.
+    Args:
+        check: Called with the decoded fact. It raises ValueError if no node could use the fact.
+
     """
     if (decoder := _decoders.get(key[:1])) is None:
         raise ValueError(f"fact of unknown kind: {key[:40]!r}")
@@ -820,7 +965,7 @@ def decode_fact(key: str, value: bytes, check: FactValidator = skip_validation) 
 
 
 def decode_checked_fact(key: str, value: bytes) -> Any:
-    """Decode a fact again that `decode_fact` has accepted, or that this node has written."""
+    """Decode a fact without validating it. `decode_fact` must have accepted it, or this node have written it."""
     return _decoders[key[0]].decode(value)
 
 
@@ -851,7 +996,12 @@ def split_into_fragments(key: str, fact: Fact) -> Iterator[tuple[str, FactFragme
 
 
 def build_plan_facts(plan: RunPlan, *key_parts: object) -> list[tuple[str, Fact]]:
-    """Return the keys and facts that record a plan. `key_parts`: submission, index, run and writer."""
+    """Return the keys and facts that record a plan. A plan that is too large for one fact is split into fragments.
+
+    Args:
+        key_parts: The submission id, the task index, the run id and the writer.
+
+    """
     if len(encode_fact(plan)) <= MAX_FACT_BYTES:
         return [(make_fact_key(FactKind.PLAN, *key_parts), plan)]
     return list(split_into_fragments(make_fact_key(FactKind.PLAN_FRAGMENT, *key_parts), plan))

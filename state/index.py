@@ -39,7 +39,7 @@ _NO_RUNS = RunHistory()
 
 
 def decode_specs(key: str, value: bytes, check: facts.FactValidator) -> list[bytes]:
-    """Return the specs in a part. Empty if its author overwrote it with something else."""
+    """Return the specs in an encoded `SubmitPart`. The list is empty if a faulty author has overwritten the fact."""
     try:
         fact = facts.decode_fact(key, value, check)
     except DECODE_ERRORS:
@@ -49,9 +49,12 @@ def decode_specs(key: str, value: bytes, check: facts.FactValidator) -> list[byt
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PackedRun:
-    """A settled run in its stored form, which takes a fraction of the memory. It is the only copy of its facts.
+    """An old run that is kept encoded, which takes a fraction of the memory. It is the only copy of the run's facts.
 
-    data: see `pack_facts`. shard_count: the number of its ended shards.
+    Attributes:
+        data: The facts, as `pack_facts` has encoded them.
+        shard_count: The number of the run's shards that have ended.
+
     """
 
     data: bytes
@@ -68,7 +71,10 @@ class PackedRun:
 class FactIndex:
     """Groups the facts of one slot by submission, task and run. Adding a fact twice does no harm.
 
-    submissions: by name. claim: the largest claim to be the slot's steward.
+    Attributes:
+        submissions: The facts of each submission, by its id.
+        claim: The largest claim to be the slot's steward.
+
     """
 
     def __init__(self) -> None:
@@ -125,7 +131,12 @@ class FactIndex:
         self._add_task_fact(submission.ensure_task(index), parts, fact)
 
     def _add_task_fact(self, task: TaskFacts, parts: list[str], fact: facts.Fact) -> None:
-        """Add a fact about one task. `parts`: its key, split into kind, submission, index, run, author and the rest."""
+        """Add a fact about one task.
+
+        Args:
+            parts: The fact's key, split into kind, submission, index, run, author and the rest.
+
+        """
         kind = parts[0]
         name = parts[3]
         author = Writer(parts[4])
@@ -162,7 +173,10 @@ class FactIndex:
             runs.settle(name)
 
     def locate_run(self, key: str) -> tuple[RunHistory, str]:
-        """Return the runs of the task that a fact is about, and the id of its run. No runs for other facts."""
+        """Return the run history and the run id to which a fact's key refers.
+
+        Returns an empty history and "" if the fact is not about a run, or if its task is unknown.
+        """
         if key[:1] not in RUN_KINDS:
             return _NO_RUNS, ""
         try:
@@ -220,7 +234,7 @@ def _has_ended(run: RunFacts) -> bool:
 
 
 def _is_settled(run: RunFacts) -> bool:
-    """See `RunHistory.list_unsettled`."""
+    """Check whether a run needs no more attention: it has ended, was not restarted, and involves no dead letters."""
     if run.letters or run.cleared or not _has_ended(run):
         return False
     return all(fact.error_code != RESTARTED for fact in run.facts.values())

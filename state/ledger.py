@@ -26,7 +26,10 @@ from state.snapshot import VERSION as SNAPSHOT_VERSION
 from state.snapshot import Snapshot, StoredFact, encode_snapshot, parse_submission_id, unpack_facts
 
 _UNKNOWN_SEQ = 1 << 62
-"""The sequence number of a part that was restored from the archive. No snapshot counts as including it."""
+"""The sequence number given to a `SubmitPart` that was restored from the archive.
+
+It is above every real one, so that no snapshot seems to include that part.
+"""
 MAX_SEGMENT_BYTES = 1 << 20
 MAX_SEGMENT_TASKS = 10_000
 CHUNK_BYTES = 256 << 10
@@ -47,8 +50,14 @@ class SequenceGap(Exception):
 
 
 class _ValueLocation(NamedTuple):
-    """Where a key's newest value is stored. segment: None if it is in `_snapshot_values`. Other fields: see
-    `snapshot.StoredFact`.
+    """Says where the newest value of a key that may be overwritten is stored.
+
+    Attributes:
+        segment: The segment that holds the value, or None if it was compacted into `Ledger._snapshot_values`.
+        client: The client id of the CRDT entry that holds the value.
+        clock: The clock of that entry.
+        seq: The sequence number of the envelope that brought the value.
+
     """
 
     segment: SegmentId | None
@@ -65,10 +74,18 @@ class _Segment:
 
 
 class Ledger:
-    """The facts of one slot.
+    """The replicated store of all facts about the tasks of one slot.
 
-    client_id: returns a fresh random 53-bit id for each document of this process. check: see `facts.decode_fact`.
-    on_advance(slot): called whenever the heads may have changed.
+    Args:
+        client_id: Returns a fresh random 53-bit id for each CRDT document of this process.
+        check: Called with each fact that is decoded. It raises ValueError if no node could use the fact.
+        on_advance: Called with the slot whenever `heads` may have changed.
+
+    Attributes:
+        heads: For each author, the sequence number of its last envelope that was applied.
+        floors: For each author, the sequence number of its last envelope that was compacted.
+        submissions: The decoded facts of each submission in memory, by its id.
+
     """
 
     def __init__(
@@ -86,8 +103,9 @@ class Ledger:
         self.uncompacted_bytes = 0
         """Bytes of updates since the last compaction."""
         self.unresolved: dict[tuple[int, int], tuple[UpdateItem, int]] = {}
-        """New values for keys of archived submissions, by the CRDT entry that each one replaces. `restore_submission`
-        uses them.
+        """Updates that overwrite a fact of an archived submission, each with the sequence number of its envelope.
+
+        They are keyed by the CRDT entry that they replace, and wait until `restore_submission` applies them.
         """
 
         self._index = FactIndex()
@@ -97,7 +115,7 @@ class Ledger:
         self._segments: dict[SegmentId, _Segment] = {}
         self._open_segments: dict[Writer, SegmentId] = {}
         self._compacted: dict[Writer, int] = {}
-        """Opener -> the number of its last compacted segment."""
+        """For each writer that has opened segments, the number of its last compacted segment."""
         self._snapshot_values: dict[str, bytes] = {}
         self._locations: dict[str, _ValueLocation] = {}
         """Where the newest value is stored, for keys that may be overwritten."""
@@ -110,10 +128,13 @@ class Ledger:
         self._client_id = client_id
         self._hash: bytes | None = None
         self._recent_parts: dict[str, int] = {}
-        """Key of a part that arrived since the last compaction -> an upper bound of its sequence number."""
+        """For each `SubmitPart` since the last compaction, by key: an upper bound of its envelope's sequence number."""
         self._spec_cache: dict[str, list[bytes]] = {}
         self._validated: dict[str, int] = {}
-        """Key of a part with several specs -> hash of the value that was checked. A faulty node may overwrite it."""
+        """For each `SubmitPart` with several specs, by key: a hash of the value that passed validation.
+
+        A faulty node may overwrite the value, which must then be validated again.
+        """
 
     def write(
         self, author: Writer, facts: Iterable[tuple[str | None, str, model.Fact]]
@@ -137,7 +158,7 @@ class Ledger:
             self._index_fact(segment, key, fact)
             changes.append((key, fact))
             if isinstance(fact, model.SubmitPart) and len(fact.specs) == 1:
-                self._spec_cache = {key: fact.specs}  # the answer to the submit reads it at once
+                self._spec_cache = {key: fact.specs}  # the response to the submit will read this spec at once
 
         envelopes = [
             self._build_envelope(author, segment, dict(chunk))
@@ -289,10 +310,15 @@ class Ledger:
     # ---- compaction
 
     def compact(self, finished: Iterable[str] = (), expired: Iterable[str] = ()) -> dict[str, list[StoredFact]]:
-        """Keep only the newest value of each key and drop all documents.
+        """Keep only the newest value of each key, and drop all CRDT documents.
 
-        finished: submissions whose facts are removed and returned, for the archive. expired: submissions whose facts
-        are deleted.
+        Args:
+            finished: The ids of the submissions to move to the archive.
+            expired: The ids of the submissions to delete.
+
+        Returns:
+            The facts of each finished submission, which the caller must archive.
+
         """
         rows: dict[str, list[StoredFact]] = {name: [] for name in finished}
         expired = dict.fromkeys(expired)
@@ -415,7 +441,7 @@ class Ledger:
         return fact
 
     def _unpack_run(self, key: str) -> None:
-        """Undo the packing of the run that this key is about, if there is one."""
+        """If the run that a fact's key refers to is packed, decode it, so that it can be changed."""
         for fact in self._index.unpack_run(*self._index.locate_run(key)):
             self._keep_stored_fact(fact)
 
@@ -451,7 +477,10 @@ class Ledger:
         return snapshot
 
     def encode_snapshot(self, archived: Sequence[str] = ()) -> bytes:
-        """Encode the snapshot of the ledger; see `build_snapshot`. Packed runs are only copied, and come last."""
+        """Encode the snapshot of the ledger. Call this directly after `compact`.
+
+        Unlike `build_snapshot`, it does not decode packed runs. Their facts are copied to the end, unsorted.
+        """
         return encode_snapshot(self._build_unpacked_part(archived), self._iter_packed_data(self.submissions))
 
     def _build_unpacked_part(self, archived: Sequence[str]) -> Snapshot:
@@ -472,10 +501,15 @@ class Ledger:
     def merge_snapshot(
         self, snapshot: Snapshot, rows: Mapping[str, Sequence[StoredFact]] | None = None
     ) -> tuple[list[FactChange], list[str]]:
-        """Merge another replica's snapshot by the rule in `state.snapshot`.
+        """Merge another replica's snapshot: take the facts of each author for which the snapshot is ahead.
 
-        rows: the archived facts of submissions that are still in memory here. Returns what changed, and the submissions
-        that are dropped because the other replica dropped them.
+        Args:
+            rows: The facts of submissions that the other replica has archived, but that are still in memory here.
+
+        Returns:
+            The facts that changed, and the ids of the submissions that were dropped because the other replica has
+                dropped them.
+
         """
         ahead = {Writer(a): head for a, head in snapshot.heads.items() if head > self.heads.get(Writer(a), 0)}
         rows = rows or {}
@@ -508,9 +542,11 @@ class Ledger:
         )
 
     def _merge_fact(self, fact: StoredFact, ahead: Mapping[Writer, int] | None) -> FactChange | None:
-        """Add a fact of a snapshot or the archive. Returns the change; None if the fact is ignored.
+        """Add a fact from a snapshot or the archive. Returns the change, or None if the fact is ignored.
 
-        ahead: only facts of these authors are taken. None: those of all authors.
+        Args:
+            ahead: The authors whose facts are accepted, or None to accept every author.
+
         """
         author = model.parse_author(fact.key)
         if author is None or (ahead is not None and author not in ahead):
@@ -562,7 +598,7 @@ class Ledger:
 
     @property
     def hash(self) -> bytes:
-        """8 bytes over the heads. Two replicas have the same hash exactly if they hold the same envelopes."""
+        """An 8-byte hash of `heads`. Two replicas have the same hash exactly if they hold the same envelopes."""
         if self._hash is None:
             text = ";".join(f"{author}:{seq}" for author, seq in sorted(self.heads.items()))
             self._hash = hashlib.blake2b(text.encode(), digest_size=8).digest()
@@ -587,7 +623,10 @@ class Ledger:
         return self._index.is_fact_summarized(key)
 
     def get_spec(self, submission: str, index: int) -> bytes:
-        """Return the canonical spec as submitted, or `facts.LOST_SPEC`. Raises KeyError."""
+        """Return the canonical spec with which a task was submitted. Raises KeyError for an unknown task.
+
+        Returns `facts.LOST_SPEC` if a faulty node has overwritten the spec.
+        """
         for start in sorted(self.submissions[submission].parts, reverse=True):
             if start <= index:
                 specs = self.get_part_specs(submission, start)
@@ -598,7 +637,7 @@ class Ledger:
         return model.LOST_SPEC
 
     def get_specs(self, submission: str, indices: Sequence[int]) -> list[bytes]:
-        """Return the specs of many tasks; see `get_spec`."""
+        """Return the canonical specs with which several tasks of one submission were submitted."""
         if self.submissions[submission].parts.keys() == {0}:
             specs = self.get_part_specs(submission, 0)
             if max(indices) < len(specs):
@@ -606,7 +645,7 @@ class Ledger:
         return [self.get_spec(submission, index) for index in indices]
 
     def get_part_specs(self, submission: str, start: int) -> list[bytes]:
-        """Return the specs of the part that begins at `start`. The last part that was read stays decoded."""
+        """Return the specs in the `SubmitPart` whose first task has the index `start`. The last result is cached."""
         _, _, key, segment = self.submissions[submission].parts[start]
         if (specs := self._spec_cache.get(key)) is None:
             stored_segment = self._segments.get(segment)
@@ -627,11 +666,14 @@ class Ledger:
 
 
 def remove_erased_records(key: str, value: bytes, erased: AbstractSet[tuple[int, str]]) -> bytes:
-    """Remove erased records from encoded dead letters, or from a request to replay them.
+    """Remove erased records from encoded dead letters, or from a command to replay them.
 
     No node may change another node's fact. So an erasure is a fact of its own, and each replica empties the dead
     letters when it compacts. Replicas stay comparable, because their digests cover envelopes, not values.
-    `erased`: (task index, dead letter id).
+
+    Args:
+        erased: The task index and the id of each erased dead letter.
+
     """
     try:
         fact = model.decode_fact(key, value)

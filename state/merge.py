@@ -67,11 +67,14 @@ from state.facts import (
 )
 
 TAKEOVER = "takeover"
-"""In the id of the run with which a task continues a `collect copy`."""
+"""The word that marks the id of a run with which a task continues a `collect copy`."""
 TERMINAL = frozenset({"succeeded", "partial", "cancelled", "failed"})
 _FINALITY = {"running": 0, "failed": 1, "cancelled": 2, "partial": 3, "succeeded": 4}
 MAX_CACHED_FOLDS = 24
-"""For one task. An ordinary one needs fewer than ten; each edit and retry leaves a few that are no longer used."""
+"""How many results of `fold_runs` are cached for one task.
+
+An ordinary task needs fewer than ten. Each edit and retry leaves a few that are no longer used.
+"""
 
 Value = TypeVar("Value")
 RunState = TypeVar("RunState", CarriedState, StreamState)
@@ -80,7 +83,14 @@ RunState = TypeVar("RunState", CarriedState, StreamState)
 class RunRequest(msgspec.Struct, frozen=True):
     """A run that a user asked for: by submitting, submitting again, retrying, or replaying dead letters.
 
-    revision: the revision of the command; 0 for the first submit. The fields from `origin` on are those of the command.
+    The fields from `origin` on are copied from the command; see `StartRun`, `RetryRun` and `ReplayLetters`.
+
+    Attributes:
+        run: The id of the run.
+        revision: The revision of the command, or 0 for the first submit.
+        at_ms: When the run was requested.
+        kind: The kind of the command: "run", "retry" or "letters".
+
     """
 
     run: str
@@ -107,11 +117,16 @@ class RunRequest(msgspec.Struct, frozen=True):
 
 
 class EditRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """One edit of a task's definition.
+    """One edit of a task's definition, with all that is needed to merge it with concurrent edits.
 
-    data: the new spec, or the value of a patch as MessagePack. base: the spec that its author saw.
-    is_concurrent: its author did not know all edits that come before it.
-    missed_start_over: one of those unknown edits started the task over.
+    Attributes:
+        kind: The kind of the command that made the edit.
+        data: The new spec. For an edit of the priority, limits or retry policy, the new value as MessagePack.
+        base: The spec that the edit's author saw.
+        is_concurrent: Whether the author was unaware of an edit that comes before this one.
+        starts_over: Whether the edit begins a new generation of the task.
+        missed_start_over: Whether the author was unaware of an edit that started the task over.
+
     """
 
     kind: str
@@ -131,16 +146,17 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     paused: bool = False
     paused_by: str = ""
     paused_with_tenant: bool = False
-    """The task is `paused` only because its tenant is. No command sets this; see `apply_tenant_pause`."""
+    """Whether the task is `paused` only because its tenant is. `apply_tenant_pause` sets this, and no command does."""
     quarantine: str = ""
     """Why the steward has paused the task; "" if it is not quarantined."""
     superseded_by: str = ""
-    """The task of another region that keeps the name, if this one is paused for that reason."""
+    """If this task is paused because a task in another region has the same name, the id of that task."""
     noted_duplicates: frozenset[str] = frozenset()
-    """The tasks of other regions that this one has superseded."""
+    """The ids of the tasks in other regions that had the same name, and that this task has superseded."""
     duplicates: frozenset[str] = frozenset()
-    """Those of `noted_duplicates` that were noted since the last edit."""
+    """The ids of the tasks of the same name that this task has superseded since a user last edited it."""
     cancelled_at: int = -1
+    """The revision of the last cancel, or -1. All runs that were requested up to it are cancelled."""
     deleted: bool = False
     priority: int | None = None
     limits: dict[str, Any] | None = None
@@ -149,7 +165,10 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     """The spec of the last edit. It counts only if `concurrent_edits` is empty."""
     edit_count: int = 0
     concurrent_edits: tuple[EditRecord, ...] = ()
-    """The edits to merge, from the last one that knew all before it and replaced the spec. Empty without a conflict."""
+    """The edits that must be merged because some were concurrent. Empty if there is no conflict.
+
+    They begin with the last edit that replaced the spec and whose author knew all earlier edits.
+    """
     spec_revision: int = 0
     generation: int = 0
     reset_generation: int = 0
@@ -163,15 +182,15 @@ class DesiredState(msgspec.Struct, frozen=True, kw_only=True):
     stream_cursors: dict[str, tuple[int, int, Any]] | None = None
     """Stream -> the revision at which the user set its cursor, its generation then, and that cursor."""
     adopted_ms: int = 0
-    """See `ReplaceSpec`. It counts as the time at which the task was created."""
+    """If the task has taken over a `collect copy --follow`, that copy's creation time, which counts as the task's."""
     normal: frozenset[str] = frozenset()
     """The runs that the user marked as normal."""
     abandoned: frozenset[str] = frozenset()
     """The runs that are cancelled by name. Unlike a cancel of the task, this leaves its schedule in force."""
     checkpoint_key: str = ""
-    """The first one that an edit has brought."""
+    """The key that encrypts the task's checkpoints, if an edit has added one. The first such key stays."""
     home: Home | None = None
-    """None while the task has the home of its submit."""
+    """The root folders and the node to which the task was moved. None if it is still where it was submitted."""
 
     def get_home(self, submission: SubmissionFacts) -> Home:
         return self.home or Home(submission.roots, submission.origin)
@@ -374,9 +393,10 @@ def _merge_overrides(before: dict[str, Any] | None, changes: dict[str, Any] | No
 
 
 def _add_request(requests: dict[str, RunRequest], command: RunCommand, fact: CommandFact) -> None:
-    """Add the run, by the hash of its request's key: a repeat through another node is the same run.
+    """Add the run that a command asks for. A request that is repeated through another node gives only one run.
 
-    A takeover has the hash of the run whose place it takes, so that a client which waits for that run finds it.
+    Requests are told apart by the hash of their idempotency key, with which the run id ends. A takeover has the hash of
+    the run whose place it takes, so that a client which waits for that run finds it.
     """
     key_hash = command.run.rpartition("-")[2]
     if TAKEOVER in command.run:
@@ -414,7 +434,7 @@ def pick_run_fact(facts: Mapping[Any, RunFact]) -> RunFact | None:
 
 
 def find_run_fact(task: TaskFacts, name: str) -> RunFact | None:
-    """Return `pick_run_fact` of the run with this id. None if the run is unknown."""
+    """Return the fact that determines the state of the task's run with this id. None if the run is unknown."""
     return pick_run_fact(task.runs.read_run_facts(name))
 
 
@@ -483,10 +503,18 @@ def fold_run_states(
     *args: Hashable,
     without: str = "",
 ) -> Value:
-    """Like `fold_runs`, for the states that runs pass on. `step(value, states)` gets them in the order of their runs.
+    """Reduce the states that a task's runs pass on to one value, in the order of the runs.
 
-    `pruned`: the states in the summaries. `list_states(run id, run, *args)`: those of a kept run. A run that became
+    The result is cached as in `fold_runs`. States of pruned and of kept runs are interleaved, because a run that became
     known late may be older than a pruned one.
+
+    Args:
+        pruned: The states of the pruned runs, from the task's summaries.
+        list_states: `list_states(run id, run, *args)` returns the states of a run that is still kept.
+        step: `step(value, states)` returns the next value.
+        initial: The value before the first state.
+        without: The id of a run to skip, together with its retries.
+
     """
     start = initial, sorted(pruned, key=attrgetter("run"))
     value, newer = fold_runs(task, _add_run_states, start, list_states, step, *args, without=without)
@@ -524,10 +552,13 @@ def sum_totals(run: RunFacts) -> Totals:
 
 
 def list_dead_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, LetterFact]]:
-    """Return `(run, letter)` of the dead letters that are still listed, sorted by run and id.
+    """Return the run id and the dead letter for each one that is neither erased nor replayed, sorted by run and id.
 
-    A dead letter that was replayed successfully leaves the list when the replay is published. replay: a run to treat
-    as published.
+    A dead letter that was replayed successfully leaves the list when the replay is published.
+
+    Args:
+        replay: The id of a replaying run to treat as if it were already published.
+
     """
     cleared = _collect_cleared_ids(task, replay)
     letters = sorted(task.collect_letters().items())
@@ -541,7 +572,7 @@ def list_dead_letters(task: TaskFacts, replay: str = "") -> list[tuple[str, Lett
 
 
 def collect_letter_ids(task: TaskFacts) -> set[str]:
-    """Return the ids of `list_dead_letters`. This is much cheaper than listing the dead letters."""
+    """Return the ids of the dead letters that are neither erased nor replayed, without the cost of listing them."""
     stored = set[str]().union(*task.old_letters.values(), *(run.letters for _, run in task.runs.list_unsettled()))
     return stored - _collect_cleared_ids(task, "") if stored else stored
 
@@ -568,7 +599,7 @@ def _is_run_published(run: RunFacts) -> bool:
 
 
 def build_first_request(submission: SubmissionFacts) -> RunRequest:
-    """Return the run that was requested by submitting the submission."""
+    """Return the request for a task's first run, which the submit itself implies."""
     return RunRequest(FIRST_RUN, 0, submission.created_ms, "run", awaited=submission.awaited)
 
 
@@ -589,7 +620,13 @@ def _append_states(earlier: list[CarriedState], states: Sequence[CarriedState]) 
 def fold_carried_state(
     task: TaskFacts, step: Callable[..., Value], initial: Value, generation: int, revision: int = 0
 ) -> Value:
-    """Reduce the state that this generation's runs carry forward since a revision; see `fold_run_states`."""
+    """Reduce the `CarriedState` of one generation's runs to one value, oldest first.
+
+    Args:
+        step: `step(value, states)` returns the next value.
+        revision: Runs of an earlier revision of the task are left out.
+
+    """
     pruned = (
         carried
         for summary in task.summaries
@@ -646,7 +683,10 @@ def _pick_last_published(last: str, states: Sequence[CarriedState]) -> str:
 
 
 CoveredRanges = dict[tuple[str, str], tuple[str, tuple[Any, Any]]]
-"""(the run as the sinks know it, the part as text) -> (the run, the part)."""
+"""The parts of a range that published runs have collected, each with the id of its run.
+
+The key is the id under which the sinks know the run, and the part as text. So a retry does not add a part twice.
+"""
 
 
 def list_covered_ranges(task: TaskFacts, generation: int) -> list[tuple[str, tuple[Any, Any]]]:

@@ -18,9 +18,12 @@ EnvelopeId = tuple[int, str, int]
 
 
 class LogGap(NamedTuple):
-    """A gap in the envelopes of the log.
+    """Describes envelopes in the log that cannot be applied, because an earlier one of their author is missing.
 
-    `waiting` envelopes of an author are held back because the one before sequence `first` is missing.
+    Attributes:
+        first: The sequence number of the first envelope that is held back.
+        waiting: The number of envelopes that are held back.
+
     """
 
     slot: int
@@ -30,10 +33,12 @@ class LogGap(NamedTuple):
 
 
 class LogReplayer(Generic[LocationT]):
-    """Applies the records of the log, each author's in sequence.
+    """Applies the records of the log, so that each author's envelopes are applied in sequence.
 
-    load: applies an envelope; returns None if an earlier one is missing (`Core.load_envelope`).
-    keep: records where an applied envelope is stored.
+    Args:
+        load: Applies an encoded envelope and returns its id. It returns None if an earlier envelope is missing.
+        keep: Called with the id and the location in the log of each envelope that was applied.
+
     """
 
     def __init__(
@@ -62,7 +67,10 @@ class LogReplayer(Generic[LocationT]):
             self._keep((slot, author, seq), location)
 
     def release_deferred_envelopes(self, names: list[EnvelopeId]) -> list[bytes]:
-        """Return the deferred envelopes, in order, that can follow the named ones. For use after startup."""
+        """Remove and return the held-back envelopes that directly follow these ones, in order.
+
+        Call it after startup, when a replica has sent envelopes that fill a gap.
+        """
         if not self._deferred:
             return []
         ready = []
@@ -79,7 +87,12 @@ class LogReplayer(Generic[LocationT]):
         return [location for deferred in self._deferred.values() for _, location in deferred.values()]
 
     def list_gaps(self, head: Callable[[int, str], int]) -> list[LogGap]:
-        """Return the envelopes that are held back beyond `head(slot, author)`."""
+        """List the gaps that still hold envelopes back.
+
+        Args:
+            head: Returns the sequence number of the last applied envelope, given a slot and an author.
+
+        """
         waiting = []
         for (slot, author), deferred in sorted(self._deferred.items()):
             if later := [seq for seq in deferred if seq > head(slot, author)]:

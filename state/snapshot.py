@@ -21,10 +21,16 @@ VERSION = 1
 
 
 class StoredFact(msgspec.Struct, frozen=True, array_like=True):
-    """One fact. The numbers are set only for kinds that may be overwritten.
+    """An encoded fact with its key, as snapshots and the archive store it.
 
-    client, clock: the CRDT entry that holds the value.
-    seq: the author's envelope that brought it. For the same key, a larger `seq` means a newer value.
+    The three numbers are set only for the kinds of facts that may be overwritten.
+
+    Attributes:
+        client: The client id of the CRDT entry that holds the value.
+        clock: The clock of that entry.
+        seq: The sequence number of the envelope that brought the value. For one key, a larger number means a newer
+            value.
+
     """
 
     key: str
@@ -35,12 +41,15 @@ class StoredFact(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True):
-    """A snapshot of one slot.
+    """The content of one slot's ledger after a compaction.
 
-    heads: author -> last sequence.
-    chains: author -> hash over all its updates.
-    folded: opener -> number of its last compacted segment.
-    archived: submissions whose facts are in the archive.
+    Attributes:
+        heads: For each author, the sequence number of its last envelope that the snapshot includes.
+        chains: For each author, a hash over all its updates.
+        folded: For each writer that has opened segments, the number of its last compacted segment.
+        facts: The newest value of each key, except for archived submissions.
+        archived: The ids of the submissions whose facts are in the archive.
+
     """
 
     version: int
@@ -73,7 +82,12 @@ def unpack_facts(data: bytes) -> list[StoredFact]:
 
 
 def encode_snapshot(snapshot: Snapshot, packed: Iterable[bytes] = ()) -> bytes:
-    """Encode a snapshot. `packed`: more of its facts, as results of `pack_facts`."""
+    """Encode a snapshot.
+
+    Args:
+        packed: Further facts to include, which `pack_facts` has already encoded.
+
+    """
     arrays = [pack_facts(snapshot.facts), *packed]
     count = sum([_ARRAY_HEADER.unpack_from(array)[1] for array in arrays])
     facts = b"".join([_ARRAY_HEADER.pack(_ARRAY_32, count), *[array[_ARRAY_HEADER.size :] for array in arrays]])
@@ -93,6 +107,6 @@ def decode_snapshot(data: bytes) -> Snapshot:
 
 
 def parse_submission_id(key: str) -> str | None:
-    """Return the submission that a fact is about. None for claims."""
+    """Return the id of the submission in a fact's key, or None for a steward's claim, which names none."""
     parts = key.split("|", 2)
     return None if parts[0] == FactKind.CLAIM or len(parts) < 2 else parts[1]

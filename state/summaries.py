@@ -38,12 +38,19 @@ def parse_run_revision(run: str) -> int | None:
 
 
 def is_run_pruned(summaries: Iterable[PrunedRunsSummary], run: str) -> bool:
-    """Check whether the run has ended and is no longer listed."""
+    """Check whether one of these summaries has taken the place of the run, so that it is no longer listed."""
     return any(run <= summary.last if is_scheduled_run(run) else run in summary.requested for summary in summaries)
 
 
 def is_fact_summarized(summaries: Iterable[PrunedRunsSummary], kind: str, run: str, writer: str) -> bool:
-    """Check whether a summary replaces the fact with these key parts. In a summary's own key, `run` is its name."""
+    """Check whether one of these summaries replaces a fact, given the parts of the fact's key.
+
+    Args:
+        kind: The `FactKind` of the fact.
+        run: The id of the fact's run. If the fact is itself a fragment of a summary, the name of that summary.
+        writer: The author of the fact.
+
+    """
     if kind == FactKind.SUMMARY_FRAGMENT:
         number, _, first_writer = run.partition("-")
         return any(int(number) <= summary.replaces.get(first_writer, 0) for summary in summaries)
@@ -65,7 +72,7 @@ def list_covered_runs(task: TaskFacts, summary: PrunedRunsSummary) -> list[str]:
 
 
 def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
-    """Add a summary that no other replaces, and forget what it replaces."""
+    """Add a summary of old runs to a task, and drop the facts and the earlier summaries that it replaces."""
     # Of two copies of one summary, the one that an import has extended to all writers wins.
     known = {other.name: other for other in sorted((*task.summaries, summary), key=_get_last_imported_run)}
     task.summaries = tuple(
@@ -84,9 +91,9 @@ def add_summary(task: TaskFacts, summary: PrunedRunsSummary) -> None:
         if not run.writers:
             task.runs.remove(name)
     task.runs.forget_pruned_runs(summary.due_ms)
-    task.forecast = None  # it has copies of the facts of recent runs, which may have been erased
+    task.forecast = None  # the cache has copies of the facts of recent runs, which may have been erased
 
-    # Keep the dead letters that the summary does not replace. The others need no erasure any more.
+    # Keep only the dead letters that the summary does not replace.
     task.old_letters = {
         key: by_id
         for key, by_id in letters.items()

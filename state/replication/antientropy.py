@@ -38,39 +38,55 @@ from state.envelope import Writer
 from state.ledger import Ledger
 
 NEAR_INTERVAL = 0.5
-"""Seconds between two rounds of digests; replicas of a region should be equal within a second."""
+"""The seconds between two rounds of digests. The replicas in one region should be equal within a second."""
 ROUTINE_DIGESTS = 5
-"""Peers that get a digest in each round even if nothing has changed. More: more idle traffic, but a smaller staleness
-in a large mesh.
+"""How many peers get a digest in each round, even if nothing has changed.
+
+A larger number means more idle traffic, but fresher knowledge of the other replicas in a large mesh.
 """
 FAR_INTERVAL = 5.0
-"""Least seconds between digests to a far peer. Longer: larger messages that compress better, but an older copy."""
+"""The shortest time between two digests to a peer in another region, in seconds.
+
+A longer time gives larger messages that compress better, but the copy in that region is older.
+"""
 NEAR_SNAPSHOT_INTERVAL = 3.0
-"""Seconds between two offers of one slot's snapshot to a near peer. It takes a while to arrive."""
+"""The seconds between two offers of a slot's snapshot to a peer in this region. A snapshot takes a while to arrive."""
 FAR_SNAPSHOT_INTERVAL = 15.0
-"""The same for a far peer, where it takes longer. Messages arrive in order, so repeating an offer too early
-only costs traffic. Repeating it late delays a transfer that was cut off.
+"""The seconds between two offers of a slot's snapshot to a peer in another region.
+
+Messages arrive in order, so repeating an offer too early only costs traffic. Repeating it late delays a transfer that
+was cut off.
 """
 FAR_REPLY_TIMEOUT = 3.0
-"""Seconds to wait for a far peer's answer about a slot before another peer is asked."""
+"""The seconds to wait for a slot's missing data from a peer in another region, before another peer is asked."""
 CATCH_UP_REPLY_TIMEOUT = 15.0
-"""The same for a peer that this node has not been in sync with since a partition or a start. The request and its
-answer then wait behind a backlog, on a connection that has backed off. A second request would fetch everything twice.
+"""The seconds to wait for a slot's missing data from a peer that has not been in sync since a partition or a start.
+
+The request and its answer then wait behind a backlog, on a connection that has backed off. A second request would fetch
+everything twice.
 """
 REPLY_GAP = 1.0
 """Seconds to wait for more envelopes of a slot after some have arrived, because an answer may fill several messages."""
 STRAY_ACTIVE_TIME = 15.0
-"""Seconds for which strays are offered with every round. The handover that follows a join falls within this time, so
-the former replica learns who the new steward is.
+"""For how many seconds a node offers its strays, the slots that it stores but no longer owns, in every round.
+
+The handover that follows a join falls within this time, so the former replica learns who the new steward is.
 """
 STRAY_INTERVAL = 20.0
-"""Least seconds between two offers after that. An offer lists each stray, so it costs much more than a digest."""
+"""The shortest time between two offers of stray slots to a peer once `STRAY_ACTIVE_TIME` is over, in seconds.
+
+An offer lists each stray slot, so it costs much more than a digest.
+"""
 
 
 class SyncSchedule:
     """Decides when each peer gets a digest, and which peer is asked for the missing data of a slot.
 
-    near: live nodes of this region. far: live nodes of other regions. peers: both without this node, sorted.
+    Attributes:
+        near: The live nodes of this region.
+        far: The live nodes of other regions.
+        peers: All live nodes except this one, sorted.
+
     """
 
     def __init__(self, me: NodeId, far_interval: float = FAR_INTERVAL, routine_digests: int = ROUTINE_DIGESTS) -> None:
@@ -110,7 +126,7 @@ class SyncSchedule:
             self.next_round_at = min(self.next_round_at, now)
 
     def start_round(self, urgent: Iterable[NodeId], now: float) -> None:
-        """Queue a digest for the `urgent` peers, for those with active strays, and for those whose turn it is."""
+        """Queue a digest for the `urgent` peers, for peers that are offered stray slots, and for a few in turn."""
         self.next_round_at = now + NEAR_INTERVAL
         self._strays_active_until = {peer: until for peer, until in self._strays_active_until.items() if now < until}
         self._queued.update(urgent, self._strays_active_until.keys() & self.peers)
@@ -121,7 +137,12 @@ class SyncSchedule:
             self._turn = (self._turn + 1) % len(self.peers)
 
     def take_due_peers(self, synced: Container[NodeId], now: float) -> list[NodeId]:
-        """Return the queued peers that get their digest now. synced: peers that this node has been in sync with."""
+        """Remove and return the queued peers that get their digest now.
+
+        Args:
+            synced: The peers with which this node has been in sync since they appeared.
+
+        """
         if not self._queued:
             return []
         peers = sorted(peer for peer in self._queued if now >= self._next_far.get(peer, now))
@@ -131,11 +152,11 @@ class SyncSchedule:
         return peers
 
     def activate_strays(self, peer: NodeId, now: float) -> None:
-        """Offer the peer its strays with every round for a while."""
+        """For `STRAY_ACTIVE_TIME`, offer the peer in every round its slots that this node stores but no longer owns."""
         self._strays_active_until[peer] = now + STRAY_ACTIVE_TIME
 
     def should_offer_strays(self, peer: NodeId, now: float) -> bool:
-        """Return True if the peer's strays go with the digest that it gets now."""
+        """Decide whether the peer's next digest comes with an offer of its slots that this node no longer owns."""
         is_overdue = now >= self._strays_offered_at.get(peer, -math.inf) + STRAY_INTERVAL
         if not (is_overdue or peer in self._strays_active_until):
             return False
@@ -143,10 +164,14 @@ class SyncSchedule:
         return True
 
     def should_request_slot(self, peer: NodeId, slot: int, synced: Container[NodeId], now: float) -> bool:
-        """Return True if this peer should be asked for missing data of the slot.
+        """Decide whether to ask this peer for the missing data of a slot, and if so, note the request.
 
-        A near peer is always asked. Other peers are not asked while an answer about this slot is outstanding.
-        synced: peers that this node has been in sync with.
+        A live peer in this region is always asked. Other peers are not asked while an answer about this slot is
+        outstanding.
+
+        Args:
+            synced: The peers with which this node has been in sync since they appeared.
+
         """
         if peer in self.near:
             return True
@@ -176,11 +201,10 @@ class SyncSchedule:
 
 
 class SharedSlots:
-    """Tracks which slots this node compares with each peer, and caches their root, so that a digest of unchanged slots
-    costs nothing.
+    """Tracks which slots this node compares with each peer, and caches the root hash over them.
 
-    The slots of a peer are *shared* if both nodes should hold them, and *strays* if only the peer should.
-    Add a slot to `changed` whenever its heads change.
+    A slot is *shared* with a peer if both nodes should hold it. It is a *stray* if this node stores it, but only the
+    peer should. Add a slot to `changed` whenever its heads change.
     """
 
     def __init__(self, me: NodeId, ledgers: Mapping[int, Ledger]) -> None:
@@ -189,9 +213,9 @@ class SharedSlots:
         self._ledgers = ledgers
         self._placement = Placement((), slots=1)
         self._shared: defaultdict[NodeId, dict[int, bytes]] = defaultdict(dict)
-        """Peer -> slot -> digest. On a busy node that has used all slots, reading each ledger would cost the most."""
+        """The digest of each shared slot, by peer. Reading it from each ledger would be slow on a busy node."""
         self._leaves: dict[int, bytes] = {}
-        """Slot -> its part of a root"""
+        """The bytes that each slot adds to a root hash: its number and its digest."""
         self._strays: defaultdict[NodeId, set[int]] = defaultdict(set)
         self._roots: dict[NodeId, bytes] = {}
         self._peers_with_new_strays: set[NodeId] = set()
@@ -225,7 +249,7 @@ class SharedSlots:
         return self._shared[peer].copy()
 
     def collect_strays(self, peer: NodeId) -> dict[int, bytes]:
-        """Return the digests of the strays of which the peer is a replica."""
+        """Return the digests of the peer's slots that this node stores without being responsible for them."""
         self._index_changes()
         return collect_digests(self._ledgers, self._strays.get(peer, ()))
 
@@ -241,7 +265,10 @@ class SharedSlots:
             self._peers_with_new_strays.update(self._index_slot(self.changed.pop()))
 
     def _index_slot(self, slot: int) -> tuple[NodeId, ...]:
-        """File the slot under its peers, and drop the roots that cover it. Returns its replicas if it is a stray."""
+        """Record a slot as shared or stray for each of its holders, and drop the cached root hashes that include it.
+
+        Returns the slot's replicas if it is a stray, and otherwise nothing.
+        """
         holders = self._placement.get_holders(slot)
         if self._me in holders:
             ledger = self._ledgers[slot]

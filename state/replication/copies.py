@@ -32,19 +32,24 @@ QUERY_INTERVAL = 0.5
 MAX_QUERY_BACKOFF = 30.0
 """Longest pause, in seconds, between two queries to a node that does not answer. It may run an earlier version."""
 MAX_QUERY_SLOTS = 512
-"""Slots in one query; about 64 KiB."""
+"""The most slots that one `CopyQuery` asks about. Such a query has about 64 KiB."""
 COPIES_BEFORE_STOP = 2
-"""Copies that a stopping node waits for. The other replicas usually have them, so a restart waits for no transfer."""
+"""How many confirmed copies of each slot a stopping node waits for.
+
+The other replicas usually have them already, so a restart waits for no transfer.
+"""
 
 HeadMap = Mapping[Writer, int]
 
 
 class MissingCopies(msgspec.Struct, frozen=True):
-    """Slots with data that have too few copies. Counts only slots of which this node is the first live replica.
+    """Counts the slots that have data but too few copies, among those of which this node is the first live replica.
 
-    slots: how many there are.
-    dead: dead replica -> how many of these slots lack its copy.
-    copying: live replica -> how many of these slots it has not copied completely.
+    Attributes:
+        slots: The number of such slots.
+        dead: For each dead replica, how many of these slots lack its copy.
+        copying: For each live replica, how many of these slots it has not copied completely.
+
     """
 
     slots: int
@@ -53,9 +58,11 @@ class MissingCopies(msgspec.Struct, frozen=True):
 
 
 class CopyTracker:
-    """Asks replicas to confirm their copies, and answers such queries.
+    """Asks replicas to confirm that they hold durable copies of slots, and answers such queries.
 
-    stewarded(slot): returns True if this node is the slot's steward now.
+    Args:
+        stewarded: Returns whether this node is currently the steward of a slot.
+
     """
 
     def __init__(self, replicator: Replicator, ownership: Ownership, stewarded: Callable[[int], bool]) -> None:
@@ -71,7 +78,7 @@ class CopyTracker:
         self._unconfirmed: dict[int, set[NodeId]] = {}
         """For slots of which this node is a replica: the new and returning replicas that have yet to confirm."""
         self._awaited_slots: set[int] = set()
-        """Those of them of which this node is the first live replica, and for which it therefore asks."""
+        """The slots with unconfirmed copies that this node must ask about, because it is their first live replica."""
         self._pending_queries: dict[NodeId, tuple[int, dict[int, HeadMap]]] = {}
         """The number and the content of the last query to each node."""
         self._unanswered: dict[NodeId, int] = {}
@@ -84,7 +91,7 @@ class CopyTracker:
 
         self._placement = Placement((), slots=1)
         self._foreign_slots: list[int] = []
-        """The slots of which this node is no replica under this placement, among the first `_seen_count` ledgers."""
+        """The slots with a ledger here of which this node is no replica. It covers the first `_seen_count` ledgers."""
         self._seen_count = 0
         self._live: frozenset[NodeId] = frozenset()
         self._wanted_copies: dict[str, int] = {}
@@ -129,9 +136,7 @@ class CopyTracker:
         return MissingCopies(slots, dict(dead), dict(copying))
 
     def get_wanted_copies(self, slot: int) -> int:
-        """Return how many copies the slot should have: R, or the number of eligible live nodes in its region, if
-        that is smaller.
-        """
+        """Return how many copies a slot should have: the replication factor, or fewer if too few nodes are live."""
         region = get_region(slot)
         if region not in self._wanted_copies:
             eligible = sum(node in self._live for node in self._placement.list_eligible_nodes(slot))
@@ -266,7 +271,7 @@ class CopyTracker:
         return [slot for slot in slots if ledgers[slot].heads]
 
     def _list_live_replicas(self, slot: int) -> list[NodeId]:
-        """Return the live replicas. If there are none, the node that keeps the copy in another region."""
+        """Return the live replicas of a slot, or else the live node that keeps its copy in another region."""
         live = [node for node in self._placement.get_replicas(slot) if node in self._live]
         copy = self._placement.get_remote_copy(slot)
         if not live and copy is not None and copy in self._live:
@@ -274,7 +279,7 @@ class CopyTracker:
         return live
 
     def _is_slot_replicated(self, slot: int) -> bool:
-        """Return True if enough replicas have all data that is here."""
+        """Check whether enough replicas have confirmed all data that this node holds of the slot."""
         copies = sum(self._is_replica_up_to_date(slot, node) for node in self._list_live_replicas(slot))
         return copies >= max(1, self.get_wanted_copies(slot)) or (self.stopping and copies >= COPIES_BEFORE_STOP)
 

@@ -28,10 +28,13 @@ class ReplicationLag:
         """Node -> when it last sent its heads, and how many of its envelopes this node lacked then."""
         self._digest_at: dict[NodeId, float] = {}
         self._current_at: dict[NodeId, float] = {}
-        """This node has what each other node had at this time."""
+        """For each other node, the latest time up to which this node is known to have all of that node's data."""
 
     def record_digest(self, sender: NodeId, now: float) -> None:
-        """Note a digest. If no envelope is missing, the comparison that the previous digest began is complete."""
+        """Record that a peer's digest has arrived.
+
+        If no envelope is missing, this node now has everything that the peer had when it sent its previous digest.
+        """
         reported_at, missing = self._reports.get(sender, (now, 0))
         is_behind = missing > 0 and now - reported_at < REPORT_TTL
         if sender in self._replicator.synced and not is_behind:
@@ -49,7 +52,7 @@ class ReplicationLag:
         return now - oldest
 
     def record_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], now: float) -> None:
-        """Count what this node lacks, from another replica's heads."""
+        """Count the envelopes that this node lacks, given the last sequence numbers that another replica has."""
         ledgers = self._replicator.ledgers
         placement = self._replicator.placement
         missing = 0
@@ -69,23 +72,32 @@ class ReplicationLag:
 
 
 STALL_THRESHOLD = 1.2
-"""Seconds without an event after which others may have declared this node dead. This spans several ticks."""
+"""After this many seconds without an event, this process counts as having been frozen.
+
+Others may have declared it dead meanwhile. The time spans several ticks.
+"""
 SETTLE_TIME = 0.5
-"""Seconds in which messages that were in flight arrive."""
+"""For how many seconds after regaining contact an equal digest is not trusted, because it may be an old message."""
 CATCH_UP_TIMEOUT = 10.0
-"""Seconds after which a replica is no longer waited for. A replica that writes all the time may never be quite
-equal.
+"""The seconds after which this node stops waiting to catch up with a replica.
+
+A replica that writes all the time may never be quite equal.
 """
 CATCH_UP_AWAKE_TIMEOUT = 30.0
-"""Seconds of running time after which a replica is no longer waited for either. A process that stalls again and
-again is slow, not frozen, and would otherwise wait for ever.
+"""The seconds of running time, not counting stalls, after which this node stops waiting to catch up with a replica.
+
+Each stall restarts `CATCH_UP_TIMEOUT`. So without this limit, a process that stalls again and again would wait for
+ever.
 """
 
 
 class CatchUpTracker:
     """Tracks whether this node has caught up with each other node after losing contact.
 
-    synced: the nodes that this node has synced with since they appeared. The replicator maintains the set.
+    Args:
+        synced: The nodes with which this node has been in sync since they appeared. The replicator adds to this set,
+            and the tracker removes nodes whose messages may be old.
+
     """
 
     def __init__(self, synced: set[NodeId]) -> None:
@@ -109,7 +121,7 @@ class CatchUpTracker:
         self._known |= live
 
     def advance_clock(self, now: float) -> None:
-        """Call this before each event. Detects that the process was frozen."""
+        """Detect whether the process was frozen since the last call. Call this before each event."""
         elapsed = 0.0 if self._last_event_at is None else now - self._last_event_at
         self._last_event_at = now
         self._awake_seconds += min(elapsed, STALL_THRESHOLD)

@@ -10,18 +10,24 @@ from state.envelope import Writer
 
 
 class ReplicaMessage(msgspec.Struct, frozen=True, array_like=True, tag=True):
-    """Base of the messages. since: the protocol that introduced the message. Nodes that speak an older one do
-    not get it.
+    """The base class of the messages between replicas.
+
+    Attributes:
+        since: The protocol version that introduced the message. It is not sent to nodes that speak an older one.
+
     """
 
     since: ClassVar[int] = OLDEST_PROTOCOL
 
 
 class Envelopes(ReplicaMessage, frozen=True, array_like=True):
-    """The author of new facts sends these to the other replicas at once. Any replica sends them as a resend.
-    The receiver answers StoredAck when they are durable there.
+    """Carries encoded envelopes to a replica, which answers with `StoredAck` when they are durable there.
 
-    more: the resend was cut at its size limit, and the receiver asks for the rest.
+    The author of new facts sends it to the other replicas at once. Any replica sends it to a peer that lacks envelopes.
+
+    Attributes:
+        more: Whether a resend was cut off at its size limit, so that the receiver must ask for the rest.
+
     """
 
     items: list[bytes]
@@ -29,16 +35,18 @@ class Envelopes(ReplicaMessage, frozen=True, array_like=True):
 
 
 class StoredAck(ReplicaMessage, frozen=True, array_like=True, tag="Stored"):
-    """A replica tells the sender that these `(slot, author, seq)` are durable there."""
+    """Answers `Envelopes`: the envelopes with these `(slot, author, seq)` are now durable on the answering replica."""
 
     items: list[tuple[int, str, int]]
 
 
 class Digest(ReplicaMessage, frozen=True, array_like=True):
-    """16 bytes over all slots that the sender and the receiver hold; `antientropy` says when it is sent. If the
-    receiver's digest differs, it answers SlotDigests.
+    """Starts a comparison of two replicas. If the receiver's own hash differs, it answers with `SlotDigests`.
 
-    asks: if the digests are equal, the receiver answers with its own.
+    Attributes:
+        root: A 16-byte hash over all slots that both the sender and the receiver hold.
+        asks: Whether the receiver should answer with its own `Digest` if the hashes are equal.
+
     """
 
     root: bytes
@@ -46,16 +54,22 @@ class Digest(ReplicaMessage, frozen=True, array_like=True):
 
 
 class SlotDigests(ReplicaMessage, frozen=True, array_like=True):
-    """slot -> 8 bytes, for the slots that the sender holds and the receiver should hold. The receiver answers
-    Heads for those that differ.
+    """Lists an 8-byte hash for each slot that the sender holds and the receiver should hold.
+
+    It answers a `Digest` that differs, or offers slots that the sender no longer owns. The receiver answers with
+    `Heads` for the slots that differ.
     """
 
     slots: dict[int, bytes]
 
 
 class Heads(ReplicaMessage, frozen=True, array_like=True):
-    """slot -> author -> last sequence that the sender has. The receiver sends the envelopes that the sender
-    lacks. If `answer` is set and the receiver lacks something itself, it replies with its own Heads.
+    """Tells a replica which envelopes the sender has, so that the replica sends the missing ones.
+
+    Attributes:
+        slots: For each slot and author, the sequence number of the last envelope that the sender has.
+        answer: Whether the receiver should reply with its own `Heads` if it lacks envelopes itself.
+
     """
 
     slots: dict[int, dict[str, int]]
@@ -63,8 +77,14 @@ class Heads(ReplicaMessage, frozen=True, array_like=True):
 
 
 class ArchivedRows(ReplicaMessage, frozen=True, array_like=True, tag="Archived"):
-    """Finished submissions of a slot, `(name, row)`. A replica sends these before the chunks of snapshot `serial`
-    to a replica that lacks them. The receiver uses the snapshot only if all rows arrived.
+    """Carries a slot's archived submissions to a replica that lacks them, ahead of the chunks of a snapshot.
+
+    The receiver uses the snapshot only if all rows have arrived.
+
+    Attributes:
+        serial: The number of the snapshot transfer to which the rows belong.
+        rows: The id and the encoded archive row of each submission.
+
     """
 
     slot: int
@@ -73,11 +93,17 @@ class ArchivedRows(ReplicaMessage, frozen=True, array_like=True, tag="Archived")
 
 
 class SnapshotChunk(ReplicaMessage, frozen=True, array_like=True, tag="BasePiece"):
-    """A part of an encoded snapshot: the bytes from `offset` on, of `size` in total. A replica sends this to
-    another that needs envelopes which are no longer in the log. The receiver answers Heads, to get what the
-    snapshot does not cover.
+    """Carries a part of an encoded snapshot to a replica that needs envelopes which are no longer in the log.
 
-    omitted: how many of the snapshot's archived submissions were not sent, because the receiver had `known_heads`.
+    The receiver answers with `Heads`, to get what the snapshot does not cover.
+
+    Attributes:
+        serial: The number of the snapshot transfer.
+        offset: The position of `data` in the encoded snapshot.
+        size: The size of the whole encoded snapshot.
+        known_heads: The last sequence numbers that the receiver had reported, by author.
+        omitted: How many archived submissions were not sent, because `known_heads` shows that the receiver has them.
+
     """
 
     slot: int
@@ -90,8 +116,12 @@ class SnapshotChunk(ReplicaMessage, frozen=True, array_like=True, tag="BasePiece
 
 
 class CopyQuery(ReplicaMessage, frozen=True, array_like=True, tag="Hold"):
-    """A node that holds slots asks a replica whether it has the same data: slot -> author -> last sequence. The
-    answer is CopyReply.
+    """Asks a replica whether it durably holds all data that the sender has of some slots. It answers with `CopyReply`.
+
+    Attributes:
+        number: Identifies the query in the reply.
+        slots: For each slot and author, the sequence number of the last envelope that the sender has.
+
     """
 
     number: int
@@ -106,9 +136,13 @@ class CopyReply(ReplicaMessage, frozen=True, array_like=True, tag="Held"):
 
 
 class Append(msgspec.Struct, frozen=True):
-    """Make these envelopes durable, in order and after all earlier ones. Then call `on_log_appended(serial)`.
+    """The effect that asks the driver to append envelopes to the log, in order and after all earlier ones.
 
-    items: (slot, author, seq, encoded envelope).
+    When they are durable, the driver must call `on_log_appended(serial)`.
+
+    Attributes:
+        items: The slot, the author, the sequence number and the encoded form of each envelope.
+
     """
 
     serial: int
@@ -116,22 +150,35 @@ class Append(msgspec.Struct, frozen=True):
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send this message. It may get lost; the order is kept while the connection lasts."""
+    """The effect that asks the driver to send a message.
+
+    The message may get lost, but the order of messages is kept while the connection lasts.
+    """
 
     to: NodeId
     message: ReplicaMessage
 
 
 class Resend(msgspec.Struct, frozen=True):
-    """Read `(slot, author, first, last)` from the log and send them as Envelopes, about 4 MiB at most."""
+    """The effect that asks the driver to read envelopes from the log, and to send up to about 4 MiB of them to a peer.
+
+    Attributes:
+        ranges: The slot, the author, and the first and last sequence number of each run of envelopes.
+
+    """
 
     to: NodeId
     ranges: list[tuple[int, str, int, int]]
 
 
 class SendSnapshot(msgspec.Struct, frozen=True):
-    """Compact the slot and send its archived submissions and its snapshot. The receiver lacks envelopes that are no
-    longer in the log. heads: those that it has.
+    """The effect that asks the driver to compact a slot, and to send its archived submissions and its snapshot.
+
+    It is used when a peer lacks envelopes that are no longer in the log.
+
+    Attributes:
+        heads: For each author, the sequence number of the last envelope that the peer has.
+
     """
 
     to: NodeId
@@ -140,7 +187,13 @@ class SendSnapshot(msgspec.Struct, frozen=True):
 
 
 class WriteSettled(msgspec.Struct, frozen=True):
-    """The write `write_id` is durable on `level` disks. 0: it could not be made durable in time."""
+    """The effect that reports that a write has stopped waiting for disks.
+
+    Attributes:
+        write_id: The id that `Replicator.write` has returned.
+        level: The number of disks on which the write is durable. 0 if it could not be made durable in time.
+
+    """
 
     write_id: int
     level: int

@@ -34,7 +34,10 @@ from state.replication.messages import Append, Effect, Resend, Send, SendSnapsho
 from state.snapshot import Snapshot, StoredFact
 
 ACK_TIMEOUT = 1.0
-"""Seconds that a write waits for a second disk. Longer: fewer answers with durability 1 while a replica is slow."""
+"""The seconds that a write waits for a second replica to store it.
+
+With a longer time, fewer writes are reported as being on only one disk while a replica is slow.
+"""
 
 DISK_TIMEOUT = 9.0
 """Seconds that a write waits for this node's disk in addition to ACK_TIMEOUT. A busy disk has not failed."""
@@ -43,7 +46,12 @@ MESSAGE_BYTES = 4 << 20
 
 @dataclass(slots=True, eq=False)
 class PendingWrite:
-    """A write that waits to become durable. peers: the (slot, sequence) that each other replica has not yet stored."""
+    """A write of this node that waits to become durable.
+
+    Attributes:
+        peers: For each other replica, the slot and sequence number of the envelopes that it has not yet stored.
+
+    """
 
     required_disks: int
     deadline: float
@@ -57,8 +65,11 @@ class PendingWrite:
         return (1 + (set() in self.peers.values())) if self.locally_durable else 0
 
     def is_overdue(self, now: float, *, stalled: bool) -> bool:
-        """Return True if the write has waited long enough. stalled: this node's log cannot be written, so
-        waiting for it is useless.
+        """Check whether the write has waited long enough.
+
+        Args:
+            stalled: Whether this node's log cannot be written, so that waiting longer for it is useless.
+
         """
         return now >= self.deadline + (0.0 if self.locally_durable or stalled else DISK_TIMEOUT)
 
@@ -68,10 +79,10 @@ LATENCY_SAMPLE_INTERVAL = 0.01
 MAX_LATENCY_SAMPLES = 6_000
 """Number of latencies that are remembered: about a minute of a busy node with one peer."""
 MAX_UNACKED_SAMPLES = 1_000
-"""Writes that one peer has not confirmed yet. The limit matters for a peer that died or was cut off."""
+"""How many unconfirmed writes are timed for one peer. The limit matters for a peer that died or was cut off."""
 
 WritePosition = tuple[int, int]
-"""Slot, and sequence of this node's envelope."""
+"""The slot and the sequence number of an envelope that this node has written."""
 
 
 class AckLatency:
@@ -111,12 +122,20 @@ class AckLatency:
 
 
 class Replicator:
-    """Holds the ledgers of this node, and keeps them equal to those of the other replicas.
+    """Holds the ledgers of this node, and keeps them equal to the ledgers of the other replicas.
 
-    on_change(slot, changes, author): called at once for every fact that becomes known here. It returns
-    the keys for which it has meanwhile reported newer facts.
+    Args:
+        client_id: Returns a fresh random id for each CRDT document.
+        on_change: Called as `on_change(slot, changes, author)` as soon as facts become known here. It returns the keys
+            for which it has meanwhile reported newer facts.
+        on_gone: Called as `on_gone(slot, submissions)` when submissions leave memory, because they were archived or
+            dropped.
+        check: Called with each fact that is decoded. It raises ValueError if no node could use the fact.
 
-    on_gone(slot, submissions): called for submissions that left memory because they were archived or dropped.
+    Attributes:
+        rejected: The number of envelopes that were refused as malformed.
+        synced: The peers with which this node has been in sync since they appeared.
+
     """
 
     def __init__(
@@ -139,10 +158,11 @@ class Replicator:
         self.sync_schedule = sync_schedule
         self.ack_latency = AckLatency()
         self.stalled = False
-        """This node's log cannot be written at the moment."""
+        """Whether this node's log cannot be written at the moment."""
         self.boot_reused = False
-        """Another node holds envelopes of this boot that this node does not have. So an earlier run, whose data
-        was lost, used the same boot.
+        """Whether an earlier process, whose data was lost, has used the same boot number as this one.
+
+        It shows when another node holds envelopes of this boot that this node does not have.
         """
 
         self._client_id = client_id
@@ -160,7 +180,9 @@ class Replicator:
         self._outbox: dict[NodeId, list[bytes]] = {}
         self._append_serial = 0
         self._appending: dict[int, list[tuple[int, NodeId | None, list[tuple[int, str, int]]]]] = {}
-        """The `_waiting` of each append that is not durable yet."""
+        """For each append that is not durable yet, by serial: the writes, acknowledgements and barriers that wait for
+        it.
+        """
         self._writes: dict[int, PendingWrite] = {}
         self._by_envelope: dict[tuple[int, int], int] = {}
         """`(slot, sequence)` of an envelope of this node -> the id of its write."""
@@ -185,8 +207,15 @@ class Replicator:
         return [node for node in self.placement.get_replicas(slot) if node != self.me and node in self.live]
 
     def write(self, slot: int, facts: Iterable[tuple[str | None, str, Fact]], now: float, *, disks: int = 2) -> int:
-        """Write facts of one slot. Returns the id that `WriteSettled` will name. disks: how many to
-        wait for, 1 or 2.
+        """Write facts to a slot's ledger, and queue them for the log and for the other replicas.
+
+        Args:
+            facts: The submission id, the key and the value of each fact.
+            disks: The number of disks to wait for, 1 or 2.
+
+        Returns:
+            The id under which the effect `WriteSettled` will report the write.
+
         """
         self._last_write_id += 1
         write_id = self._last_write_id
@@ -227,7 +256,10 @@ class Replicator:
         self.ensure_ledger(snapshot.slot).merge_snapshot(snapshot)
 
     def compact_slot(self, slot: int, finished: Iterable[str], expired: Iterable[str]) -> dict[str, list[StoredFact]]:
-        """Compact a slot and return the facts of the submissions `finished`; see `Ledger.compact`."""
+        """Compact a slot's ledger, and drop its `finished` and `expired` submissions from memory.
+
+        Returns the facts of the finished submissions, which the caller must archive.
+        """
         finished = list(finished)
         expired = list(expired)
         rows = self.ensure_ledger(slot).compact(finished, expired)
@@ -236,7 +268,12 @@ class Replicator:
         return rows
 
     def merge_snapshot(self, snapshot: Snapshot, rows: Mapping[str, Sequence[StoredFact]]) -> None:
-        """Merge another replica's snapshot. rows: see `Ledger.merge_snapshot`."""
+        """Merge another replica's snapshot into the slot's ledger, and report the changes.
+
+        Args:
+            rows: The facts of submissions that the other replica has archived, but that are still in memory here.
+
+        """
         changes, dropped = self.ensure_ledger(snapshot.slot).merge_snapshot(snapshot, rows)
         self.sync_schedule.on_snapshot(snapshot.slot)
         if dropped:
@@ -286,8 +323,9 @@ class Replicator:
         return bool(self._writes)
 
     def add_barrier(self) -> int:
-        """Return the serial of an append. When `on_log_appended` is called with it, everything applied here until
-        now is durable.
+        """Request an append to the log, even an empty one, and return its serial.
+
+        When `on_log_appended` is called with that serial, everything that was applied here until now is durable.
         """
         if not self._waiting:
             self._waiting.append((0, None, []))
@@ -354,10 +392,13 @@ class Replicator:
         now: float,
         far: frozenset[NodeId] = frozenset(),
     ) -> None:
-        """Record a change of the placement or the live members. New members get a digest at once, and writes that
-        waited only for dead replicas settle.
+        """Record a change of the placement or of the live members.
 
-        far: the live nodes of other regions.
+        New members get a digest at once, and writes that waited only for dead replicas settle.
+
+        Args:
+            far: The live nodes of other regions.
+
         """
         self.synced &= live
         self._peer_roots = {peer: root for peer, root in self._peer_roots.items() if peer in live}
@@ -494,7 +535,9 @@ class Replicator:
         return self.placement.is_valid_slot(slot) and node in self.placement.get_holders(slot)
 
     def _compare_heads(self, sender: NodeId, slots: Mapping[int, Mapping[str, int]], *, answer: bool) -> None:
-        """Send a peer what its heads lack. With `answer`, also ask it for what this node lacks."""
+        """Send a peer the envelopes that it lacks, judging by its heads. With `answer`, also request those missing
+        here.
+        """
         ranges: list[tuple[int, str, int, int]] = []
         wanted: dict[int, dict[str, int]] = {}
         behind = False

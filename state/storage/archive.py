@@ -52,23 +52,30 @@ ROW_COLUMNS = "batch, ended_ms, lasting, tenant, name, states, data, sum from ar
 _HEADER_COLUMNS = "a.batch, a.ended_ms, a.lasting, a.tenant, a.name, a.states, x''"
 MIN_PAGE_ROWS = 32
 MAX_PAGE_ROWS = 512
-"""A search reads pages that grow between these sizes, because most callers need only the first rows."""
+"""The most rows that a search reads at once.
+
+Its pages start at `MIN_PAGE_ROWS` and double, because most callers need only the first rows.
+"""
 ROWS_PER_INDEXING_STEP = 100_000
 _OTHER_ROWS = ""
-"""In the place of a submission in `row_heads`: the heads for those rows of the slot that have none of their own."""
+"""The submission id under which `row_heads` stores a slot's default heads, for rows without an entry of their own."""
 
 Heads = Mapping[Writer, int]
 
 
 class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
-    """A finished submission. In the table `archived`, its id is the column `batch`; see also `_BatchedStates`.
+    """A finished submission in the archive. Without its `data`, a row is called a header.
 
-    states: number of its tasks in each state.
-    lasting: the row never expires.
-    data: the facts, see `compress_facts`.
-    batch: the batch of its tasks; "" if none.
-    created_ms, records: when it was submitted, and the rows that its tasks have written. Set only with `batch`.
-    cancelled_ms: see `SubmissionFacts.batch_cancelled_ms`.
+    Attributes:
+        submission: The id of the submission. The table `archived` stores it in the column `batch`.
+        lasting: Whether the row never expires.
+        states: The number of its tasks in each state.
+        data: Its facts, as `compress_facts` has encoded them.
+        batch: The task batch to which its tasks belong, or "".
+        created_ms: When it was submitted. This is set only with `batch`.
+        records: The number of records that its tasks have written. This is set only with `batch`.
+        cancelled_ms: When a user last cancelled or deleted the whole task batch, or 0.
+
     """
 
     submission: str
@@ -85,7 +92,10 @@ class ArchiveRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _BatchedStates(msgspec.Struct, array_like=True):
-    """The column `states` of a row with a task batch. The table is older than these fields, and has no columns."""
+    """The content of the column `states` for a row that belongs to a task batch.
+
+    The table is older than task batches, so their fields have no columns of their own.
+    """
 
     states: dict[str, int]
     batch: str
@@ -95,7 +105,7 @@ class _BatchedStates(msgspec.Struct, array_like=True):
 
 
 class ArchivedTaskBatch(NamedTuple):
-    """A batch with archived tasks, and when the first of them was submitted."""
+    """A task batch that has archived tasks, with the time at which the first of them was submitted."""
 
     tenant: str
     name: str
@@ -103,7 +113,7 @@ class ArchivedTaskBatch(NamedTuple):
 
 
 class _StagedRow(NamedTuple):
-    """`row`: None to delete it."""
+    """A change of an archive row that has not been committed yet. If `row` is None, the row is to be deleted."""
 
     row: ArchiveRow | None
     heads: Heads | None = None
@@ -123,7 +133,7 @@ def compress_facts(facts: Sequence[StoredFact]) -> bytes:
 
 
 def decompress_facts(data: bytes) -> list[StoredFact]:
-    """Reverse `compress_facts`. Raises CorruptData if it did not produce the data."""
+    """Decode the facts of an archive row. Raises CorruptData if `compress_facts` did not produce the data."""
     try:
         return _facts_decoder.decode(zlib.decompress(data))
     except (zlib.error, msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -131,7 +141,7 @@ def decompress_facts(data: bytes) -> list[StoredFact]:
 
 
 def decode_lossy_text(text: bytes) -> str:
-    """Decode damaged UTF-8 as well. The checksum then reveals the damage."""
+    """Decode UTF-8 without failing on damaged bytes. The row's checksum then reveals the damage."""
     return text.decode("utf-8", "replace")
 
 
@@ -153,10 +163,11 @@ def verify_checksum(checksum: bytes, computed: bytes) -> None:
 
 
 def merge_rows(local: ArchiveRow, remote: ArchiveRow) -> ArchiveRow:
-    """Combine the facts of two rows. If both have a key, the newer value wins; on a tie, the shorter one.
+    """Combine two replicas' archive rows of the same submission.
 
-    Values of the same age differ only by what was erased. The header is that of the row that ended last, so its
-    counts hold only if that row had all the facts.
+    If both have a fact, the newer value wins. On a tie the shorter one wins, because values of the same age differ only
+    by what was erased. The header is taken from the row that ended last, so its counts are right only if that row had
+    all the facts.
     """
     facts = {fact.key: fact for fact in decompress_facts(local.data)}
     for fact in decompress_facts(remote.data):
@@ -180,11 +191,16 @@ def has_reached_heads(own: Heads, wanted: Heads) -> bool:
 class Archive:
     """The SQLite file with the snapshots and the finished submissions of this node.
 
-    Two threads use it: `commit` runs on the log's thread, everything else on the event loop's.
-    The constructor raises UnreadableStorage if the file cannot be opened. If it has to index rows, it calls
-    `on_indexing` with the number that remain.
+    Two threads use it: `commit` runs on the log's thread, and everything else on the event loop's. The constructor
+    raises UnreadableStorage if the file cannot be opened.
 
-    counts: slot -> (tenant, state) -> number of tasks. It has a key for each state of each row, even with 0.
+    Args:
+        on_indexing: Called with the number of remaining rows, if the constructor has to index rows.
+
+    Attributes:
+        counts: The number of archived tasks, by slot and then by tenant and state. It has a key for each state of each
+            row, even if the count is 0.
+
     """
 
     def __init__(self, path: Path, cipher: Cipher = PLAIN, on_indexing: Callable[[int], None] = lambda _: None) -> None:
@@ -261,7 +277,10 @@ class Archive:
         self._put_heads(slot, _OTHER_ROWS, self._read_snapshot_heads(slot))
 
     def _read_snapshot_heads(self, slot: int) -> Heads | None:
-        """Return None if the snapshot is missing or unreadable. Loading it reports the error."""
+        """Return the heads of a slot's stored snapshot, or None if it is missing or unreadable.
+
+        Damage is not reported here, because loading the snapshot does that.
+        """
         with contextlib.suppress(BadSnapshot, CorruptData, Undecryptable):
             for data in self._read_snapshots(slot):
                 return {Writer(author): head for author, head in decode_snapshot(data).heads.items()}
@@ -270,7 +289,13 @@ class Archive:
     # ---- writing
 
     def stage_row(self, slot: int, row: ArchiveRow, heads: Heads | None = None) -> None:
-        """Add or replace a row. `heads`: a replica that has reached them has all its facts; None if that is unknown."""
+        """Add or replace a row. The change becomes durable with the next `commit`.
+
+        Args:
+            heads: The sequence numbers, by author, that a replica must have reached to have all facts of the row. None
+                if they are unknown.
+
+        """
         try:
             before = self.get(slot, row.submission)
         except CorruptData:
@@ -374,8 +399,9 @@ class Archive:
             self._writer.execute("pragma wal_checkpoint(truncate)").fetchall()
 
     def adjust_counts(self, slot: int, row: ArchiveRow, sign: int) -> None:
-        """Add (1) or remove (-1) the row's tasks in `counts`. While a submission is back in memory, its tasks are
-        counted there.
+        """Add a row's tasks to `counts` if `sign` is 1, or subtract them if it is -1.
+
+        While an archived submission is back in memory, its tasks are counted there instead.
         """
         self._add_counts(slot, row.tenant, row.states, sign)
 
@@ -424,12 +450,20 @@ class Archive:
             raise CorruptData(str(error)) from None
 
     def _copy_staged_rows(self, slots: Container[int]) -> dict[tuple[int, str], _StagedRow]:
-        """Call it before a query. A row that is committed in between is then found twice instead of never."""
+        """Return a copy of the uncommitted changes to rows of these slots.
+
+        Call it before querying the file. A row that is committed in between is then found twice instead of never.
+        """
         with self._lock:
             return {key: staged for key, staged in self._staged.items() if key[0] in slots}
 
     def list_row_headers(self, slot: int, on_corrupt: Callable[[str], None] = lambda _: None) -> list[ArchiveRow]:
-        """Return all rows of the slot without their data, by id. on_corrupt: called with the id of each damaged row."""
+        """Return all rows of a slot, sorted by id. Stored rows come without their data.
+
+        Args:
+            on_corrupt: Called with the id of each damaged row.
+
+        """
         staged = self._copy_staged_rows([slot])
         rows: dict[str, ArchiveRow | None] = {}
         for columns in self._run_query(f"select {_HEADER_COLUMNS} from archived a where slot = ?", slot):
@@ -456,7 +490,7 @@ class Archive:
         def is_reached(encoded: bytes) -> bool:
             try:
                 return has_reached_heads(heads, _heads_decoder.decode(encoded))
-            except (msgspec.DecodeError, UnicodeDecodeError, TypeError):  # they are unknown or damaged
+            except (msgspec.DecodeError, UnicodeDecodeError, TypeError):  # the row's heads are unknown or damaged
                 return False
 
         staged = self._copy_staged_rows([slot])
@@ -472,8 +506,8 @@ class Archive:
     ) -> Iterator[tuple[int, ArchiveRow]]:
         """Yield the slot and the header of each matching row. Raises CorruptData, OSError.
 
-        Rows are read as they are needed, and the archive may change meanwhile. Each row that it has from the first to
-        the last step is found.
+        Rows are read as they are needed, and the archive may change meanwhile. Every row that exists during the whole
+        iteration is found.
         """
 
         def get_rank(result: tuple[int, ArchiveRow]) -> tuple[int, int, str]:
@@ -532,7 +566,14 @@ class Archive:
         return [(slot, row) for (slot, _), (row, _) in self._copy_staged_rows(ALL_SLOTS).items() if row and row.batch]
 
     def list_batches(self, tenant: str | None, limit: int, also: Iterable[tuple[str, str]]) -> list[ArchivedTaskBatch]:
-        """Return at least the `limit` newest batches, and those of `also` that have rows. It names (tenant, batch)."""
+        """Return the newest task batches that have archived tasks.
+
+        Args:
+            tenant: The tenant whose batches are listed, or None for all tenants.
+            limit: At least this many of the newest batches are returned, if there are so many.
+            also: The tenant and the name of further batches to include, if they have archived tasks.
+
+        """
         staged = [row for _, row in self._list_staged_batch_rows() if tenant in (None, row.tenant) and row.states]
         batches: list[tuple[Any, ...]] = [(row.tenant, row.batch, row.created_ms) for row in staged]
 
@@ -556,7 +597,10 @@ class Archive:
         return staged | {slot for (slot,) in self._run_query(query, batch, tenant)}
 
     def find_active_batches(self, at_ms: int, since_ms: int) -> set[tuple[str, str]]:
-        """Return (tenant, batch) of those with a row that was open at `at_ms`, or has ended after `since_ms`."""
+        """Return the tenant and the name of each task batch that was recently active.
+
+        Such a batch has an archived submission that was unfinished at `at_ms`, or that ended after `since_ms`.
+        """
         staged = {(row.tenant, row.batch) for _, row in self._list_staged_batch_rows() if row.ended_ms >= at_ms}
         query = """
             select tenant, batch from task_batches b

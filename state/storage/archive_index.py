@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, Protocol
 from state.merge import TERMINAL
 
 NO_TASKS = ""
-"""In the place of a state, for a row whose tasks are all deleted."""
+"""The state under which an archive row is indexed if all its tasks are deleted."""
 ALL_STATES = (NO_TASKS, *sorted(TERMINAL))
 ALL_SLOTS = range(1 << 62)
 
@@ -106,9 +106,13 @@ class RowHeader(Protocol):
 
 
 class RowSearch(NamedTuple):
-    """Selects rows of the archive, in the order of their ids or `by_end`.
+    """The filters and the order of a search in the archive.
 
-    `states`: a row must have one of them as a key of `ArchiveRow.states`. `is_named`: only rows with a name.
+    Attributes:
+        states: A row must have one of these states as a key of `ArchiveRow.states`.
+        is_named: Whether to select only the rows of named tasks.
+        by_end: Whether to order the rows by the time at which they ended, instead of by slot and id.
+
     """
 
     states: Collection[str] = ALL_STATES
@@ -121,7 +125,7 @@ class RowSearch(NamedTuple):
     is_descending: bool = False
 
     def matches_row(self, slot: int, row: RowHeader) -> bool:
-        """Do what the query does, for a row that is not stored yet."""
+        """Check a row against the filters in Python. This serves for rows that are not in SQLite yet."""
         if slot not in self.slots or self.tenant not in (None, row.tenant) or self.batch not in (None, row.batch):
             return False
         if row.ended_ms <= self.ended_after_ms or (self.is_named and not row.name):
@@ -129,10 +133,15 @@ class RowSearch(NamedTuple):
         return any(state in self.states for state in _list_states(row))
 
     def build_query(self, state: str, columns: str, after: tuple[Any, ...], limit: int) -> tuple[str, list[Any]]:
-        """Return the query for a page of the rows with one state, and its values. A `batch` needs a `tenant`.
+        """Return the SQL query and its parameters for one page of matching rows.
 
-        Each result has `ended_ms`, `slot` and `submission`, and then these `columns` of `archived`, named `a`.
-        `after`: those first three of the last result of the previous page, or nothing.
+        Each result begins with `ended_ms`, `slot` and `submission`. A search by `batch` must also have a `tenant`.
+
+        Args:
+            state: The one state that this query selects.
+            columns: Further columns to select from the table `archived`, which has the alias `a`.
+            after: The first three values of the previous page's last result. Empty for the first page.
+
         """
         conditions: dict[str, tuple[Any, ...]] = {"s.state = ?": (state,)}
         if self.tenant is not None:
@@ -184,13 +193,13 @@ def _list_states(row: RowHeader) -> list[str]:
 
 
 def ensure_index(db: sqlite3.Connection) -> None:
-    """Create the tables if they are missing. All rows are then `unindexed`."""
+    """Create the archive's index tables if they are missing, and then list all rows in the table `unindexed`."""
     if not db.execute("select 1 from sqlite_master where name = 'unindexed'").fetchone():
         db.executescript(_SCHEMA)
 
 
 def drop_index(db: sqlite3.Connection) -> None:
-    """Drop the tables. Call it in a transaction."""
+    """Drop the archive's index tables and their triggers. Call it in a transaction."""
     for trigger in _ARCHIVE_TRIGGERS:
         db.execute(f"drop trigger if exists {trigger}")
     for table in _TABLES:
@@ -198,7 +207,12 @@ def drop_index(db: sqlite3.Connection) -> None:
 
 
 def index_row(db: sqlite3.Connection, slot: int, submission: str, row: RowHeader | None) -> None:
-    """Replace the entries of a row, and forget its heads. `row`: None if it is deleted."""
+    """Update the index tables for one archive row, and delete its entry in `row_heads`.
+
+    Args:
+        row: The new header, or None if the row was deleted.
+
+    """
     key = slot, submission
     db.execute(_DELETE_STATES, key)
     db.execute("delete from row_heads where slot = ? and submission = ?", key)

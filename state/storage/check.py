@@ -34,9 +34,12 @@ SNAPSHOT_NAME = ""
 
 
 class ArchiveDamage(NamedTuple):
-    """One damaged part of the archive.
+    """Describes one damaged part of the archive.
 
-    submission: its name, or SNAPSHOT_NAME. slot: -1 if the whole file is damaged.
+    Attributes:
+        slot: The slot of the damaged part, or -1 if the whole file is damaged.
+        submission: The id of the damaged submission, or `SNAPSHOT_NAME` for a snapshot.
+
     """
 
     slot: int
@@ -45,9 +48,13 @@ class ArchiveDamage(NamedTuple):
 
 
 class AuditResult(NamedTuple):
-    """The result of one call of `audit_archive`.
+    """The result of checking one page of the archive's rows with `audit_archive`.
 
-    next: where to continue; None at the end. rows: number of rows read. size: their bytes.
+    Attributes:
+        next: The slot and submission id after which the next call continues, or None at the end.
+        rows: The number of rows that were read.
+        size: The bytes of data in these rows.
+
     """
 
     next: tuple[int, str] | None
@@ -125,11 +132,11 @@ def _check_sqlite_pages(db: sqlite3.Connection) -> list[ArchiveDamage]:
 
 
 PAUSE_EVERY = 1000
-"""Records between two pauses."""
+"""How many records `scrub_log_file` reads between two calls of its `pause` function."""
 
 
 class DamagedRange(NamedTuple):
-    """Bytes `[offset, end)` of a file are not an intact record."""
+    """A range of bytes `[offset, end)` in a log file that holds no intact record."""
 
     path: Path
     offset: int
@@ -137,8 +144,9 @@ class DamagedRange(NamedTuple):
 
 
 def scrub_log_file(log: Log, number: int, pause: Callable[[], None]) -> tuple[int, list[DamagedRange]]:
-    """Return how many bytes of the file were read, and the damaged ranges. A file that was deleted meanwhile
-    has none.
+    """Verify the checksums of a log file. Returns the number of bytes that were read, and the damaged ranges.
+
+    A file that was deleted meanwhile counts as undamaged.
     """
     try:
         scan = log.scan_file(number)
@@ -230,7 +238,7 @@ def _drop_corrupt_slots(path: Path, backup_path: Path) -> list[int]:
             shutil.copyfile(path, backup_path)
 
         db.execute("begin immediate")
-        drop_index(db)  # it has no checksums
+        drop_index(db)  # the index has no checksums, so it is built again
         for table in ("base", "archived"):
             db.executemany(f"delete from {table} where slot = ?", [(slot,) for slot in bad])  # noqa: S608 -- one of two names
         db.execute("commit")

@@ -30,9 +30,12 @@ class Undecryptable(ValueError):
 
 
 class Cipher:
-    """Encrypts and decrypts single values.
+    """Encrypts and decrypts single values with AES-256-GCM.
 
-    `keys`: random, of at least 32 bytes. All of them decrypt. The last one encrypts, unless `plain` is set.
+    Args:
+        keys: Random keys of at least 32 bytes. Any of them can decrypt, and the last one encrypts.
+        plain: Whether to write values unencrypted, although there are keys.
+
     """
 
     def __init__(self, keys: Sequence[bytes] = (), *, plain: bool = False) -> None:

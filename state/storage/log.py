@@ -56,7 +56,7 @@ class LogLocation(NamedTuple):
 
 
 class LogDamaged(Exception):
-    """The log is damaged at `offset` of `path`. intact_records: the number of intact records before it."""
+    """The error that a log file is damaged at a byte offset. `intact_records` counts the intact records before it."""
 
     def __init__(self, path: Path, offset: int, reason: str, intact_records: int) -> None:
         super().__init__(f"{path} is damaged at byte {offset} ({reason}); {intact_records} intact records precede it")
@@ -67,7 +67,7 @@ class LogDamaged(Exception):
 
 
 class UnreadableStorage(Exception):
-    """Another version of the program wrote the log."""
+    """The log or the archive cannot be opened, for example because another version of the program wrote it."""
 
 
 class TornWrite(NamedTuple):
@@ -151,7 +151,7 @@ class _FileScanner:
         return 0 < self.end == len(self.data)
 
     def has_torn_tail(self) -> bool:
-        """Return True if the rest is an interrupted write: cut short by the end of the file, or all zeros."""
+        """Check whether the bytes after `end` look like an interrupted write: a record cut short, or only zeros."""
         rest = self.data[self.end :]
         if not rest.strip(b"\x00"):
             return True
@@ -202,7 +202,7 @@ class Log:
         self._number = 0
         self._size = self._durable_size = 0
         self._dirty = False
-        """A failed write or sync may have left bytes beyond `_size`."""
+        """Whether a failed write or sync may have left bytes in the file beyond `_size`."""
         self._read_fds: dict[int, int] = {}
         self._read_lock = threading.Lock()  # no descriptor is closed while another thread reads it
 
@@ -360,10 +360,10 @@ class Log:
         return locations
 
     def sync(self) -> None:
-        """Make the appended records durable. If it raises OSError, append everything since the last sync
-        again.
+        """Make the appended records durable.
 
-        After a failed sync the kernel may have dropped the bytes, so they must not stay in the file.
+        If this raises OSError, the caller must append all records since the last sync again. After a failed sync the
+        kernel may have dropped their bytes, so they are removed from the file.
         """
         try:
             sync_data(self._fd)

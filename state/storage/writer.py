@@ -88,7 +88,7 @@ class LogWriter:
             last = time.monotonic()
 
     def _execute_with_retry(self, operation: "_AppendGroup | _Call") -> bool:
-        """Return False if the log is closing while the disk refuses writes."""
+        """Run an operation, and retry it until the disk accepts it. Returns False if the log is closed before that."""
         while True:
             try:
                 operation.execute(self._log)
