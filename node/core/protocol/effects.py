@@ -10,13 +10,13 @@ from state.replication.messages import Append, Resend, Send, SendSnapshot, Write
 
 
 class RunJobs(msgspec.Struct, frozen=True):
-    """Give these jobs to the runner."""
+    """Asks the runtime to pass these jobs to the runner."""
 
     jobs: Jobs
 
 
 class StopJob(msgspec.Struct, frozen=True):
-    """Stop a job. `drain`: first commit what it has written."""
+    """Asks the runtime to stop a job. With `drain`, the job first commits what it has written."""
 
     key: JobKey
     drain: bool

@@ -6,7 +6,7 @@ single shard. Jobs and reports are plain data, because they travel to worker pro
 Each state of a report is a class. The kinds of jobs are not, because one job does the work of several: a solo job reads
 and publishes, a plan may copy a small source at once, and a shard with targets plans, reads and publishes each of them.
 So a `Job` has a part for each thing that only some jobs do: `ShardResults`, `Replay`, `StepsInput`, and the arguments
-of a `JobCall`. What the planner needs is no such part, because an inspection, a trial and each target plan too.
+of a `JobCall`. The inputs of planning are not such a part, because inspections, trials and targets also make plans.
 """
 
 import enum
@@ -40,36 +40,36 @@ from state.facts import (
 )
 
 AFTER_ALL_TRANSFORMS = 1 << 16
-"""The step of a dead letter that a sink has refused; see `Replay.passed`."""
+"""The number of passed transforms that marks a dead letter as refused by a sink; see `Replay.passed`."""
 CONNECTION_TEST = "test-connection"
 """The `shard` in the key of a job of the kind "try" that only connects and signs in."""
 HEALTH_CHECK = "health-check"
 """The `shard` in the key of a job of the kind "try" that only sends the first request of its source."""
 CONCURRENCY_HINT = "concurrency"
-"""In `Job.hints` of a task with `limits.concurrency`: the shard's share of that limit."""
+"""Key in `Job.hints` for the shard's share of its task's `limits.concurrency`."""
 LIST_HINT = "in_list"
-"""In `Job.hints` of the plugins that read one target of a list with one result."""
+"""Key in `Job.hints` that tells a plugin that it reads one of several targets whose rows form one result."""
 ACCEPT_NEW_HINT = "accept_new"
-"""In `Job.hints` of a command with targets: ignore the columns that the sink knows as accepted."""
+"""Key in `Job.hints` that makes a command with targets ignore the sink's record of accepted columns."""
 PUBLISHED_STREAMS_HINT = "published_streams"
-"""In `Job.hints` of a retry that plans again: each stream that the retried runs have published -> its generation."""
+"""Key in `Job.hints` of a retry that plans again. It maps each stream that is already published to its generation."""
 RETRIED_RUN_HINT = "retried_run"
-"""In `Job.hints` of a retry with targets: the first of the retried runs."""
+"""Key in `Job.hints` of a retry with targets. Its value is the id of the first of the retried runs."""
 SOURCE_FAILED_HINT = "source_failed"
-"""In `Job.hints` of a solo job: its previous attempt has failed in the source."""
+"""Key in `Job.hints` that is set if the previous attempt of a solo job has failed in the source."""
 REGION_UNREACHABLE = "region-unreachable"
-"""The code of a run that has stopped because a region out of reach may have written to its sink."""
+"""The error code of a run that has stopped because an unreachable region may have written to its sink."""
 PRIVATE_MESH_ID = "copy"
 """The mesh id of the private node of `collect copy`. Every other mesh has a random one.
 
 It is the same for all copies, so that the identity in a sink shows which source a copy has read.
 """
 NO_SINK_NODE = "none"
-"""In `Job.sink_nodes`: no node can run the sink now, so the job fails and is retried."""
+"""The entry in `Job.sink_nodes` for a sink that no node can run now. The job then fails and is retried."""
 WORKER_DIED = "worker-died"
 """The error code of a job whose worker process has crashed or was killed."""
 FAILED_TARGETS = "failed-targets"
-"""One result was not published, because many of its targets have failed."""
+"""The error code of a run whose combined result was not published, because too many of its targets have failed."""
 SNAPSHOT_LOST = "snapshot-lost"
 """The error code of a shard that asks for its run to start again; see `ShardPlan.restarts`."""
 
@@ -179,7 +179,14 @@ class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False,
 
 
 class FixedPlan(msgspec.Struct, frozen=True, array_like=True):
-    """The shards of a run, the cursor that it starts from, and the source state for later runs. `schema`: see `Job`."""
+    """The finished plan of a run: its shards, and what they start from.
+
+    Attributes:
+        since: The cursor from which the run starts.
+        notes: The source state for later runs.
+        schema: The `Schema` that the plan has inferred, as JSON values.
+
+    """
 
     shards: tuple[ShardPlan, ...]
     since: Since | None = None
@@ -189,15 +196,21 @@ class FixedPlan(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TaskPast(msgspec.Struct, frozen=True, array_like=True):
-    """What the mesh knows of a task's past. `node.execution.pipeline.sink_check` compares it with the sinks.
+    """What the mesh knows about the earlier runs of a task.
 
-    `created_ms`: when the task was submitted. This is its identity, which a restore and a move keep. Further times are
-    those of simultaneous submits through other nodes. `request`: a hash of the mesh and the submit's Idempotency-Key.
-    `last_run`, `last_run_with_records`: the newest published runs of the job's generation, other than the job's own.
-    `later_runs`: runs that ended after `last_run`, and got far enough that a sink may have published them.
-    `accept_sink`: the user has decided that the run continues with the sinks as they are.
-    `may_take_over`: see `StartRun`.
-    `unheard_regions`: regions that may have run the task too, without the steward's knowledge.
+    `node.execution.pipeline.sink_check` compares it with the state in the sinks.
+
+    Attributes:
+        created_ms: When the task was submitted. This time identifies the task, also after a restore or a move. Further
+            entries are the times of simultaneous submits through other nodes.
+        request: A hash of the mesh id and the submit's Idempotency-Key.
+        last_run: The newest published run of the job's generation, other than the job's own run.
+        last_run_with_records: The newest such run that has written records.
+        later_runs: The runs that ended after `last_run`, and got far enough that a sink may have published them.
+        accept_sink: Whether the user has decided that the run continues with the sinks as they are.
+        may_take_over: Whether the user has confirmed this refresh, so that it may replace the copy of a deleted task.
+        unheard_regions: The regions that may have run the task too, without the steward's knowledge.
+
     """
 
     created_ms: tuple[int, ...]
@@ -211,22 +224,30 @@ class TaskPast(msgspec.Struct, frozen=True, array_like=True):
 
 
 class TaskBatchMembership(msgspec.Struct, frozen=True, array_like=True):
-    """The batch of a job's task. `created_ms`: when the task was submitted."""
+    """The task batch to which a job's task belongs. `created_ms` is the time at which the task was submitted."""
 
     name: str
     created_ms: int
 
 
 class BookmarkDraft(msgspec.Struct, frozen=True, kw_only=True):
-    """What a job needs to leave a bookmark for one stream.
+    """The data from which a job builds the `Bookmark` of one stream.
 
-    `source`, `lost_runs`, `rows`, `transforms`: see `Bookmark`.
-    `places`: digests of the address and of the running server, which both differ for a clone.
-    `aliases`: for a named append, digests of the source by its server and by its address. Either finds the bookmark.
-    `is_hidden`: the state may hold a masked or dropped value. `cursor`, `notes`: that state after the run.
-    `empty_fields`: see `SavedState`.
-    `rejected`: the rows that are still missing because the runs up to `rejected_until` have rejected them.
-    `run_letters`: the dead letters that all attempts at the job's run have stored so far.
+    Attributes:
+        source: A digest of what the run reads.
+        places: Digests of the source's address and of its running server. Both differ for a clone of the source.
+        lost_runs: The runs whose rows were gone when this run began. Their bookmarks are deleted.
+        rows: A digest that identifies the rows which the run upserts.
+        transforms: A digest of how the run changes these rows.
+        is_hidden: Whether the cursor or the source state may hold a masked or dropped value.
+        cursor: The cursor after the run.
+        notes: The source state after the run.
+        empty_fields: The fields that were null in every row of a run; see `SavedState`.
+        rejected: The number of rows that are still missing because earlier runs have rejected them.
+        rejected_until: The last run that `rejected` covers.
+        run_letters: The number of dead letters that all attempts at the job's run have stored so far.
+        aliases: For a named append, digests of the source by its server and by its address. Either finds the bookmark.
+
     """
 
     source: str
@@ -254,18 +275,20 @@ def hash_position(position: Any) -> int:
 
 
 class ShardResults(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """What the shards of a run have done, for the job that publishes it. A solo job gets that of its earlier attempts.
+    """The results of a run's shards, for the job that publishes the run.
+
+    A solo job gets the results of its own earlier attempts.
 
     Attributes:
         shards: The keys of the finished shards.
-        positions: The `hash_position` of each of them.
-        records: The records that they have written.
-        dead: Those that they have rejected.
-        skipped: Those that they have filtered out.
-        complete: No shard has failed.
-        had_records: An earlier run has published records.
-        related: The jobs that publish the streams with which this one is published together.
-        selectors: Those that the shards of a list of pages have tried and matched; see `run_notes`.
+        positions: The `hash_position` of each finished shard's last position.
+        records: The number of records that the shards have written.
+        dead: The number of records that they have rejected as dead letters.
+        skipped: The number of records that they have filtered out.
+        complete: Whether no shard has failed.
+        had_records: Whether an earlier run has published records.
+        related: The jobs of other streams that must be published together with this one.
+        selectors: The selectors that the shards have tried and matched on a list of pages; see `run_notes`.
 
     """
 
@@ -281,13 +304,15 @@ class ShardResults(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class Replay(msgspec.Struct, frozen=True, array_like=True):
-    """The dead letters that take the place of the source. Their positions are 1..n, and each batch has one of them.
+    """The dead letters that a job reads instead of its source.
+
+    Their positions are 1 to n, and each forms a batch of one row. All four tuples are in the same order.
 
     Attributes:
-        letters: Their records; at least one. None stands for a record to skip.
-        passed: For each, how many transforms its record has passed already.
-        letter_types: For each, its `DeadLetter.types`.
-        letter_runs: For each, the run that has rejected it.
+        letters: The records of the dead letters; at least one. None stands for a record to skip.
+        passed: The number of transforms that each record has already passed.
+        letter_types: The `DeadLetter.types` of each record.
+        letter_runs: The id of the run that has rejected each record.
 
     """
 
@@ -301,7 +326,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StepsInput(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """What a task's `[[steps]]` learn of the run before them. `records`: those that it has published."""
+    """The input of a task's `[[steps]]`. `records` is the number of records that the run has published."""
 
     records: int = 0
 
@@ -316,53 +341,75 @@ class ReportHeader(TypedDict):
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """Everything that an executor needs to run the job. It looks nothing up in a ledger.
+    """Everything that an executor needs to run a job, so that it never has to read a ledger.
 
-    `spec`: the task's spec as canonical JSON.
-    `plan`: the shard to run.
-    `results`: only for the kinds "publish" and "solo". A solo job that a worker has derived from another one has none.
-    `replay`: only for a job that replays dead letters.
-    `steps`: only for the kind "steps".
-    `resume`: the last position in the ledger. It is a hint; the position that the sink holds decides.
-    `max_cursor`: the largest value of the incremental field committed up to `resume`.
-    `replaces`: the run reads from the beginning, and its result takes the place of the earlier one. That holds for
-    every full run, and for an incremental one while a full refresh is unpublished. A sink may keep its rows all the
-    same; see `JobFacts._should_replace`.
-    `rate`: this shard's share of the task's `limits.rate`, in units per second.
-    `dead_budget`: how many dead letters the shard may still set aside before it fails.
-    `known`: the fields that published runs have found, for the transforms; see also `run_notes`.
-    `policy`: what the tenant may use. The node that runs the job sets it.
-    `pause`: the job runs only under its slot's majority lease (`on_partition = "pause"`).
-    `notes`: only for a job that plans: the source state that earlier runs have left.
-    `arguments`: only for a job that belongs to no run; see `node.execution.host.job_calls`. Within a worker also
-    the `TaskIdentity.target_log` of a target.
-    `replaced`: only for a job that plans a run; see `CollectRequest`.
-    `is_command`: how `run_policy` is sent. Read that instead.
-    `past`: only for a job that plans or publishes.
-    `load_ms`: see `PluginContext.load_time`; 0: when the job starts.
-    `schema`: the `Schema` that the plan has inferred, as JSON values.
-    `stream`: the stream to which the job is narrowed; see `node.core.protocol.streams`.
-    `stream_states`, `stream_resets`: only for a job that plans: what earlier runs have left of each stream, and the
-    revision at which the user last refreshed the streams of each name or pattern. A job that captures changes gets
-    the latter too. `reload`: the revision at which the user last had all streams read again by key.
-    `site`: only for a job that receives records: the site that sends them; see `PluginContext.site`.
-    `host`: the name of the node that runs it, for errors that it stores itself. A bulk task has none.
-    `sink_nodes`: for each sink, the node that runs it; "" for the node of the job. Empty if that node runs them all.
-    `names`: what earlier runs have bound and found, and what the user has accepted.
-    `run_names`: only for a solo job: the names that were bound since, by earlier attempts and retries of its run.
-    `cursor`: the highest value of the incremental field before this run. `since` may differ, by `lag` or `start`.
-    `earlier_tables`: only for a change stream that starts over: the `ChangePosition.tables` of its last checkpoint.
-    `is_first_run`: the task has had no other run and takes over no sink, so its sinks have none of its rows.
-    `checkpoint_key`: see `node.execution.host.checkpoints`. Empty for bulk tasks without a transform.
-    `bookmarks`: by stream. Only `collect copy` sets it, if its sink keeps them.
-    `targets`: the run collects only those with these ids. `target_resets`: like `stream_resets`, by id.
-    `target_reloads`: like `reload`, by id.
-    `target`: the one to which a worker has narrowed the job; see `node.targets.scope`.
-    `batch`: None unless the task belongs to a batch.
-    `is_mesh_upgraded`: the job may write the stored forms of protocol 8. Every lease of a mesh has it, unless a
-    steward of version 3.4.0 still waits for an older node. A command writes none of these forms.
-    `base`: the counts of the shard's earlier attempts. Reports repeat it, because a job that is still running may be
-    leased again, and the steward's totals then include a part of that job.
+    The fields are described by topic, which is not the order in which they are declared.
+
+    The task:
+        spec: The task's spec as canonical JSON.
+        batch: The task batch to which the task belongs, if any.
+        policy: What the tenant may use. The node that runs the job sets it.
+        is_command: Whether the job belongs to a command such as `collect copy`. Read `run_policy` instead.
+        is_first_run: Whether the task has had no other run and takes over no sink, so that its sinks have none of its
+            rows.
+        checkpoint_key: The key that `node.execution.host.checkpoints` uses. Empty for bulk tasks without a transform.
+
+    What to read:
+        plan: The shard to run.
+        stream: The stream to which the job is narrowed; see `node.core.protocol.streams`.
+        resume: The shard's last position in the ledger. It is only a hint; the position in the sink decides.
+        cursor: The highest value of the incremental field before this run. `since` may differ, by `lag` or `start`.
+        max_cursor: The highest value of the incremental field that was committed up to `resume`.
+        schema: The `Schema` that the plan has inferred, as JSON values.
+
+    How to write:
+        replaces: Whether the run reads from the beginning, and its result replaces the earlier one. This is true of
+            every full run, and of an incremental run while a full refresh is unpublished. A sink may still keep its
+            rows; see `JobFacts._should_replace`.
+        load_ms: The `PluginContext.load_time`, in Unix milliseconds. 0 stands for the time at which the job starts.
+        bookmarks: The bookmark to leave for each stream. Only `collect copy` sets it, if its sink keeps bookmarks.
+        is_mesh_upgraded: Whether the job may write the stored forms of protocol 8. It is true for every lease of a
+            mesh, unless a steward of version 3.4.0 still waits for an older node. A command writes none of these forms.
+
+    Where and how fast to run:
+        host: The name of the node that runs the job, for errors that the job stores itself. Empty for a bulk task.
+        sink_nodes: The node that runs each sink, or "" for the job's own node. Empty if that node runs all sinks.
+        pause: Whether the job runs only under its slot's majority lease (`on_partition = "pause"`).
+        rate: This shard's share of the task's `limits.rate`, in units per second.
+        dead_budget: How many more dead letters the shard may set aside before it fails.
+
+    What earlier runs and attempts have left:
+        past: What the mesh knows about the task's earlier runs. Only for a job that plans or publishes.
+        known: The fields that published runs have found, for the transforms; see also `run_notes`.
+        names: The tables and columns that earlier runs have bound or found, or that the user has accepted.
+        run_names: The further names that earlier attempts and retries of this run have bound. Only for a solo job.
+        earlier_tables: The `ChangePosition.tables` of the last checkpoint. Only for a change stream that starts over.
+        base: The counts of the shard's earlier attempts. Reports repeat them, because a job that is still running may
+            be leased again, and the steward's totals then include a part of that job.
+
+    For a job that plans:
+        notes: The source state that earlier runs have left.
+        replaced: The final positions of the last published run; see `CollectRequest.replaced_positions`.
+        stream_states: The state that earlier runs have left for each stream.
+        stream_resets: Maps a stream's name or pattern to the revision at which the user last refreshed it. A job that
+            captures changes gets it too.
+        reload: The revision at which the user last had all streams read again by key.
+
+    For a task with targets:
+        targets: The ids of the only targets that the run collects. Empty if it collects all.
+        target_resets: Maps a target's id to the revision at which the user last refreshed it.
+        target_reloads: Maps a target's id to the revision at which the user last had it read again by key.
+        target: The id of the target to which a worker has narrowed the job; see `node.targets.scope`.
+
+    For other kinds of jobs:
+        results: The results of the run's shards, for the kinds "publish" and "solo". None for a solo job that a worker
+            has derived from another job.
+        replay: The dead letters to read, for a job that replays them.
+        steps: The input of the task's `[[steps]]`, for the kind "steps".
+        site: The site that sends the records, for a job that receives them; see `PluginContext.site`.
+        arguments: The arguments of a job that belongs to no run; see `node.execution.host.job_calls`. Within a worker,
+            it also holds the `TaskIdentity.target_log` of a target.
+
     """
 
     key: JobKey
@@ -421,7 +468,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
     @property
     def run_policy(self) -> RunPolicy:
-        """That of the job's run. A job that belongs to no run has `TASK_POLICY`, even in a command."""
+        """The policy of the job's run. A job that belongs to no run has `TASK_POLICY`, even in a command."""
         return COPY_POLICY if self.is_command else TASK_POLICY
 
     @property
@@ -449,8 +496,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 class JobBundle(msgspec.Struct, frozen=True, array_like=True, eq=False):
     """Solo jobs of one submission and shape. They differ only in their key and the plain options of their source.
 
-    `node.spec.shape_keys` says which options are plain.
-    A bundle means the same as the list of its jobs, but a `Job` is made only for a member that needs one.
+    `node.spec.shape_keys` says which options are plain. A bundle is equivalent to the list of its jobs, but a `Job`
+    object is built only when one is needed.
     """
 
     first: Job
@@ -467,8 +514,9 @@ Jobs = list[Job] | JobBundle
 
 
 def explain_unusable_run(read: int, written: int, drops: Drops, *, min_records: int) -> str:
-    """Return why a run must not be published; "" if it may. Either none of the source's records could be used, or
-    the run wrote fewer than `min_records`.
+    """Return why a run must not be published, or "" if it may be.
+
+    A run is unusable if none of the source's records could be used, or if it wrote fewer than `min_records`.
     """
     unexpected = [(count, reason, example) for reason, (count, example, expected) in drops.items() if not expected]
     if unexpected and not read:
@@ -501,9 +549,9 @@ def explain_missing_cursor(since: Since | None, max_cursor: Any, records: int) -
 
 
 class JobCounts(msgspec.Struct, array_like=True):
-    """Records of one shard, and bytes read from its source, since the executor opened the shard for this attempt.
+    """The numbers of records and bytes that one shard has processed in its current attempt.
 
-    The other members are those of `state.facts.Totals`.
+    The fields mean the same as in `state.facts.Totals`. `bytes` counts what was read from the source.
     """
 
     read: int = 0
@@ -536,12 +584,17 @@ class JobCounts(msgspec.Struct, array_like=True):
 
 
 class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
-    """A record that was set aside. `position`: `[end of its batch, step, index]`, so that a retry gives the same
-    record the same position. In a replay the end of a batch is the number of the dead letter, from 1.
+    """A record that could not be processed or stored, and was set aside with the reason.
 
-    `digest`: identifies the dead letter instead of its position, if a retry would split the source into different
-    batches. `types`: what the JSON form of the record does not show; see `node.execution.host.letter_types`.
-    `hidden`: see `LetterFact`.
+    Attributes:
+        position: `[end of its batch of rows, step, index]`, so that a retry gives the same record the same position. In
+            a replay, the first part is the number of the dead letter, from 1.
+        digest: Identifies the dead letter instead of its position, if a retry would split the rows into different
+            batches.
+        types: The types that the JSON form of the record does not show; see `node.execution.host.letter_types`.
+        hidden: The fields that the task masks or drops at a later step, and that are never shown. None if the task
+            hides nothing.
+
     """
 
     shard: str
@@ -557,14 +610,14 @@ class DeadLetter(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BaseReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """What every report of an executor says. Use `JobReport` as the type, and test its `state` to get the rest.
+    """The fields that all reports of an executor have. Annotate with `JobReport`, and test `state` to get the others.
 
     Attributes:
-        seconds: How long the job has run. Only a last report has it.
-        position: The last one that the sink has committed.
+        seconds: How long the job has run. Only a final report has it.
+        position: The last position that the sink has committed.
         reached: How far the source was read, committed or not.
         counts: The totals of this attempt.
-        base: See `Job.base`.
+        base: The counts of the shard's earlier attempts, repeated from `Job.base`.
         initial_records: The records that the sink already held when this attempt opened it; None if the sink does not
             know. If it is set, the shard's total is `initial_records + counts.written`.
         max_cursor: The largest value of the incremental field that this shard has committed.
@@ -597,13 +650,13 @@ class BaseReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
 
 
 class ProgressReport(BaseReport, frozen=True, kw_only=True, tag=True):
-    """The job is running. It reports after a commit, or after a second. Any other report is its last."""
+    """The report of a running job, sent after a commit or after a second. All other kinds of reports are final."""
 
     state: ClassVar[Literal["progress"]] = "progress"
 
 
 class DoneReport(BaseReport, frozen=True, kw_only=True, tag=True):
-    """The job has finished. `result`: that of a job that belongs to no run, as JSON values."""
+    """The report of a job that has finished. A job that belongs to no run returns its JSON value in `result`."""
 
     state: ClassVar[Literal["done"]] = "done"
 
@@ -611,13 +664,13 @@ class DoneReport(BaseReport, frozen=True, kw_only=True, tag=True):
 
 
 class PlannedReport(BaseReport, frozen=True, kw_only=True, tag=True):
-    """The job has planned its run.
+    """The report of a job that has planned its run.
 
     Attributes:
         plans: The shards.
         since: The cursor from which they start.
         notes: The source state for later runs.
-        schema: See `Job.schema`.
+        schema: The `Schema` that the plan has inferred, as JSON values.
         published: The job has also run the only shard and published the run. The report has the position and the
             counts of that shard. A steward that ignores this leases both jobs, and they find nothing left to do.
 
@@ -634,7 +687,7 @@ class PlannedReport(BaseReport, frozen=True, kw_only=True, tag=True):
 
 
 class FailedReport(BaseReport, frozen=True, kw_only=True, tag=True):
-    """The job has failed with its `error`.
+    """The report of a job that has failed. `error` says why.
 
     Attributes:
         after: The seconds that the source asks to wait before the next attempt.
@@ -657,7 +710,7 @@ class FailedReport(BaseReport, frozen=True, kw_only=True, tag=True):
 
 
 class StoppedReport(BaseReport, frozen=True, kw_only=True, tag=True):
-    """The executor was told to stop the job, or had to interrupt it. `position` is what the sink holds."""
+    """The report of a job that the executor has stopped or interrupted. `position` is the checkpoint in the sink."""
 
     state: ClassVar[Literal["stopped"]] = "stopped"
 
@@ -674,8 +727,8 @@ def convert_report(report: BaseReport, report_type: type[ReportT]) -> ReportT:
 def is_plain_success(report: JobReport) -> bool:
     """Check whether the job has succeeded, and a bulk outcome can hold all that its report says.
 
-    It cannot if the job found records in its sink. An earlier attempt committed them and could not report it, and the
-    counts of a bulk outcome cover only one attempt.
+    A bulk outcome is not enough if the job found records in its sink. An earlier attempt committed them and could not
+    report it, and the counts of a bulk outcome cover only one attempt.
     """
     counts = report.counts
     has_rejects = report.letters or counts.dead or counts.drops
@@ -684,7 +737,7 @@ def is_plain_success(report: JobReport) -> bool:
 
 
 class BundleReport(msgspec.Struct, frozen=True):
-    """A runner's report on a bundle. `done`: the members that have ended with a plain success, by their counts."""
+    """A runner's report on a bundle. `done` lists the jobs that have ended with a plain success, grouped by counts."""
 
     bundle: JobBundle
     done: list[tuple[JobCounts, list[JobKey]]]

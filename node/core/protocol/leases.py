@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 
 LeaseToken = tuple[int, str, int]
-"""`(epoch, writer, boot)`."""
+"""The token of a majority lease: `(epoch, writer, boot)`."""
 
 Weight = Annotated[float, msgspec.Meta(ge=0, le=1000)]
 ZonePath = Annotated[str, msgspec.Meta(pattern=r"^([a-z0-9]{1,9}/)?[^/]{0,64}\Z")]
@@ -17,7 +17,11 @@ is not the default one.
 
 
 class VoterStatus(enum.IntEnum):
-    """RESIGNING: the node stops, and offers its vote. RESIGNED: an electorate without it has taken over."""
+    """Whether a node keeps its vote on majority leases.
+
+    A RESIGNING node is stopping, and offers to give up its vote. It is RESIGNED once an electorate without it has taken
+    over.
+    """
 
     STAYING = 0
     RESIGNING = 1
@@ -29,9 +33,15 @@ VoterStatuses = dict[str, tuple[int, VoterStatus]]
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """What a voter has promised for the lease `name`: it grants no epoch below that of `promised`. `grant`: the token
-    that holds the lease, for `ttl` seconds from each time it was granted. `note`: a human-readable description of the
-    holder.
+    """What a voter has promised for one lease.
+
+    Attributes:
+        name: The name of the lease.
+        promised: The largest token that the voter has promised. It grants no lower epoch.
+        grant: The token that holds the lease, if any.
+        ttl: The seconds for which each grant lasts.
+        note: A human-readable description of the holder.
+
     """
 
     name: str
@@ -42,8 +52,13 @@ class Promise(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class ElectorateState(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """The electorates in force, oldest first. `settled`: this node has heard from all members once, and may vote.
-    `forgotten`: nodes that are gone for good.
+    """What a voter stores about the nodes that vote.
+
+    Attributes:
+        maps: The electorates in force, oldest first.
+        settled: Whether this node has heard from all members once, and so may vote.
+        forgotten: The nodes that are gone for good.
+
     """
 
     maps: list[ElectorateList]
@@ -57,8 +72,12 @@ VoterRecord = Promise | ElectorateState
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True):
-    """A request to a voter. `kind`: "take" (also renews), "release", "undo" (reverts this round's failed take) or
-    "read". `round`: the proposer's number for the request.
+    """A request to a voter about one lease.
+
+    Attributes:
+        round: The number that the proposer has given to the request.
+        kind: "take" (which also renews), "release", "undo" (which reverts this round's failed take) or "read".
+
     """
 
     round: int
@@ -70,8 +89,15 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class VoteReply(msgspec.Struct, frozen=True, array_like=True):
-    """A voter's answer. `ok`: granted. `promised`: the largest epoch it has promised. `grant`: the token that holds
-    the lease, for at most `left` seconds more. `votes` False: the node knows too little to vote.
+    """A voter's answer to a `VoteRequest`.
+
+    Attributes:
+        ok: Whether the voter has granted the request.
+        promised: The largest epoch that it has promised.
+        grant: The token that holds the lease, if any.
+        left: The most seconds for which that token still holds the lease.
+        votes: False if the node does not know enough to vote yet.
+
     """
 
     round: int

@@ -45,17 +45,23 @@ VERSION = 1
 COMPRESSED_VERSION = 2
 """Version byte of a compressed message. Messages to other regions are compressed."""
 MIN_COMPRESS_BYTES = 512
-"""Bytes. Compressing shorter messages gains nothing."""
+"""The size from which a message is compressed. Compressing shorter messages gains nothing."""
 MAX_DECOMPRESSED_BYTES = 32 << 20
 
 
 class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
-    """Any node -> any node, at first contact and on change: what this node offers, for eligibility and display.
-    Answer: FactsReceived.
+    """Any node -> any node, at first contact and on change: what this node offers. Answer: FactsReceived.
 
-    `holds`: the regions whose tasks it stores. `roots`: name -> (shared, fingerprint). `plugins`: "kind:name" ->
-    version. `load`: see `collect_node.schema.cluster.Node.load`. `bindings`: secret -> the only hosts that it may go
-    to. `root_errors`: root -> why the node cannot use it.
+    The receiver uses it to decide which tasks the node can run, and to display the node.
+
+    Attributes:
+        roots: Maps the name of each root to whether it is shared, and to its fingerprint.
+        plugins: Maps "kind:name" of each plugin to its version.
+        load: The figures of `collect_node.schema.cluster.Node.load`.
+        holds: The regions whose tasks the node stores.
+        bindings: Maps a secret to the only hosts to which it may be sent.
+        root_errors: Maps a root to the reason why the node cannot use it.
+
     """
 
     name: str
@@ -76,7 +82,13 @@ class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
 
 
 class FactsReceived(ReplicaMessage, frozen=True, array_like=True):
-    """The answer to NodeFacts. `boot`: of the node that answers. `digest`: a hash of the facts that it has now."""
+    """The answer to NodeFacts, which confirms that they have arrived.
+
+    Attributes:
+        boot: The boot of the node that answers.
+        digest: A hash of the NodeFacts that it has received.
+
+    """
 
     boot: int
     digest: bytes
@@ -91,17 +103,21 @@ class LeaseJobs(ReplicaMessage, frozen=True, array_like=True, tag="Lease"):
 
 
 class LeaseBundle(ReplicaMessage, frozen=True, array_like=True):
-    """Steward -> executor: the same as LeaseJobs of all members. Answer: BundleSucceeded, or else Reports."""
+    """Steward -> executor: run all jobs of this bundle, as with LeaseJobs. Answer: BundleSucceeded, or else Reports."""
 
     bundle: WireBundle
 
 
 class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeeded"):
-    """Executor -> steward: these members of one bundle have succeeded, each with these counts. Answer: Acknowledged.
-    Without an answer the executor repeats it as Reports.
+    """Executor -> steward: these jobs of one bundle have succeeded, each with these counts. Answer: Acknowledged.
 
-    `has_waited`: no longer read. It keeps the position of the later fields.
-    `sizes`: the `bytes` of each member, in place of those in `counts`. Only sent for a lease with `is_mesh_upgraded`.
+    Without an answer, the executor repeats it as Reports.
+
+    Attributes:
+        has_waited: No longer read. It keeps the position of the later fields.
+        sizes: The bytes that each job has read, which replace `counts.bytes`. Only sent for a lease with
+            `is_mesh_upgraded`.
+
     """
 
     keys: list[JobKey]
@@ -111,18 +127,19 @@ class BundleSucceeded(ReplicaMessage, frozen=True, array_like=True, tag="Succeed
     sizes: list[int] = []
 
     def list_sizes(self) -> list[int]:
-        """Return the bytes that each member has read, in the order of `keys`."""
+        """Return the bytes that each job has read, in the order of `keys`."""
         return self.sizes if len(self.sizes) == len(self.keys) else [self.counts.bytes] * len(self.keys)
 
     def build_report(self, key: JobKey) -> DoneReport:
-        """Return the report that this member would have sent by itself."""
+        """Return the report that the job with this key would have sent by itself."""
         counts = msgspec.structs.replace(self.counts, bytes=self.list_sizes()[self.keys.index(key)])
         return DoneReport(key=key, token=self.token, counts=counts)
 
 
 class RevokeJobs(ReplicaMessage, frozen=True, array_like=True, tag="Revoke"):
-    """Steward -> executor: stop these jobs, if they were leased under `token` or an older one. `drain`: commit first.
-    Answer: Reports.
+    """Steward -> executor: stop these jobs, if they were leased under `token` or an older one. Answer: Reports.
+
+    With `drain`, the jobs commit before they stop.
     """
 
     keys: list[JobKey]
@@ -140,8 +157,9 @@ class Rates(ReplicaMessage, frozen=True, array_like=True):
 
 
 class Reports(ReplicaMessage, frozen=True, array_like=True):
-    """Executor -> steward: progress and results of jobs. `credit`: how many (solo jobs, other jobs) the executor would
-    take now. Answer: Acknowledged, for final reports.
+    """Executor -> steward: the progress and results of jobs. Answer: Acknowledged, for final reports.
+
+    `credit` says how many more short jobs and long jobs the executor would take now.
     """
 
     reports: list[WireReport]
@@ -149,7 +167,14 @@ class Reports(ReplicaMessage, frozen=True, array_like=True):
 
 
 class EndpointFailure(msgspec.Struct, frozen=True, array_like=True):
-    """See `node.core.scheduling.endpoints`. `age`: the seconds since the failure, because clocks may differ."""
+    """An executor's announcement that its jobs fail at one server or connection.
+
+    Attributes:
+        endpoint: The digest that identifies it; see `node.core.scheduling.endpoints`.
+        age: The seconds since the failure. It is not a timestamp, because clocks may differ.
+        backoff: The seconds for which stewards should avoid the executor after the failure.
+
+    """
 
     endpoint: int
     age: float
@@ -157,10 +182,10 @@ class EndpointFailure(msgspec.Struct, frozen=True, array_like=True):
 
 
 class HeldJobs(ReplicaMessage, frozen=True, array_like=True, tag="Holding"):
-    """Executor -> steward, every few seconds: the jobs of this steward that still run here. If a job was leased a
-    while ago and is missing, the lease was lost on the way, and the steward leases the job again.
+    """Executor -> steward, every few seconds: the jobs of this steward that still run here.
 
-    `failing`: the endpoints at which jobs of any steward fail here.
+    If a job was leased a while ago and is missing, the lease was lost on the way, and the steward leases the job again.
+    `failing` lists the endpoints at which jobs of any steward fail on this executor.
     """
 
     keys: list[JobKey]
@@ -198,7 +223,7 @@ class NameQuery(ReplicaMessage, frozen=True, array_like=True):
 
 
 class NameReply(ReplicaMessage, frozen=True, array_like=True):
-    """The answer to a `NameQuery`. `claims`: those of the answering region, for the names that it has too."""
+    """The answer to a `NameQuery`. `claims` has the answering region's own claims to the names in the query."""
 
     query: NameQuery
     claims: list[NameClaim]
@@ -211,8 +236,9 @@ class Handover(ReplicaMessage, frozen=True, array_like=True):
 
 
 class VoteRequests(ReplicaMessage, frozen=True, array_like=True, tag="LeaseAsk"):
-    """Proposer -> voter: take, release or read these leases. `version`: hash of the electorates in force at the
-    proposer. Answer: VoteReplies, once the voter's promises are on disk.
+    """Proposer -> voter: take, release or read these leases. Answer: VoteReplies, once the promises are on disk.
+
+    `version` holds the hashes of the electorates in force at the proposer.
     """
 
     version: bytes
@@ -220,7 +246,10 @@ class VoteRequests(ReplicaMessage, frozen=True, array_like=True, tag="LeaseAsk")
 
 
 class VoteReplies(ReplicaMessage, frozen=True, array_like=True, tag="LeaseTold"):
-    """Voter -> proposer. `maps`: the electorates in force at the voter, if they differ from the proposer's."""
+    """Voter -> proposer: the answer to VoteRequests.
+
+    `maps` lists the electorates in force at the voter, if they differ from the proposer's.
+    """
 
     items: list[VoteReply]
     maps: list[ElectorateList] = []
@@ -244,8 +273,14 @@ class ElectorateSync(ReplicaMessage, frozen=True, array_like=True, tag="LeaseMap
 
 
 class ElectorateDigest(ReplicaMessage, frozen=True, array_like=True, tag="Maps"):
-    """An `ElectorateSync` with hashes in place of its lists. `versions`: of its `maps`. `status_hash`: of its
-    `forgotten` and `statuses`. An answer with a hash that the receiver does not know counts as lost.
+    """An `ElectorateSync` with hashes in place of its lists.
+
+    An answer with a hash that the receiver does not know counts as lost.
+
+    Attributes:
+        versions: The hash of each electorate in `ElectorateSync.maps`.
+        status_hash: The hash of `ElectorateSync.forgotten` and `ElectorateSync.statuses`.
+
     """
 
     number: int
@@ -257,8 +292,12 @@ class ElectorateDigest(ReplicaMessage, frozen=True, array_like=True, tag="Maps")
 
 
 class PermitRequest(ReplicaMessage, frozen=True, array_like=True, tag="PauseAsk"):
-    """Executor -> steward: how long may these jobs run? `stamp`: the executor's clock. `slots`: their slots.
-    Answer: PermitReply.
+    """Executor -> steward: how long may these jobs run? Answer: PermitReply.
+
+    Attributes:
+        stamp: When the request was sent, on the executor's clock.
+        slots: The slots of the jobs.
+
     """
 
     stamp: float
@@ -267,8 +306,14 @@ class PermitRequest(ReplicaMessage, frozen=True, array_like=True, tag="PauseAsk"
 
 
 class PermitReply(ReplicaMessage, frozen=True, array_like=True, tag="PauseTold"):
-    """Steward -> executor: slot -> seconds from `stamp`. Slots whose lease the steward does not hold are missing.
-    `not_leased`: the jobs in the question that are no longer leased to this executor.
+    """Steward -> executor: the answer to a PermitRequest.
+
+    Attributes:
+        stamp: The `stamp` of the request.
+        slots: Maps each slot to the seconds from `stamp` for which its jobs may run. A slot is missing if the steward
+            does not hold its lease.
+        not_leased: The jobs in the request that are no longer leased to this executor.
+
     """
 
     stamp: float
@@ -285,7 +330,7 @@ class RpcRequest(ReplicaMessage, frozen=True, array_like=True, tag="Call"):
 
 
 class RpcResponse(ReplicaMessage, frozen=True, array_like=True, tag="Answer"):
-    """The answer to a call from another node. `value`: the result if `ok`, otherwise a problem."""
+    """The answer to a call from another node. `value` is the result if `ok` is true, and otherwise a problem."""
 
     id: int
     ok: bool
@@ -344,7 +389,7 @@ class UnknownKind(BadMessage):
 
 
 def encode_message(message: ReplicaMessage, *, compress: bool = False) -> bytes:
-    """Encode a message. `compress`: compress it if it is long enough."""
+    """Encode a message. With `compress`, a message of at least `MIN_COMPRESS_BYTES` is compressed."""
     body = _encoder.encode(message)
     if compress and len(body) >= MIN_COMPRESS_BYTES:
         return bytes((COMPRESSED_VERSION,)) + zlib.compress(body, 1)

@@ -27,7 +27,7 @@ TRIED = "\0tried"
 MATCHED = "\0matched"
 _SUFFIXES = (EMPTY, FILLED, CHOICES, TIMES, PROPOSED_KEY, TRIED, MATCHED)
 MAX_NAMES = 50
-"""The fields that one note names."""
+"""The most field names that one note lists."""
 
 
 def select_source_fields(fields: Fields) -> Fields:
@@ -40,7 +40,7 @@ def select_selectors(fields: Fields) -> Fields:
 
 
 def list_notes(fields: Fields) -> list[str]:
-    """Word the notes of a run. `fields`: those of all its shards."""
+    """Return the texts of a run's notes, given the merged `JobCounts.fields` of all its shards."""
     return [*_describe_choices(fields), *_describe_proposed_keys(fields), *_describe_empty_fields(fields)]
 
 

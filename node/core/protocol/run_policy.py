@@ -12,30 +12,37 @@ class RunPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """What a run can rely on, and what it must find out or store by itself."""
 
     keeps_state_in_sink: bool
-    """The next run may be a new task with an empty ledger, as in a fresh container.
+    """Whether the sink must keep the run's state, because the next run may start with an empty ledger.
 
-    So the cursor, the bound names and the count of rejected rows are stored in the sink, and a request such as a
-    refresh ends with its run. Otherwise the ledger has them, and a request stays due until a run has published it.
+    This happens, for example, in a fresh container. The cursor, the bound names and the count of rejected rows are then
+    stored in the sink, and a request such as a refresh ends with its run. Otherwise the ledger has them, and a request
+    stays due until a run has published it.
     """
     tracks_edits: bool
-    """The options change only by an edit, which has a revision and was checked for losses.
+    """Whether the options change only by an edit, which has a revision and was checked for losses.
 
     Otherwise any run may come with other options, and must compare them with the digests in the sink.
     """
     inspects_sinks_first: bool
-    """The sinks are inspected before the run, and the user is asked then about rows that are in the way.
+    """Whether the sinks are inspected before the run, so that the user can be asked about rows that are in the way.
 
     Otherwise the run itself stops at such rows, and offers to accept the sink or to take it over.
     """
     shares_target_list: bool
-    """All shards use the list of targets that the sink stores, and the first shard refreshes it.
+    """Whether all shards use the list of targets that the sink stores, which the first shard refreshes.
 
     Otherwise each shard reads the list itself, because other copies may store theirs in the same place.
     """
     writes_newest_forms: bool
-    """Sinks may store the forms that the mesh's protocol allows. A command can go back to any earlier version."""
+    """Whether sinks may store the newest forms that the mesh's protocol allows.
+
+    A command does not, so that the user can go back to any earlier version.
+    """
     default_attempts: int
-    """Attempts of a job whose task does not set them. With the default delays, five outlast a failure of 15 seconds."""
+    """The number of attempts for a task that does not set it.
+
+    With the default delays, five attempts outlast a failure of 15 seconds.
+    """
 
 
 TASK_POLICY = RunPolicy(

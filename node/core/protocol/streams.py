@@ -11,7 +11,10 @@ from state.facts import StreamPlan, StreamState, make_publish_key, make_shard_ke
 
 
 def narrow_job(job: Job, stream: StreamPlan, state: StreamState | None) -> Job:
-    """Give the job the mode, cursor, generation and past of one of several streams. `state`: before this run."""
+    """Return the job with the mode, cursor, generation and earlier runs of one of its task's streams.
+
+    `state` is the state of that stream before this run.
+    """
     if state is None or state.plan.generation != stream.generation:
         state = StreamState(stream)
 

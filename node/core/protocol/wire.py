@@ -40,7 +40,10 @@ _COMMON_FIELDS = [name for name in Job.__struct_fields__ if name not in _PARTS]
 
 
 class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """A `Job`, with the fields of its parts. Those of a part that it lacks have their defaults."""
+    """A `Job` as it is sent between nodes, with the fields of `results`, `replay` and `steps` flattened into it.
+
+    If the job lacks one of these parts, the fields of that part have their defaults.
+    """
 
     key: JobKey
     tenant: str
@@ -106,20 +109,20 @@ class WireJob(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """No longer read. It keeps the position of the later fields."""
     batch: TaskBatchMembership | None = None
     is_mesh_upgraded: bool = False
-    """It refers to protocol 8. The stored forms of a later protocol need a field of their own."""
+    """Whether the job may write the stored forms of protocol 8. A later protocol needs a field of its own."""
     selectors: Fields = {}
     base: Totals | None = None
 
 
 class WireBundle(msgspec.Struct, frozen=True, array_like=True):
-    """A `JobBundle`."""
+    """A `JobBundle` as it is sent between nodes."""
 
     first: WireJob
     specs: dict[JobKey, bytes]
 
 
 class WireReport(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """A `JobReport`. The fields of other states have their defaults."""
+    """A `JobReport` as it is sent between nodes. Fields that belong to other states have their defaults."""
 
     key: JobKey
     state: ReportState
