@@ -6,7 +6,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `handover`: offers slots to other nodes, once their jobs have stopped
 - `state`: what the parts of a steward share: slots, live tasks, timers, facts to write
 - `task`, `run`, `shards`: a live task, its current run, and the run's shards
-- `bound_names`: the tables and columns that runs have found, and those that are held back
+- `bound_names`: the tables and columns that runs have found or held back
 - `streams`, `stream_state`: when each of several streams is published; its cursor and state
 - `timing`: the rate limit and the retry delay of a shard; the measured speed of a run and of a node
 - `run_start`: what a new run starts from: the cursor, the gaps, or the run that it retries
@@ -16,7 +16,7 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `pruning`: which old runs are removed, and what is kept of them
 - `queue`: which waiting work is next: fair shares between tenants, priorities, bulk groups
 - `places`: how many short jobs a node runs at once
-- `rate_queues`: small tasks wait for their `rate_key` by priority, and without a place
+- `rate_queues`: where small tasks wait for their `rate_key`, by priority and without occupying a node
 - `closed_keys`: the circuit breaker: when a closed key is probed, and by which task
 - `server_keys`, `failure_streaks`, `outages`: the keys of a task's servers, when they close, and how a backlog waits
 - `health_checks`: tells a run of bad ids from an outage, by repeating a GET that has worked
@@ -24,11 +24,11 @@ The steward of a slot schedules its tasks. It leases jobs to executors: the node
 - `flows`: a share of jobs for work that would otherwise queue behind an unrelated slow server
 - `eligibility`: whether a node can run a task, and why not
 - `sides`: splits the needs of a task into those of its source and of each sink, which may run on different nodes
-- `eligible_nodes`: applies both to the live nodes, and explains why a task has none
+- `eligible_nodes`: applies `eligibility` and `sides` to the live nodes, and explains why a task has none
 - `readiness`: a run waits until its steward has caught up, or holds the majority lease of the slot
 - `balancing`: the credit of each node, and which of the eligible ones gets the next lease
 - `leasing`: takes the next waiting work, builds its jobs, and leases them to executors
-- `reclaiming`: revokes leases, and finds those that were lost
+- `reclaiming`: revokes leases, and finds lost leases
 - `results`: turns the reports of executors into facts: progress, retries, the end of a run; counts them by tenant
 - `retries`: whether a failed shard gets another attempt, and when
 - `fault_hosts`: on which host an error arose, and whether a job has worked there

@@ -30,18 +30,18 @@ from node.core.scheduling.task import MAX_CLOCK_SKEW_MS, LiveTask, TaskKey
 from state.facts import HostFailure
 
 AVOIDED_RUNS = 2
-"""Runs of a task that avoid a host after a failure, however much later they start."""
+"""The number of runs of a task that avoid a host after a failure, however much later they start."""
 MAX_HOST_FAILURES = 16
 MAX_SUCCEEDED_ON = 3
 MAX_ERROR_LENGTH = 500
-"""These three bound what the fact of each run repeats."""
+"""Limits on the number and size of the host failures that the fact of each run repeats."""
 MAX_RECENT_TASKS = 100
 
 
 class HostAvoidance:
     """Records where the tasks of one steward fail, and chooses the nodes for their jobs accordingly.
 
-    `recent`: the last tasks with such a failure, for alerts. It includes tasks that have ended since.
+    `recent` holds the last tasks that have failed on a host, for alerts. It includes tasks that have ended since.
     """
 
     def __init__(self, scheduler: SchedulerState, own_endpoints: FailingEndpoints) -> None:
@@ -72,7 +72,10 @@ class HostAvoidance:
         self._announced.pop(node, None)
 
     def record_report(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
-        """Learn from a report of the node that has the lease. Call it before the report changes the shard."""
+        """Record a failure or success from the report of the node that has the lease.
+
+        Call it before the report changes the shard.
+        """
         assert shard.node is not None
         before = run.host_failures
         if (fault := get_local_fault(report)) is not None:
@@ -131,7 +134,7 @@ class HostAvoidance:
         run.host_failures = tuple(kept)
 
     def _is_tested(self, failure: HostFailure, kind: str, started_ms: float) -> bool:
-        """Check whether a job of this kind, begun at this time, has done again what had failed."""
+        """Check whether a job of this kind, begun at this time, has repeated the work that had failed."""
         if kind == "publish" and failure.kind != "publish":  # it needs neither the source nor the transforms
             return False
         return failure.at_ms <= started_ms + 1 or self._is_in_future(failure.at_ms)  # 1 ms for rounding
@@ -145,7 +148,10 @@ class HostAvoidance:
     # ---- choosing
 
     def select_nodes(self, task: LiveTask, shard: LiveShard, nodes: list[NodeId], side: str = "") -> list[NodeId]:
-        """Return the most promising of these nodes for a job. `side`: "sink" if they would only run a remote sink."""
+        """Narrow these nodes to the ones on which a job is least likely to fail.
+
+        `side` is "sink" if the nodes would only run a remote sink.
+        """
         assert task.run is not None
         if shard.failed_nodes and nodes:
             untried = [node for node in nodes if node not in shard.failed_nodes]
@@ -160,7 +166,10 @@ class HostAvoidance:
         return [node for node in nodes if node not in warned] or nodes
 
     def select_bulk_nodes(self, tenant: str, spec: TaskSpec, nodes: list[NodeId]) -> list[NodeId]:
-        """Return the most promising of these nodes for a bulk group. `spec`: of its first task."""
+        """Narrow these nodes to the ones that have announced no failure at an endpoint of a bulk group.
+
+        `spec` is the spec of the group's first task. If all nodes have announced one, all are returned.
+        """
         failures = self._list_endpoint_failures(tenant, spec)
         warned = {node for node, at, backoff in failures if self._scheduler.now < at + backoff}
         return [node for node in nodes if node not in warned] or nodes
@@ -196,7 +205,7 @@ class HostAvoidance:
         return shard.attempt == 1 and node in suspects and not suspects.issuperset(eligible)
 
     def _list_warned_nodes(self, task: LiveTask, side: str = "") -> set[NodeId]:
-        """Return the nodes that the task avoids because of their announcements."""
+        """Return the nodes that the task avoids because they have announced a failure at one of its endpoints."""
         assert task.run is not None
         failures = self._list_endpoint_failures(task.tenant, task.run.effective.spec, side)
         return {node for node, at, backoff in failures if self._is_avoided(task, self._to_wall_ms(at), backoff)}

@@ -26,7 +26,10 @@ CREDIT_TIMEOUT = 0.5
 
 
 class LoadBalancer:
-    """Tracks the credit of all nodes for one steward, and picks among them. `executor`: this node's executor."""
+    """Tracks the credit of all nodes for one steward, and picks the node for each lease.
+
+    A node's credit is the number of further jobs that it would take. `executor` is this node's own executor.
+    """
 
     def __init__(self, scheduler: SchedulerState, executor: Executor) -> None:
         self._scheduler = scheduler
@@ -40,17 +43,20 @@ class LoadBalancer:
         self._credit_due: dict[NodeId, float] = {}
         """Node that has not answered its last lease -> when `CREDIT_TIMEOUT` ends."""
         self.awaits_credit = False
-        """The next short job is kept for such a node. It stays at the head of its queue."""
+        """Whether the next short job waits at the head of its queue for a less busy node to report new credit."""
 
         self._own_credit = Credit(0, 0)
         self._flow_credit = 0
-        """While a starved flow is served: the jobs that it lacks. This replaces the credit of each node."""
+        """The number of jobs that a starved flow lacks, while it is being served. It replaces each node's credit."""
         self._loads: Counter[NodeId] | None = None
 
     # ---- credit
 
     def update_credit(self, node: NodeId, credit: Credit) -> bool:
-        """Store what a node has reported. Returns whether it answers a small lease, and has room for the next."""
+        """Store the credit that a node has reported.
+
+        Returns whether the report answers a small lease, and the node has room for another.
+        """
         self.credit[node] = credit
         self._announced[node] = credit.short
         return self._credit_due.pop(node, None) is not None and credit.short > 0
@@ -61,7 +67,7 @@ class LoadBalancer:
         self.avoidance.on_node_lost(node)
 
     def begin_pass(self) -> None:
-        """Forget what the last pass over the backlog has found out."""
+        """Reset the cached loads and `awaits_credit` before a new pass over the backlog."""
         self._loads = None
         self.awaits_credit = False
 
@@ -78,7 +84,7 @@ class LoadBalancer:
 
     @contextmanager
     def override_credit(self, jobs: int) -> Iterator[None]:
-        """Let each node take so many short jobs meanwhile, however busy it is."""
+        """Let each node take `jobs` short jobs within the `with` block, however busy it is."""
         self.awaits_credit = False
         self._flow_credit = jobs
         try:
@@ -193,17 +199,21 @@ class LoadBalancer:
         return choose_node(shard.plan.affinity or f"{task.id}:{shard.key}", {node: loads[node] for node in nodes})
 
     def _pick_step_node(self, nodes: list[NodeId]) -> NodeId:
-        """Pick this node for the first few plans. A plan may wait for a server too, and often runs the only shard."""
+        """Pick the node for a job that plans or runs steps: this node for the first few, then the one with most credit.
+
+        A plan may wait for a server too, and often runs the only shard.
+        """
         me = self._scheduler.me
         if me in nodes and self._executor.concurrency - self._own_credit.long < SMALL_LEASE:
             return me
         return max((node for node in nodes if node != me), key=lambda node: self.credit[node].long, default=me)
 
-    # ---- short jobs of either
+    # ---- short jobs of bulk groups and live tasks
 
     def _pick_short_job_node(self, eligible: list[NodeId], speeds: NodeSpeeds | None = None) -> NodeId | None:
-        """Pick this node if it has credit, because slots are spread evenly already. Otherwise the node with the
-        most.
+        """Pick this node if it has credit for short jobs, or else the node with the most credit.
+
+        This node is preferred because slots are already spread evenly.
         """
         nodes = [node for node in eligible if self._get_credit(node).short > 0]
         if speeds is not None:

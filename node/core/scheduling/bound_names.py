@@ -18,7 +18,7 @@ def merge_run_names(run: RunFacts) -> BoundNames:
 
 
 def merge_task_names(task: TaskFacts, *, without: str = "") -> BoundNames:
-    """Merge the names of all runs. `without`: ignore this run and its retries.
+    """Merge the table and column names of all runs of a task, except the run `without` and its retries.
 
     Only the last run tells which tables are held back. A table may be gone since, and its name may return.
     """
@@ -38,7 +38,10 @@ def _add_later_names(merged: BoundNames, names: BoundNames | None) -> BoundNames
 
 
 def collect_bound_names(task: LiveTask, *, without: str = "") -> BoundNames:
-    """Return the `Job.names` of a task. `without`: ignore the shards of this run, which must all decide alike."""
+    """Return the tables and columns that a task's runs have found, for `Job.names`.
+
+    The shards of the run `without` are ignored, so that all its shards get the same names and decide alike.
+    """
     names = merge_task_names(task.facts, without=without)
     if without != FIRST_RUN and (first := task.submission.merge_findings(task.id.task_index).names):
         names = first.add(names)

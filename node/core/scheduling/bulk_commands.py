@@ -13,7 +13,7 @@ from state.entries import BulkState
 from state.facts import FactKind, make_fact_key
 
 _Treatment = tuple[bool, int]
-"""Whether tasks are paused, and their priority. All waiting tasks of a group have the same."""
+"""Whether a task is paused, and its priority. All waiting tasks of a bulk group agree in both."""
 
 
 def update_bulk_groups(scheduler: SchedulerState, slot: int, name: str) -> list[TaskKey]:
@@ -45,7 +45,10 @@ def update_bulk_groups(scheduler: SchedulerState, slot: int, name: str) -> list[
 
 
 def _split_group(scheduler: SchedulerState, group: BulkGroup, desired: BulkState) -> list[BulkGroup]:
-    """Leave the group those of its waiting tasks that get one treatment. Returns new groups for the others."""
+    """Split a bulk group by whether its waiting tasks are paused, and by their priority.
+
+    The group keeps one of the parts. Returns new groups for the others.
+    """
     waiting = BitMap(group.pending) - desired.cancelled - desired.failed
     parts = _split_by_treatment(waiting, desired, group.spec.priority)
 

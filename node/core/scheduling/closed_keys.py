@@ -1,8 +1,8 @@
 """The circuit breaker of a key: when a closed key is probed, and by which task.
 
 A `rate_key` is closed by a rate limit, and its coordinator keeps the `KeyClosure`; see `node.services.resources.rates`.
-The key of a server is closed by an outage, and each steward keeps its own; see `outages`. The tasks of either wait in a
-`RateQueue`. As in the API, a *closed* key admits nothing, although an electrician would call that circuit open.
+The key of a server is closed by an outage, and each steward keeps its own; see `outages`. In both cases, the tasks wait
+in a `RateQueue`. As in the API, a *closed* key admits nothing, although an electrician would call that circuit open.
 """
 
 import math
@@ -26,7 +26,7 @@ PROBE_POLL_INTERVAL = 0.25
 
 
 class KeyClosure:
-    """Tracks whether one key is closed. `probe`: the id of the probe that is under way, if any.
+    """Tracks whether one key is closed. `probe` is the id of the probe that is under way, if any.
 
     A closed key allows no request until its period ends. Then it allows one, the probe. The key opens unless the probe
     fails too. It also opens if the probe is lost, unless another one is started.
@@ -36,7 +36,7 @@ class KeyClosure:
         self.probe: str | None = None
         self._period_end = -math.inf
         self._opens_at = -math.inf
-        """Infinite until a probe starts. Then it is the time at which the probe counts as lost."""
+        """When the key opens: infinity until a probe starts, and then the time at which the probe counts as lost."""
         self._backoff = MIN_BACKOFF
 
     def is_closed(self, now: float) -> bool:
@@ -75,7 +75,7 @@ class KeyClosure:
 
 
 def list_probe_candidates(queue: RateQueue[BacklogItem], now: float) -> tuple[list[BacklogItem], list[BacklogItem]]:
-    """Return the held items that could start now: those that have not failed yet, and the others."""
+    """Return the held items that could start now, as two lists: items that have not failed yet, and items that have."""
     untried: list[BacklogItem] = []
     failed: list[BacklogItem] = []
     for item in queue.list_held_items():
@@ -94,7 +94,7 @@ def list_probe_candidates(queue: RateQueue[BacklogItem], now: float) -> tuple[li
 def admit_probe(scheduler: SchedulerState, queue: RateQueue[BacklogItem], candidates: Sequence[BacklogItem]) -> None:
     """Admit one task of these held items, whatever its priority.
 
-    Bad tasks are often neighbours. So the batches take turns, and the task is drawn at random from its batch.
+    Bad tasks are often neighbours. So the task batches take turns, and the task is drawn at random from its task batch.
     """
     by_batch = group_pairs((get_batch(scheduler, item), item) for item in candidates)
     batch = min(by_batch, key=lambda name: queue.probed_at.get(name, -math.inf))
@@ -107,7 +107,7 @@ def admit_probe(scheduler: SchedulerState, queue: RateQueue[BacklogItem], candid
 
 
 def get_batch(scheduler: SchedulerState, item: BacklogItem) -> str:
-    """Return the name of the item's batch, or ""."""
+    """Return the name of the task batch to which the item belongs, or ""."""
     if isinstance(item, LiveTask):
         return item.submission.batch
     assert isinstance(item, BulkGroup)

@@ -74,7 +74,10 @@ def hide_record(letter: LetterFact) -> Any:
 
 
 def hide_position(letter: LetterFact) -> Any:
-    """Return the position as it is shown. That of a submission may be the key of a row, which the task may hide."""
+    """Return the position of a dead letter as it is shown to users.
+
+    If the task hides values, the first part is left out, because it may be the key of a row.
+    """
     if letter.hidden is None or not isinstance(letter.position, list | tuple):
         return letter.position
     return [None, *letter.position[1:]]
@@ -96,11 +99,17 @@ def get_stored_letters(facts: TaskFacts, run: str) -> Collection[LetterFact]:
 
 
 def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str, streams: Collection[str]) -> list[str]:
-    """Return the ids of the dead letters that a full run makes obsolete: those of other runs, except its retries.
+    """Return the ids of the dead letters of other runs that a full run makes obsolete.
 
-    `root`: the run that `run` retries, or `run` itself. A full run replaces what earlier runs wrote, and has read the
-    same records again. Replaying their dead letters too would write these records twice. `streams`: those that it
-    has replaced.
+    A full run replaces what earlier runs wrote, and has read the same records again. Replaying their dead letters too
+    would write these records twice. The dead letters of its own retries stay.
+
+    Args:
+        facts: The facts of the task.
+        run: The id of the full run.
+        root: The id of the run that it retries, or else its own id.
+        streams: The streams that it has replaced.
+
     """
     roots = {}
     for name, other in facts.runs.list_unsettled():
@@ -118,7 +127,7 @@ def find_superseded_letter_ids(facts: TaskFacts, run: str, root: str, streams: C
 def list_pending_letters(request: RunRequest, facts: TaskFacts, stream: str = "") -> list[dict[str, object]]:
     """Return the dead letters of a replay that are still listed. Another replay may have cleared some of them.
 
-    `stream`: only those of this one of several streams.
+    If `stream` is given, only the dead letters of that stream are returned.
     """
     listed = _map_letter_streams(facts)
     return [item for item in request.letters if item.get("id") in listed and stream in ("", listed[item["id"]])]
@@ -131,7 +140,7 @@ def list_replayed_streams(request: RunRequest, facts: TaskFacts) -> set[str]:
 
 
 def _map_letter_streams(facts: TaskFacts) -> dict[str, str]:
-    """Map the id of each dead letter to its stream. One from before the streams were separated names its table."""
+    """Map the id of each dead letter to its stream, which the key of its shard names, or else the letter itself."""
     return {
         letter.id: split_shard_key(letter.shard)[0] or letter.stream for _, letter in merge.list_dead_letters(facts)
     }
@@ -155,7 +164,7 @@ def count_passed_transforms(request: RunRequest, facts: TaskFacts) -> tuple[int,
     """Count, for each dead letter of a replay, how many transforms have changed its record already.
 
     The second part of a position is the number of the step that set the record aside: the source is 0, the first
-    transform 1. A record that a sink has refused has passed them all, also those of its table.
+    transform 1. A record that a sink has refused has passed them all, including the transforms of its table.
     """
     steps = {
         letter.id: AFTER_ALL_TRANSFORMS if letter.step.startswith("sink ") else _parse_step_number(letter.position)

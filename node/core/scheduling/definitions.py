@@ -26,7 +26,7 @@ def may_have_begun_unrecorded(task: LiveTask, request: RunRequest, *, adopted_ms
     """Check whether an earlier steward may have begun this run under an older definition, although it has no fact.
 
     Small tasks run without a fact, and a steward may die before its fact is replicated. It may also have missed an edit
-    that was made shortly before the run was due. `adopted_ms`: when this node became the steward.
+    that was made shortly before the run was due. `adopted_ms` is the time at which this node became the steward.
     """
     facts = task.facts.runs.get(request.run)
     if (facts and facts.facts) or request.kind == "letters" or count_restarts(request.run):
@@ -46,7 +46,7 @@ def may_have_begun_unrecorded(task: LiveTask, request: RunRequest, *, adopted_ms
 
 
 def explain_restart(task: LiveTask, run: LiveRun, captures_changes: Callable[[str], bool]) -> str:
-    """Say why the open run must start again under the current definition; "" if it continues."""
+    """Say why the open run must start again under the task's current definition, or return "" if it continues."""
     facts = task.facts.runs.get(run.name)
     if facts is not None and collect_fingerprints(facts) - {run.fingerprint}:
         return "both sides of a network partition began it, with different definitions of the task"

@@ -25,10 +25,14 @@ _TRIGGERED = "-000000-timed-after-"
 
 
 class UpstreamTask(msgspec.Struct, frozen=True):
-    """A task that another one waits for.
+    """A task that another task names in `after`.
 
-    `run`, `finished_ms`: its last successful run, if it has one. `status`: its present state, for users.
-    `id`: empty if the task could not be read.
+    Attributes:
+        status: Its current state, as it is shown to users.
+        run: The id of its last successful run; empty if it has none.
+        finished_ms: When that run ended.
+        id: Its id; empty if the task could not be read.
+
     """
 
     name: str
@@ -41,7 +45,7 @@ class UpstreamTask(msgspec.Struct, frozen=True):
 
 
 class UpstreamState(msgspec.Struct, frozen=True):
-    """The tasks that the names in `after` stand for. `problem`: why no run can start, such as an unknown name."""
+    """The tasks that the names in `after` stand for. `problem` says why no run can start, such as an unknown name."""
 
     after: list[str]
     tasks: list[UpstreamTask]

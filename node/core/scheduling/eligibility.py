@@ -13,20 +13,25 @@ from node.core.protocol.messages import FactsReceived, NodeFacts
 from node.spec.functions import CODE_OFFER, DIGEST_MARK, is_sent_offer
 
 PROGRAM_PREFIX = "program:"
-"""A node offers each program of `[exec]` like a plugin of this kind."""
+"""The prefix under which a node offers each program of `[exec]` among its plugins."""
 _ANYWHERE = PlacementSpec()
 NO_FOLDER = "?"
-"""The fingerprint of a root that no node can have."""
+"""A root fingerprint that matches no folder of any node."""
 FACTS_REPEATED_PER_TURN = 8
-"""Peers that get the facts of a node again, although they have confirmed them."""
+"""The number of peers per turn that get this node's `NodeFacts` again, although they have confirmed them."""
 
 
 class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
-    """What a task needs from a node. `plugins`: as "kind:name". `roots`: name -> fingerprint. `origin`: the task's
-    home, which has its roots.
+    """What a node must have to run a task.
 
-    The other fields are for `sides`. `has_placed_sides`: the source or a sink has a placement of its own, which the
-    fields above leave out. `steps`: set for a job that runs steps: the programs and secrets of these.
+    Attributes:
+        plugins: The plugins, each as "kind:name".
+        roots: Maps the name of each root to the fingerprint that its folder must have.
+        origin: The task's home node. Its folders are accepted whatever their fingerprints.
+        spec: The task's spec, from which `sides` derives the separate needs of the source and the sinks.
+        has_placed_sides: Whether the source or a sink has a placement of its own, which `placement` leaves out.
+        steps: The programs and secrets of the task's `[[steps]]`. Set only for a job that runs them.
+
     """
 
     plugins: frozenset[str] = frozenset()
@@ -42,10 +47,12 @@ class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
 def explain_ineligible_node(
     node: NodeId, facts: NodeFacts, needs: TaskRequirements, region: str = "", *, drained: bool = False
 ) -> list[str]:
-    """Return human-readable reasons why this node cannot run the task; empty if it can.
+    """Return human-readable reasons why a node cannot run a task. The list is empty if it can.
 
-    `region`: the steward's region; the task stays there unless it names a region or nodes. `drained`: the node is
-    paused because it is drained.
+    Args:
+        region: The steward's region. The task stays there unless it names a region or nodes.
+        drained: Whether the node is paused because it is drained.
+
     """
     reasons = []
     if not facts.collects:
@@ -92,7 +99,7 @@ def _explain_missing_plugin(name: str, facts: NodeFacts) -> str:
 def explain_missing_roots(
     node: NodeId, facts: NodeFacts, needs: TaskRequirements, *, is_excluded: bool = False
 ) -> list[str]:
-    """Return why this node cannot reach the task's folders. `is_excluded`: the placement already rules it out."""
+    """Return why a node cannot reach the task's folders. `is_excluded` says that the placement already rules it out."""
     reasons = []
     for name, wanted in sorted(needs.roots.items()):
         shared, fingerprint = facts.roots.get(name, (False, ""))
@@ -142,9 +149,10 @@ def hash_node_facts(facts: NodeFacts) -> bytes:
 
 
 class FactsRecipients:
-    """Decides which peers are sent the facts of this node: all that have not confirmed them, and a few others in turn.
+    """Decides which peers are sent this node's `NodeFacts`.
 
-    The turns repair what reordered messages have left wrong.
+    All peers that have not confirmed them get them. A few others get them in turn, which repairs the effects of
+    reordered messages.
     """
 
     def __init__(self, me: NodeId) -> None:

@@ -20,7 +20,7 @@ from node.core.scheduling.task import LiveTask
 from sharding.placement import choose_node
 
 SelectNodes = Callable[[list[NodeId]], list[NodeId]]
-"""Returns the most promising of some eligible nodes."""
+"""A function that narrows a list of eligible nodes to the ones on which a job is least likely to fail."""
 
 
 class EligibleNodes:
@@ -54,7 +54,7 @@ class EligibleNodes:
         ]
 
     def split_needs(self, needs: TaskRequirements) -> list[TaskRequirements]:
-        """See `derive_sides`."""
+        """Split the needs of a task into the needs of its source, followed by the needs of each sink."""
         return derive_sides(needs, self._node_facts, self.inspect_plugin)
 
     def list_sink_nodes(self, needs: TaskRequirements) -> list[list[NodeId]]:

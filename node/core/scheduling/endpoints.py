@@ -19,11 +19,11 @@ from node.spec.streams import list_all_transforms
 
 MIN_BACKOFF = 120.0
 MAX_BACKOFF = 900.0
-"""Seconds for which a host is avoided at least. The time doubles whenever the host fails again after it."""
+"""The range of seconds for which a host is avoided. The time doubles whenever the host fails again afterwards."""
 FORGET_AFTER = 8 * 86_400.0
-"""Seconds. This is long enough for a weekly schedule."""
+"""Seconds after which a failure at an endpoint is forgotten. This is long enough for a weekly schedule."""
 MAX_ENDPOINTS = 32
-"""The latest failures that are kept. Each adds about 30 bytes to a message that goes to every peer."""
+"""The number of failing endpoints that a node remembers. Each adds about 30 bytes to a message to every peer."""
 
 _ADDRESS_OPTIONS = (
     "plugin",
@@ -41,9 +41,10 @@ _SERVER = re.compile(r"[\w+]+://(?:[^/?#]*@)?([^/?#]*)")
 
 
 def list_endpoints(tenant: str, spec: TaskSpec, side: str = "") -> list[int]:
-    """Return the endpoints of one side of a task, or all of them.
+    """Return the digests of a task's endpoints: only the one for `side`, if that is "source" or "sink".
 
-    All include one for the combination of its plugins, which comes last. It stands for errors of neither side.
+    Otherwise the list has the source, the sinks, and last the combination of all plugins. The last one stands for
+    errors that belong to neither side.
     """
     if side == "source":
         return [_hash_tables(tenant, [spec.source])]
@@ -74,7 +75,7 @@ class FailingEndpoints(dict[int, _Failure]):
     """The endpoints whose last job on this node has failed for a reason that may lie with the host, oldest first."""
 
     def record_report(self, job: Job, report: JobReport, *, started: float, now: float) -> None:
-        """Add the endpoint at which a job has failed, or remove those with which it has worked."""
+        """Add the endpoint at which a job has failed, or remove the endpoints at which it has worked."""
         if job.key.kind == JobKind.STEPS:  # they have programs and servers of their own
             return
         fault = get_local_fault(report)
@@ -108,6 +109,6 @@ class FailingEndpoints(dict[int, _Failure]):
             self.pop(endpoint, None)
 
     def announce(self, now: float) -> list[EndpointFailure]:
-        """Drop the failures that are too old, and return the others as a message has them."""
+        """Drop the failures that are too old, and return the others in the form that `HeldJobs` carries."""
         self.forget([endpoint for endpoint, failure in self.items() if now - failure.at > FORGET_AFTER])
         return [EndpointFailure(endpoint, now - at, backoff) for endpoint, (at, backoff) in self.items()]

@@ -8,15 +8,15 @@ Credit. Each steward is told how many more jobs this node would take. `concurren
 a shard. It also gives the number of `places` for short jobs: solo jobs, and jobs that publish. So a result is published
 even while long jobs that wait for their rate limits take all other places.
 
-A job that has started cannot move without repeating its request. So the rest stays in the steward's queue, for any
-node, and a pause or a new priority acts on it at once. A steward exceeds the credit for work that waits for something
-else: see `flows`.
+A job that has started cannot move without repeating its request. So jobs beyond the credit stay in the steward's queue,
+for any node, and a pause or a new priority acts on them at once. A steward exceeds the credit for work that waits for
+something else: see `flows`.
 
 Reports. At each `HOLDING_INTERVAL` the node reports to the stewards of its jobs, to the peers whose credit has changed,
 and to a few others in turn. A steward that misses a report asks for it: see `reclaiming`.
 
-Bundles. The members of a bundle share one lease. A member gets a lease of its own as soon as anything concerns it
-alone, so all rules above hold for it too. In the same way members share their final report, until it must be repeated.
+Bundles. The jobs of a bundle share one lease. A job gets a lease of its own as soon as anything concerns it alone, so
+all rules above hold for it too. In the same way, these jobs share their final report, until it must be repeated.
 """
 
 import math
@@ -41,16 +41,19 @@ from state.replication.messages import Send
 SMALL_LEASE = 16
 """The most places that one lease takes while other nodes have room. A worker opens as many connections to one host."""
 MIN_REFILL = 2 * SMALL_LEASE
-"""Free places at which a node that a backlog keeps full takes more jobs at once."""
+"""The number of free places from which a busy node takes more jobs without waiting for `REFILL_INTERVAL`."""
 REFILL_INTERVAL = 0.04
 """Seconds for which a nearly full node waits for more free places. Longer: cheaper jobs, but more idle places."""
 RESEND_INTERVAL = 1.0
 """Seconds until an unconfirmed final report is sent again."""
 MAX_RESENDS_PER_TICK = 500
-"""Reports that one tick sends again: about 10 ms. Thousands are unconfirmed if a steward of bundles is late."""
+"""The most unconfirmed reports that one tick sends again, which takes about 10 ms.
+
+Thousands can be unconfirmed if a steward that leases bundles answers late.
+"""
 HOLDING_INTERVAL = 2.0
 REPORTS_PER_TURN = 8
-"""Peers that get a report at each `HOLDING_INTERVAL` although it has no news. This bounds the idle traffic."""
+"""The number of peers that get a report without news at each `HOLDING_INTERVAL`. This bounds the idle traffic."""
 MAX_POSITIONS = 64
 """Reported positions that are remembered for a job. A new steward continues from one of the latest."""
 FAILURE_WINDOW_MINUTES = 60
@@ -60,9 +63,9 @@ FINAL_REPORT_STATES = frozenset({"done", "planned", "failed", "stopped"})
 class _JobLease:
     """The lease of a job that this node runs.
 
-    `diverged`: the new steward knows a position from another execution of this job, and this execution's positions
-    would set it back. This does not matter if the sink reports the position, because then all executions report the
-    same one.
+    `diverged` is true if the new steward knows a position from another execution of this job, and this execution's
+    positions would set it back. This does not matter if the sink reports the position, because then all executions
+    report the same one.
     """
 
     __slots__ = ("at", "diverged", "job", "owner", "positions", "stopping", "token", "written")
@@ -94,7 +97,7 @@ class _JobLease:
 class _BundleLease(NamedTuple):
     """The lease that the jobs of a bundle share.
 
-    `members`: the jobs that have not ended and have no lease of their own.
+    `members` holds the jobs that have not ended and have no lease of their own.
     """
 
     members: set[JobKey]
@@ -110,7 +113,7 @@ class Credit(NamedTuple):
 class Executor:
     """Tracks the jobs that this node has leased, and reports on them.
 
-    `steward_of(task)`: the steward of the task's slot, as far as this node knows; None if it has none.
+    `steward_of(task)` returns the steward of the task's slot as far as this node knows, or None if it has none.
     """
 
     def __init__(
@@ -136,7 +139,7 @@ class Executor:
         self._unacked_reports: dict[JobKey, tuple[JobReport, NodeId, float]] = {}
         self._bundles: dict[JobBundle, _BundleLease] = {}
         self._unacked_successes: dict[JobKey, tuple[messages.BundleSucceeded, NodeId, float]] = {}
-        """Like `_unacked_reports`, for members of bundles."""
+        """Maps a job of a bundle to its unconfirmed success, its steward, and the time at which to send it again."""
 
         self._refilled_at = -math.inf
         """When a bundle last arrived."""
@@ -149,7 +152,7 @@ class Executor:
         self._peers: frozenset[NodeId] = frozenset()
         self._rotation = PeerRotation(me, REPORTS_PER_TURN)
         self._reported_credit: dict[NodeId, Credit] = {}
-        """What each peer was told last."""
+        """The credit that was last reported to each peer."""
         self._reported_failures: Mapping[int, tuple[float, float]] = {}
         self._queried_by: set[NodeId] = set()
         self._next_holding = 0.0
@@ -164,7 +167,7 @@ class Executor:
         return {job.tenant for job in self._list_jobs()}
 
     def collect_batches(self, before_ms: int | None) -> set[tuple[str, str]]:
-        """Return (tenant, name) of the batches that have jobs here. `before_ms`: leave out tasks submitted later."""
+        """Return (tenant, name) of each task batch that has jobs here, ignoring tasks submitted after `before_ms`."""
         return {
             (job.tenant, job.batch.name)
             for job in self._list_jobs()
@@ -172,7 +175,7 @@ class Executor:
         }
 
     def _list_jobs(self) -> list[Job]:
-        """List the jobs that have not ended. The first job of a bundle stands for all its members."""
+        """List the jobs that have not ended. The first job of a bundle stands for the whole bundle."""
         return [*(lease.job for lease in self._leases.values()), *(bundle.first for bundle in self._bundles)]
 
     def awaits_more_room(self, now: float) -> bool:
@@ -237,7 +240,7 @@ class Executor:
         self._queue_permitted_jobs()
 
     def _accept_bundle(self, owner: NodeId, bundle: JobBundle, now: float) -> bool:
-        """Take the bundle as a whole. False if a member is known here already."""
+        """Take a bundle under one shared lease. Returns False instead if one of its jobs is already known."""
         members = set(bundle.specs)
         known = (
             self._leases.keys(),
@@ -255,7 +258,7 @@ class Executor:
         return True
 
     def _find_lease(self, key: JobKey) -> _JobLease | None:
-        """Return the lease of a job. A member of a bundle gets its own now."""
+        """Return the lease of a job. If the job shares the lease of a bundle, it gets its own first."""
         for bundle, lease in self._bundles.items():
             if key in lease.members:
                 self._split_bundle(bundle, [key])
@@ -263,7 +266,7 @@ class Executor:
         return self._leases.get(key)
 
     def _split_bundle(self, bundle: JobBundle, keys: Iterable[JobKey] | None = None) -> None:
-        """Give these members leases of their own. None: all members."""
+        """Give these jobs of a bundle leases of their own; all its jobs if `keys` is None."""
         lease = self._bundles[bundle]
         for key in sorted(lease.members) if keys is None else keys:
             lease.members.remove(key)
@@ -274,7 +277,7 @@ class Executor:
             del self._bundles[bundle]
 
     def _split_report(self, key: JobKey) -> None:
-        """Give a member that has succeeded a final report of its own."""
+        """Give a job that has succeeded in a bundle a final report of its own."""
         success, owner, due = self._unacked_successes.pop(key)
         self._unacked_reports[key] = (success.build_report(key), owner, due)
 
@@ -377,7 +380,7 @@ class Executor:
         if self.failing_endpoints and report.done:  # one member stands for all, to keep small tasks cheap
             self.failing_endpoints.record_success(bundle.build_job(report.done[0][1][0]), started)
         for counts, keys in report.done:
-            # These members have got leases of their own in the meantime.
+            # These jobs have got leases of their own in the meantime.
             for key in [key for key in keys if key not in members]:
                 self.handle_report(DoneReport(key=key, token=bundle.first.token, counts=counts), now)
             if bundled_keys := [key for key in keys if key in members]:
@@ -528,7 +531,7 @@ class Executor:
 
 
 def _merge_successes(successes: list[messages.BundleSucceeded]) -> list[messages.BundleSucceeded]:
-    """Merge the successes of one bundle that differ only in the bytes read. Few answers of a server are of one size."""
+    """Merge the successes of one bundle that differ only in the bytes read. Responses rarely have the same size."""
     merged: dict[bytes, messages.BundleSucceeded] = {}
     for success in successes:
         counts = msgspec.structs.replace(success.counts, bytes=0)

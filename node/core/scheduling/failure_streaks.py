@@ -16,27 +16,29 @@ from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask, TaskKey
 
 MIN_STREAK = 5
-"""Different tasks that must fail in a row."""
+"""The number of different tasks that must fail in a row before a key closes."""
 SUCCESS_DELAY = 1.0
 """Seconds for which a streak waits for the successes that are being committed."""
 CERTAIN_STREAK = 32
-"""So many failures do not wait for them."""
+"""The length from which a streak closes its key without waiting for `SUCCESS_DELAY`."""
 STREAK_TIMEOUT = 600.0
 """Seconds without a failure after which a streak is forgotten."""
 FALSE_ALARM_FACTOR = 4
 FALSE_ALARM_SECONDS = 60.0
-"""After a false alarm, the next streak must be this many times as long, for this time. So a stretch of bad tasks costs
-the good ones behind it only a few pauses. This applies only to tasks that can have no health check.
+"""After a false alarm, the next streak must be `FALSE_ALARM_FACTOR` times as long, for `FALSE_ALARM_SECONDS`.
+
+So a stretch of bad tasks costs the good ones behind it only a few pauses. This applies only to tasks that can have no
+health check.
 """
 BUSY_MS = 3000
-"""A key that another task has used so recently has a backlog, even if the tasks arrive one by one."""
+"""A key counts as having a backlog if another task has used it within this time, even if tasks arrive one by one."""
 MAX_WORKED_KEYS = 20_000
 WORKED_EXPIRY_MS = 8 * 86_400_000
-"""For how long a server counts as having worked. This is long enough for a weekly batch."""
+"""For how long a server counts as having worked. This is long enough for a weekly task batch."""
 
 
 class _Success(NamedTuple):
-    """The last success at a key. `leased_at`: the latest lease that has led to one."""
+    """The last success at a key. `leased_at` is the time of the latest lease that has led to a success."""
 
     at_ms: int
     leased_at: float = -math.inf
@@ -44,7 +46,15 @@ class _Success(NamedTuple):
 
 @dataclass(slots=True, eq=False)
 class Streak:
-    """`tasks`: those that have failed, each with its workload. `answers`: other errors since the last."""
+    """The tasks that have failed at one key since its last success.
+
+    Attributes:
+        since: When the first of them failed.
+        last_at: When the last of them failed.
+        tasks: Maps each of them to its workload.
+        answers: The number of other errors with which the server has answered since the last failure.
+
+    """
 
     since: float
     last_at: float
@@ -52,12 +62,15 @@ class Streak:
     answers: int = 0
 
     def is_ended_by_success(self, key: ServerKey, leased_at: float) -> bool:
-        """A job that has logged in before the token expired says nothing about the token."""
+        """Check whether the success of a job that was leased at this time ends the streak.
+
+        For a login, the job must be newer than the streak. An older one may have logged in before the token expired.
+        """
         return not key.login or leased_at > self.since
 
 
 class FailureStreaks:
-    """The streaks of one steward. `worked`: the last success at each key, oldest first."""
+    """Tracks the failure streaks of one steward. `worked` holds the last success at each key, oldest first."""
 
     def __init__(self, scheduler: SchedulerState) -> None:
         self._scheduler = scheduler
@@ -82,7 +95,7 @@ class FailureStreaks:
         now = self._scheduler.now
         is_repeated = key in task.failed_keys
         is_overtaken = not key.login and leased_at <= self.worked.get(key, _Success(0)).leased_at
-        # Otherwise the bad tasks of a batch would look like an outage, as soon as only they are left.
+        # Otherwise the bad tasks of a task batch would look like an outage, as soon as only they are left.
         if not (is_repeated or is_overtaken):
             self.streaks.setdefault(key, Streak(now, now)).tasks[task.id] = workload
 
@@ -108,7 +121,7 @@ class FailureStreaks:
         return threshold if self._scheduler.now < until else MIN_STREAK
 
     def record_false_alarm(self, key: ServerKey, tasks: int) -> None:
-        """Note that the server has worked right after a streak of so many tasks."""
+        """Record that the server has worked right after a streak of `tasks` tasks, so that the next must be longer."""
         self._raised_thresholds[key] = FALSE_ALARM_FACTOR * tasks, self._scheduler.now + FALSE_ALARM_SECONDS
 
     def get_worked_ms(self, key: ServerKey) -> int:

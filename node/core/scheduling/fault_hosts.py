@@ -24,7 +24,7 @@ def find_remote_sink(fault: Fault, spec: TaskSpec, sink_nodes: tuple[str, ...]) 
 
 
 def find_failed_node(fault: Fault, spec: TaskSpec, node: NodeId, sink_nodes: tuple[str, ...]) -> NodeId:
-    """Return the node on which an error arose: that of its job, or that of a remote sink."""
+    """Return the node on which an error arose: the node that ran the job, or the node that ran a remote sink."""
     sink = find_remote_sink(fault, spec, sink_nodes)
     return node if sink is None else NodeId(sink_nodes[sink])
 
@@ -38,14 +38,14 @@ def get_local_fault(report: JobReport) -> Fault | None:
 
 
 def has_worked(report: JobReport, position: object) -> bool:
-    """Check whether the job has finished, or has committed beyond `position`. A follower never finishes."""
+    """Check whether the job has finished, or has committed beyond `position`, as a job that never ends does."""
     if report.state == "progress":
         return report.counts.written > 0 or report.position not in (None, position)
     return report.state in ("done", "planned")
 
 
 def name_hosts(report: FailedReport | PlannedReport, find_host: Callable[[Fault], str]) -> JobReport:
-    """Return the report with `Fault.host` set for its own error, and for those of its streams."""
+    """Return the report with `Fault.host` set in its own fault, or in the faults of the streams that it has planned."""
 
     def name_host(fault: Fault) -> Fault:
         return fault if fault.host else replace(fault, host=find_host(fault))

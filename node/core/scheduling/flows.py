@@ -41,7 +41,7 @@ class Flows:
         self._leased: dict[Hashable, set[BacklogItem]] = {}
 
     def update_index(self) -> None:
-        """Add the items that were queued since the last call, and drop those whose jobs have ended."""
+        """Add the items that were queued since the last call, and drop the items whose jobs have ended."""
         backlog = self._scheduler.backlog
         arrivals: list[BacklogItem] = []
         while backlog.newly_queued and len(arrivals) < MAX_SORTED_PER_TICK:

@@ -65,7 +65,7 @@ class Handovers:
         self._offer_slots(successors)
 
     def offer_all_slots(self, grace: float) -> None:
-        """Offer each slot to its next ready replica. `grace`: seconds for which a slot may wait for its jobs."""
+        """Offer each slot to its next ready replica. A slot may wait `grace` seconds for its jobs to stop."""
         scheduler = self._scheduler
         scheduler.closing_slots.clear()
         successors = {}
@@ -83,7 +83,7 @@ class Handovers:
         self._offer_slots(waiting)
 
     def _offer_slots(self, successors: Mapping[int, NodeId], limit: float = MAX_HANDOVER_SLOTS) -> None:
-        """Offer the slots that are at rest, and remember the others. `limit`: slots for one node."""
+        """Offer the slots whose jobs have stopped, at most `limit` to each node, and remember the others for later."""
         offers: dict[NodeId, list[int]] = {}
         for slot, node in successors.items():
             if self._must_wait(slot):
@@ -94,7 +94,7 @@ class Handovers:
         self._scheduler.effects += [Send(node, messages.Handover(slots)) for node, slots in offers.items()]
 
     def _is_misplaced(self, slot: int) -> bool:
-        """Check whether this node stewards the slot although it is not the preferred replica."""
+        """Check whether this node stewards the slot although another node is its preferred replica."""
         scheduler = self._scheduler
         return (
             slot in scheduler.owned_slots and scheduler.me not in scheduler.ownership.placement.get_replicas(slot)[:1]
@@ -119,7 +119,10 @@ class Handovers:
         return [group for submission in submissions for group in self._scheduler.bulk.get((slot, submission), ())]
 
     def _stop_jobs(self, slot: int, grace: float) -> None:
-        """Close the slot if it has a run or queued tasks. A slot whose time is over does not close again."""
+        """Begin to close the slot if it has a run or queued tasks, and revoke its leases.
+
+        A slot stays closing for `grace` seconds, and does not close again afterwards.
+        """
         scheduler = self._scheduler
         if any(group.pending for group in self._list_bulk_groups(slot)):
             scheduler.closing_slots.setdefault(slot, scheduler.now + grace)

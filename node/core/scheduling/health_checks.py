@@ -9,10 +9,11 @@ A verdict holds for one `Workload`. Otherwise a healthy endpoint would vouch for
 
 The backlog is not held back while the verdict is `UP`, because a long run of bad ids would then be slow. The check is
 repeated in the background instead, and a failure that would end a task is postponed until the next verdict. That also
-saves the tasks of a batch whose outage has no streak, because they are few, or because a late success has ended it.
+saves the tasks of a task batch whose outage has no streak, because they are few, or because a late success has ended
+it.
 
-Invariant: if a check is possible, a task of a batch ends with such an error only if a request has worked that began
-after the task had failed. So an outage fails no good task, even if it follows a run of bad ids.
+Invariant: if a check is possible, a task in a task batch ends with such an error only if a request has worked that
+began after the task had failed. So an outage fails no good task, even if it follows a run of bad ids.
 
 This module decides when a check is due, and `outages` acts on its verdict. `node.services.health_checks` finds the
 request and has it sent. Lists have checks of their own; see `node.targets.queues`.
@@ -41,11 +42,11 @@ CHECK_TIMEOUT = 60.0
 FAILURES_PER_CHECK = 10
 """Failures in a row after which a server that was up is checked again."""
 MAX_POSTPONED_SECONDS = 3.0
-"""It is also checked when a postponed failure has waited for so long."""
+"""Seconds that a postponed failure waits before a server that was up is checked again."""
 POSTPONED_RETRY_DELAY = 15.0
 """Seconds after which a task with a postponed failure is tried again, if no verdict has ended it."""
 PROBES_PER_CHECK = 3
-"""During an outage, the check is repeated after the first probe, and then after every third."""
+"""During an outage, the check is repeated after the first probe, and then once per this many probes."""
 MIN_CHECK_INTERVAL = 1.0
 """Seconds between two checks of a workload."""
 MIN_SEARCH_INTERVAL = 30.0
@@ -63,7 +64,7 @@ class CheckVerdict(enum.StrEnum):
     UP = enum.auto()
     """The repeated request has worked."""
     DOWN = enum.auto()
-    """It has failed too."""
+    """The repeated request has failed too."""
     UNKNOWN = enum.auto()
     """There is no request that has worked and may be repeated."""
 
@@ -73,8 +74,9 @@ class Workload(NamedTuple):
 
     Attributes:
         login: A digest of the names of their credentials, or 0 if they have none.
-        batch: The name of their batch, or "".
-        endpoint: For tasks that were submitted singly and without a batch, the start of their path, such as "reviews".
+        batch: The name of their task batch, or "".
+        endpoint: For tasks that were submitted singly and without a task batch, the start of their path, such as
+            "reviews".
         is_retry: Whether `collect task retry` has restarted them.
 
     """
@@ -86,7 +88,7 @@ class Workload(NamedTuple):
 
 
 def is_single_submit(submission: SubmissionFacts) -> bool:
-    """Check for a task that was submitted by itself, and belongs to no batch."""
+    """Check whether a task was submitted by itself, and belongs to no task batch."""
     return not submission.batch and submission.count == 1
 
 
@@ -110,7 +112,7 @@ def identify_item_workload(scheduler: SchedulerState, item: BacklogItem) -> Work
 
 
 def _is_requeued(submission: SubmissionFacts, index: int) -> bool:
-    """Check for a task that has failed without a run. Its retry gives it its first run back."""
+    """Check whether a task has failed without a run and was then retried, which queues its first run again."""
     return any(command.fact.kind == Requeue.kind and index in command.bits for command in submission.bulk_commands)
 
 
@@ -157,7 +159,10 @@ def judge_failed_check(report: FailedReport) -> CheckVerdict:
 
 
 class PostponedFailure(NamedTuple):
-    """A failure that ends its shard if the server turns out to be up. `attempt`: that of the shard while it waits."""
+    """A failure that ends its shard if the server turns out to be up.
+
+    `attempt` is the number of the attempt that the shard has scheduled while it waits for the verdict.
+    """
 
     task: LiveTask
     shard: LiveShard
@@ -171,12 +176,12 @@ class HealthCheck:
     """The health check of one key for one workload. Times are in seconds, on the clock of the scheduler.
 
     Attributes:
-        spec: That of a task of the workload.
-        report: The last failure of such a task.
+        spec: The spec of one task of the workload.
+        report: The last failure of a task of the workload.
         verdict: The last result, or None before the first.
         started_at: When the last check was started.
         is_presumed_up: Whether the tasks use their own attempts without a check, because waiting has not helped.
-        failures: How many tasks have failed since then, or since a later success.
+        failures: How many tasks have failed since `started_at`, or since a later success.
         postponed: The failures that wait for a verdict, oldest first.
 
     """

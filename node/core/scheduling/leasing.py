@@ -38,7 +38,7 @@ MAX_CONTENDED_BULK_LEASE = 32
 MAX_ITEMS_PER_PASS = 400
 """Items served in one call of `assign_jobs`, to keep the call short. The next event continues."""
 MAX_JOBS_PER_PASS = 500
-"""Jobs leased in one call of `assign_jobs`, for the same reason: about 5 ms."""
+"""The most jobs that one call of `assign_jobs` leases, which keeps the call to about 5 ms."""
 FIRST_ATTEMPT_COST = 25
 """The first attempt to lease a bulk group costs as much as this many leases, even if no node can take it."""
 MAX_UNPLACEABLE_RETRIES = 50
@@ -52,7 +52,7 @@ MAX_REFILLED_FLOWS = 8
 
 
 class Leasing:
-    """Leases a steward's waiting work to executors. `executor`: this node's executor."""
+    """Leases a steward's waiting work to executors. `executor` is this node's own executor."""
 
     def __init__(
         self,
@@ -73,9 +73,9 @@ class Leasing:
         self.flows = Flows(scheduler, executor)
 
         self._still_parking = False
-        """The last `assign_jobs` parked items, and ran out of turns."""
+        """Whether the last `assign_jobs` parked items, and stopped at `MAX_ITEMS_PER_PASS`."""
         self._found_place = False
-        """An unplaceable task has found a node since the last retry, so the others may find one too."""
+        """Whether an unplaceable task has found a node since the last retry, so that the others may find one too."""
         self._waiting_since: dict[str, float] = {}
         """Tenant -> since when it has had work waiting without getting a lease."""
 
@@ -170,7 +170,7 @@ class Leasing:
         return assigned
 
     def _record_eligible_nodes(self, item: LiveTask | BulkGroup, eligible: list[NodeId]) -> None:
-        """Note whether any node can run the item. Only a few of those without one are tried again in each pass."""
+        """Record whether any node can run the item. Each pass retries only a few items that have no eligible node."""
         if item.is_unplaceable and eligible:
             self._found_place = True
         item.is_unplaceable = not eligible
@@ -218,7 +218,7 @@ class Leasing:
         return backlog.rate_queues.limit_jobs(group, min(count, backlog.get_capacity(group.tenant)))
 
     def _derive_next_needs(self, group: BulkGroup) -> TaskRequirements:
-        """Make the next task of the group its `spec`, and return what that task needs."""
+        """Set `group.spec` to the spec of the group's next task, and return what that task needs from a node."""
         ledger = self._scheduler.replicator.ensure_ledger(group.slot)
         submission = ledger.submissions[group.submission]
         group.spec = effective.decode_spec(ledger.get_spec(group.submission, group.pending[0]))
@@ -350,7 +350,10 @@ class Leasing:
 
 
 def _choose_checkpoint_key(submission: SubmissionFacts, edit_key: str = "") -> str:
-    """A task without a key of its own uses its Idempotency-Key, which clients choose at random."""
+    """Return the `Job.checkpoint_key` of a task.
+
+    A task without a key of its own uses its Idempotency-Key, which clients choose at random.
+    """
     return submission.checkpoint_key or edit_key or submission.key
 
 

@@ -7,14 +7,14 @@ Each steward decides for itself, also for tasks with a `rate_key`. That key may 
 its coordinator knows nothing of sinks. So an outage needs no message and no majority, and a dead server gets one probe
 from each steward. Nothing is stored: a new steward finds the outage again, and its time limit starts again.
 
-Only a backlog waits: the one-off tasks that are small or in a batch. While the key is closed, their failures use up no
-attempt. But the tasks themselves may be the fault, as with a run of bad ids. A source is therefore asked for something
-that it has delivered before; see `health_checks`. Without such a check, the tasks probe with their own attempts once
-all of them have failed.
+Only a backlog waits: the one-off tasks that are small or in a task batch. While the key is closed, their failures use
+up no attempt. But the tasks themselves may be the fault, as with a run of bad ids. A source is therefore asked for
+something that it has delivered before; see `health_checks`. Without such a check, the tasks probe with their own
+attempts once all of them have failed.
 
 One endpoint of an API may be broken while the others work. So if a workload that has not failed has a success, the
-outage becomes *partial*: the key stays closed only for the workloads that have failed. The design had a key for each
-batch instead. That would multiply probes and alerts, and a batch of a few tasks would never find an outage.
+outage becomes *partial*: the key stays closed only for the workloads that have failed. A key for each task batch would
+instead multiply probes and alerts, and a batch of a few tasks would never find an outage.
 
 Invariant: each held task is released or failed. A key stays closed only while its probes fail, and only until its time
 limit.
@@ -65,19 +65,22 @@ DEFAULT_MAX_WAIT = 6 * 3600.0
 """Seconds for which a backlog waits for a server that had worked."""
 CONFIRMING_PROBES = 2
 CONFIRMING_SECONDS = 15.0
-"""An outage is confirmed by so many failed probes, or by this time. Nobody is told of a shorter one."""
+"""An outage is confirmed after this many failed probes, or this many seconds. Users are not told of a shorter one."""
 MIN_PROBES = 3
 """Probes that must fail before any task fails without having been tried."""
 MIN_ANSWERS = 3
-"""Other errors in a row that show a server to be up. A single 404 may come from a proxy in front of it."""
+"""The number of unrelated errors in a row that show a server to be up. A single 404 may come from a proxy."""
 RETRY_PROBE_INTERVAL = 4
-"""One of so many probes is a task that has failed. It goes to another node, and some servers fail each URL once."""
+"""One in this many probes is a task that has already failed.
+
+Its retry may succeed, because it goes to another node, and because some servers fail each URL once.
+"""
 MAX_EARLY_PROBES = 5
 """Workloads that may probe as soon as they begin to wait, because they may use a healthy endpoint."""
 LOGIN_DELAY = 3.0
 """Seconds for which a task with a refused login waits, to see whether others are refused too."""
 MAX_COMPARED_ITEMS = 100
-"""The newest submits among which a task without a batch looks for others with its login."""
+"""The number of recent bulk groups in which a task without a task batch looks for others with its login."""
 MAX_SORTED_PER_TICK = 200
 """Backlog items that are compared with the closed keys in one tick, to keep it short."""
 CLEANUP_INTERVAL = 60.0
@@ -88,13 +91,13 @@ class Outage:
     """A closed key of a server or a login, and the tasks that wait for it.
 
     Attributes:
-        spec: That of a task with this key.
+        spec: The spec of one task with this key.
         report: The last failure. Its job has masked the text.
-        since_ms: When the key closed. `closed_at` is the same on the boot-time clock.
+        since_ms: When the key closed, in Unix milliseconds. `closed_at` is the same time on the boot-time clock.
         retry_seconds: For how long one of its tasks would be retried alone.
-        workloads: Those that have failed. For a source, each of them gets a health check.
-        is_partial: Whether the server works for other workloads, so that only those wait.
-        waiting_workloads: The first few others that have begun to wait. `early_probes` has an item of each.
+        workloads: The workloads in which a task has failed. For a source, each of them gets a health check.
+        is_partial: Whether the server works for other workloads, so that only `workloads` wait.
+        waiting_workloads: The first few workloads that wait without having failed. `early_probes` has an item of each.
         is_check_due: Whether a health check starts as soon as none is running.
         has_failed_check: Whether a request that had worked now fails too.
         is_confirmed: Whether it has lasted long enough to tell users.
@@ -129,7 +132,7 @@ class Outage:
 
     @property
     def cause(self) -> str:
-        """The same words on each steward, such as "the sink warehouse is unavailable"."""
+        """A description such as "the sink warehouse is unavailable". It is the same on every steward."""
         problem = "refuses the login" if self.key.login else "is unavailable"
         return f"the {self.key.side} {name_server(self.spec, self.key.side)} {problem}"
 
@@ -142,7 +145,10 @@ class Outage:
 
     @property
     def is_taking_turns(self) -> bool:
-        """Whether such probes follow each other without growing pauses. Refused logins could lock an account."""
+        """Whether probes follow each other without growing pauses, because they use their own attempts.
+
+        This never applies to a login, because many refused logins could lock the account.
+        """
         return self.spends_attempts and not self.key.login
 
     def add_workload(self, workload: Workload) -> None:
@@ -153,7 +159,10 @@ class Outage:
 
 
 class Outages:
-    """The closed keys of one steward. `max_wait`: see `DEFAULT_MAX_WAIT`."""
+    """Tracks the outages of one steward, and holds back the tasks that they affect.
+
+    `max_wait` is the number of seconds for which a backlog waits for a server that had worked.
+    """
 
     def __init__(self, scheduler: SchedulerState) -> None:
         self.max_wait = DEFAULT_MAX_WAIT
@@ -192,7 +201,7 @@ class Outages:
             self.record_success(task, self._list_task_keys(task), shard.leased_at)
 
     def record_success(self, item: BacklogItem, keys: Iterable[ServerKey], leased_at: float) -> None:
-        """Record that jobs of the item have finished or committed. `leased_at`: when the last was leased."""
+        """Record that jobs of the item have finished or committed. `leased_at` is when the last of them was leased."""
         for key in keys:
             self.history.record_success(key, leased_at)
             if not (self.closed or self.checks):  # the usual case, in which the workload is not needed
@@ -303,7 +312,7 @@ class Outages:
         return True
 
     def _needs_new_verdict(self, key: ServerKey, workload: Workload, *, failing_since: float) -> bool:
-        """Check whether a task may end only after a health check. `failing_since`: the time of its first failure."""
+        """Check whether a task may fail only after a new health check. `failing_since` is when it first failed."""
         check = self.checks.find_check(key, workload)
         if check is not None and check.has_just_found_nothing(self._scheduler.now):
             return False
@@ -355,7 +364,7 @@ class Outages:
             closure.close(closure.probe or "", None, self._scheduler.now, max_backoff=max(time_left, MIN_BACKOFF))
 
     def _spare_untried_ids(self, outage: Outage) -> None:
-        """Let each task have its attempts, instead of failing it unasked, if a batch may just begin with bad ids."""
+        """Let each task use its own attempts instead of failing untried, if the first ids may just be bad."""
         key = outage.key
         if not may_be_bad_id(outage.report) or outage.has_failed_check or self.history.get_worked_ms(key):
             return
@@ -426,7 +435,7 @@ class Outages:
         outage = self.closed.pop(key, None)
         if outage is None:
             return
-        if outage.is_abandoned:  # so the next batch does not wait for hours again
+        if outage.is_abandoned:  # so the next task batch does not wait for hours again
             self.history.worked.pop(key, None)
         self._return_to_backlog(self._queues.empty_queue(outage.queue))
 
@@ -440,7 +449,7 @@ class Outages:
         self._release_items(outage)
 
     def _release_workload(self, outage: Outage, workload: Workload, *, is_server_up: bool) -> None:
-        """Let a workload go on whose tasks now use their own attempts."""
+        """Stop holding back a workload, because its tasks now use their own attempts."""
         outage.workloads.pop(workload, None)
         outage.streak.tasks = {task: own for task, own in outage.streak.tasks.items() if own != workload}
         if not outage.workloads:
@@ -588,7 +597,7 @@ class Outages:
 
     def _start_probe(self, outage: Outage) -> None:
         now = self._scheduler.now
-        # The tasks of such a group have left it one by one, or have ended under another steward.
+        # The tasks of an empty group have left it one by one, or have ended under another steward.
         for item in outage.queue.list_held_items():
             if isinstance(item, BulkGroup) and not item.pending_count:
                 self._scheduler.backlog.remove(item)
@@ -628,7 +637,7 @@ class Outages:
         return next((outage for outage in self.closed.values() if outage.queue is queue), None)
 
     def count_waiting_tasks(self, outage: Outage) -> Counter[str]:
-        """Count the tasks that wait, by the name of their batch; "" for those without one."""
+        """Count the waiting tasks by the name of their task batch, with "" for tasks that have none."""
         counts = Counter[str]()
         for item in (*outage.queue.list_held_items(), *outage.queue.admitted):
             tasks = 1 if isinstance(item, LiveTask) else item.pending_count
@@ -648,5 +657,5 @@ def _queue_early_probe(outage: Outage, item: BacklogItem, workload: Workload) ->
 
 
 def _convert_to_wait(report: FailedReport, seconds: float) -> FailedReport:
-    """Return the report as that of a source which asks to wait. Such a failure uses up no attempt."""
+    """Convert a failure into a request of the source to wait for `seconds`, which uses up no attempt."""
     return replace(report, retryable=True, after=seconds, give_up_after=math.inf)

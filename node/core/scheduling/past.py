@@ -14,7 +14,10 @@ from state.facts import FIRST_RUN
 
 
 def build_initial_past(submission: SubmissionFacts, mesh_id: str, adopted_ms: int = 0) -> TaskPast:
-    """Return the past of a task that has not run yet: its identity only. `adopted_ms`: see `ReplaceSpec`."""
+    """Return the `TaskPast` of a task that has not run yet, which holds only its identity.
+
+    `adopted_ms` is the identity of the `collect copy --follow` that the task has taken over, if any.
+    """
     created_ms = (adopted_ms or submission.created_ms, *submission.duplicate_created_ms)
     return TaskPast(created_ms, hash_request(mesh_id, submission.key))
 
@@ -24,10 +27,13 @@ def hash_request(mesh_id: str, key: str) -> str:
 
 
 class _SinkRuns(NamedTuple):
-    """Ended runs, by the ids under which the sinks know them.
+    """The ended runs of a task, by the ids under which the sinks know them.
 
-    `published`: the last published one. `with_records`: the last of those that has records. `attempted`: the later ones
-    that may have been published in a sink, even if the mesh never heard of that.
+    Attributes:
+        published: The last published run.
+        with_records: The last published run that has written records.
+        attempted: The later runs that a sink may have published, even if the mesh never heard of that.
+
     """
 
     published: str = ""

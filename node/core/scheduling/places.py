@@ -1,4 +1,4 @@
-"""Counts the places that the short jobs of a node take. It has `concurrency` of them.
+"""Counts the places that the short jobs of a node occupy. A node has `concurrency` places.
 
 A job takes one place, because nothing else limits the load on its server. But jobs with a `rate_key` share a place:
 their key protects the server, and a slow API reaches its stated rate only with many open requests. Only memory limits
@@ -14,20 +14,20 @@ SHORT_KINDS = (JobKind.SOLO, JobKind.PUBLISH)
 """The kinds of jobs that need credit for short jobs."""
 MAX_JOBS_PER_PLACE = 8
 PLACE_BYTES = 512 << 10
-"""What the jobs that share a place may read together. Their rows take about ten times as much memory."""
+"""The bytes that the jobs which share a place may read together. Their rows take about ten times as much memory."""
 SIZE_DECAY = 0.95
-"""The weight of a large job falls by this factor with each later one."""
+"""The factor by which the remembered size of a large job shrinks with each later job."""
 
 
 class Places:
-    """The short jobs of one executor. `jobs`: their number, whatever they take."""
+    """Counts the short jobs of one executor, and the places that they occupy. `jobs` is the number of jobs."""
 
     def __init__(self) -> None:
         self.jobs = 0
         self._plain_jobs = 0
         self._keyed_jobs = 0
         self._job_bytes = float(PLACE_BYTES)
-        """The most that a job with a key has recently read. The first ones count as large."""
+        """The most bytes that a job with a `rate_key` has recently read. Until one has ended, jobs count as large."""
 
     @property
     def keyed_jobs_per_place(self) -> int:
@@ -55,7 +55,10 @@ class Places:
             self._job_bytes = max(size, self._job_bytes * SIZE_DECAY**count, PLACE_BYTES / MAX_JOBS_PER_PLACE)
 
     def forget_sizes(self) -> None:
-        """Call it now and then. The sizes of a backlog that has ended say nothing about the next."""
+        """Forget the measured job size if no job with a `rate_key` is running. Call it periodically.
+
+        The sizes in a backlog that has ended say nothing about the next backlog.
+        """
         if not self._keyed_jobs:
             self._job_bytes = PLACE_BYTES
 

@@ -37,7 +37,10 @@ Ordered = TypeVar("Ordered", int, str)
 
 
 def find_surplus_runs(task: LiveTask, keep: int) -> list[str]:
-    """Return the runs before the last `keep`, but only once a quarter more pile up: each summary is written in full."""
+    """Return the runs to prune, so that the last `keep` remain.
+
+    It returns none until there are a quarter more than `keep`, because each pruning writes the whole summary again.
+    """
     runs = task.facts.runs
     if merge.fold_runs(task.facts, _add_shard_count, 0) > MAX_KEPT_SHARDS:
         totals = accumulate(map(runs.count_ended_shards, reversed(runs)))
@@ -184,7 +187,10 @@ def _add_bulk_run(counts: PrunedRunsSummary, group: OutcomeGroup) -> PrunedRunsS
 
 
 def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedState]:
-    """Yield one entry per revision, because a cursor that the user sets invalidates the earlier revisions."""
+    """Yield the state that the old runs pass on to later ones, such as the cursor and the covered ranges.
+
+    There is one entry per revision, because a cursor that the user sets invalidates the earlier revisions.
+    """
     generation = task.effective.generation
     states = merge.list_carried_state(old, generation)
     usable = (part for _, part in merge.list_covered_ranges(old, generation) if all(map(ordering.to_sort_key, part)))
@@ -211,7 +217,10 @@ def _merge_carried_state(task: LiveTask, old: TaskFacts) -> Iterator[CarriedStat
 
 
 def _attach_letters(live_task: LiveTask, summary: PrunedRunsSummary) -> PrunedRunsSummary:
-    """Note which dead letters outlive their run: those still listed. A writer may add or erase some in its last run."""
+    """Return the summary with a record of which pruned runs keep dead letters, and which dead letters are erased.
+
+    Runs with listed dead letters keep them. So does each writer's last run, in which it may still add or erase some.
+    """
     task_facts = live_task.facts
     listed = merge.list_dead_letters(live_task.facts)
     runs = dict.fromkeys(summary.through.values(), 0) | Counter(run for run, _ in listed if run <= summary.last)

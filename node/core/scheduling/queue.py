@@ -35,7 +35,7 @@ from node.spec.schedule import find_start_ms
 from state.facts import BoundNames, Fields, FindingGroup, OutcomeGroup, Outcomes
 
 URGENT_LEVEL = 10
-"""The level above all priorities."""
+"""The queue level of urgent items, which is above all priorities of tasks."""
 UNLIMITED = 1 << 60
 
 
@@ -43,7 +43,7 @@ class BacklogItem(KeyedItem, Protocol):
     """Work that waits to be leased. An item is queued once; pushing it again changes nothing.
 
     Attributes:
-        is_short: Whether it needs a node's credit for short jobs or for long ones.
+        is_short: Whether it needs a node's credit for short jobs, as opposed to long ones.
         is_urgent: Whether it goes before the others of its tenant, even beyond the tenant's limit.
         is_unplaceable: Whether no node could run it at the last attempt.
         leased_count: How many of its jobs are leased now.
@@ -72,9 +72,10 @@ def _get_priority_level(item: BacklogItem) -> int:
 
 
 class _Lane:
-    """The short items or the long items. They take different places on a node, so each kind is shared out separately.
+    """A fair queue for either the short items or the long items of the backlog.
 
-    `queues`: tenant -> level -> items by deadline and arrival. Empty queues are removed.
+    The two kinds take different places on a node, so each is shared out separately. `queues` maps tenant and level to
+    items, ordered by deadline and arrival. Empty queues are removed.
     """
 
     def __init__(self) -> None:
@@ -114,10 +115,13 @@ class _Lane:
 
 
 class Backlog:
-    """Items with work that can be leased. Items that no node can take now are parked until `unpark_items`.
+    """The items with work that can be leased. Items that no node can take now are parked until `unpark_items`.
 
-    `weights`: tenant -> its share, by default 1. `limits`: tenant -> how many of its jobs may be leased at once.
-    `rate_queues`: items with a `rate_key` wait there first, and do not count as `queued` meanwhile.
+    Attributes:
+        weights: Maps a tenant to its share, which is 1 by default.
+        limits: Maps a tenant to the number of its jobs that may be leased at once.
+        rate_queues: Where items with a `rate_key` wait first. They do not count as `queued` meanwhile.
+
     """
 
     def __init__(self) -> None:
@@ -129,13 +133,13 @@ class Backlog:
         self._unplaceable: list[BacklogItem] = []
         """Parked items that no node is eligible for, with or without credit. The longest wait comes first."""
         self._positions: dict[int, tuple[int, bool]] = {}
-        """id of a queued item -> its level and kind when it was pushed"""
+        """Maps the `id()` of each queued item to the level and the `is_short` that it had when it was pushed."""
         self._served: dict[str, set[BacklogItem]] = {}
         """Tenant with a limit -> its items that may have leased jobs."""
         self.newly_queued: dict[BacklogItem, None] = {}
         """The queued items that `Flows` has not seen yet, oldest first."""
         self.newly_leased: dict[BacklogItem, None] = {}
-        """Likewise, the items that have got a lease."""
+        """The items that have got a lease since `Flows` last looked."""
         self.held: set[BacklogItem] = set()
         """The items that were pushed before their `held_until_ms`. They do not count as `queued`."""
         self._release_times: list[tuple[int, int, BacklogItem]] = []
@@ -143,7 +147,7 @@ class Backlog:
         self._serials = itertools.count()
         self._wall_ms = 0
         self.listeners: list[Callable[[BacklogItem], None]] = []
-        """See `report_change`."""
+        """The functions that `report_change` calls with an item whose tasks may have changed their state."""
 
     @property
     def has_waiting(self) -> bool:
@@ -173,7 +177,7 @@ class Backlog:
         return len(self._lanes[True].queues) > 1
 
     def set_limits(self, limits: Mapping[str, int], items: Iterable[BacklogItem]) -> None:
-        """Replace the limits. `items`: all items that may have leased jobs now."""
+        """Replace the tenants' limits on leased jobs. `items` must include all items that may have leased jobs now."""
         self.limits = limits
         self._served = {tenant: set() for tenant in limits}
         if limits:
@@ -302,7 +306,7 @@ class Backlog:
         self.newly_queued.pop(item, None)
 
     def unpark_items(self, max_unplaceable: int = UNLIMITED) -> None:
-        """Queue the parked items again. Of the unplaceable ones, take only so many."""
+        """Queue the parked items again, including at most `max_unplaceable` items that had no eligible node."""
         parked = self._parked + self._unplaceable[:max_unplaceable]
         self._parked = []
         del self._unplaceable[:max_unplaceable]
@@ -313,7 +317,13 @@ class Backlog:
 
 
 class BulkLease(NamedTuple):
-    """The lease of a task in a bulk group. `at`: seconds on the boot-time clock. `load_ms`: see `Job.load_ms`."""
+    """The lease of a task in a bulk group.
+
+    Attributes:
+        at: When it was leased, in seconds on the boot-time clock.
+        load_ms: The same time in Unix milliseconds, which the job gets as `Job.load_ms`.
+
+    """
 
     node: NodeId
     at: float
@@ -333,8 +343,12 @@ class OutcomeKey(NamedTuple):
 class BulkGroup:
     """Tasks of one shape and priority, queued as one `BacklogItem`.
 
-    `spec`: that of one of them; the others differ only in the plain options of their source. `pending`: the indices to
-    lease. `leased`: the leases by index. `is_paused`: none of its tasks may be leased.
+    Attributes:
+        spec: The spec of one of the tasks. The others differ only in the plain options of their source.
+        pending: The indices of the tasks that wait for a lease.
+        leased: Maps the index of each leased task to its lease.
+        is_paused: Whether none of the tasks may be leased.
+
     """
 
     is_short = True
@@ -359,13 +373,13 @@ class BulkGroup:
         self.pending = array("I", indices)
         self.leased: dict[int, BulkLease] = {}
         self.needs: TaskRequirements | None = None
-        """Known after the first attempt to lease."""
+        """What a node must have to run these tasks. None until the first attempt to lease them."""
         self.outcomes: dict[OutcomeKey, dict[int, int]] = {}
         """The successes that are not written yet: the index of each task, and the bytes that it has read."""
         self._findings: dict[bytes, tuple[BitMap, Fields, BoundNames | None]] = {}
-        """What the tasks in `outcomes` have found, by its encoding."""
+        """The fields and names that the tasks in `outcomes` have found, with these tasks. The key is their encoding."""
         self.servers: array[int] | None = None
-        """Set if the tasks read from different hosts; see `map_source_servers`."""
+        """The `ServerKey.server` of each task's source, by the task's index. None if all read from the same host."""
         self._keys: list[ServerKey] = []
         self.queued = False
 
@@ -389,7 +403,7 @@ class BulkGroup:
         return len(self.pending) + len(self.leased)
 
     def list_server_keys(self, indices: Iterable[int]) -> list[ServerKey]:
-        """Return the keys that any of these tasks has."""
+        """Return the keys of all servers and logins that the tasks with these indices use."""
         self._keys = self._keys or derive_server_keys(self.tenant, self.spec)
         if self.servers is None:
             return self._keys
@@ -399,7 +413,7 @@ class BulkGroup:
         return sources + [key for key in self._keys if key.side != "source"]
 
     def take_server_tasks(self, servers: set[int]) -> list[list[int]]:
-        """Remove the pending tasks that read from these of the group's `servers`. Returns the indices for each."""
+        """Remove the pending tasks that read from these servers. Returns a list of their indices for each server."""
         server_of = self.servers
         if not servers or server_of is None:
             return []
@@ -421,7 +435,7 @@ class BulkGroup:
         return lease
 
     def mark_tasks_succeeded(self, sizes: dict[int, int], counts: JobCounts) -> None:
-        """Record that tasks have succeeded, each with these counts. `sizes`: the index and the `bytes` of each."""
+        """Record that tasks have succeeded, each with these counts. `sizes` maps each index to the bytes read."""
         for lease, indices in itertools.groupby(sizes, self.leased.pop):
             key = OutcomeKey(counts.read, counts.written, counts.skipped, lease.node, lease.load_ms)
             self.outcomes.setdefault(key, {}).update({index: sizes[index] for index in indices})

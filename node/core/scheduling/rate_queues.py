@@ -1,8 +1,8 @@
 """Holds the small tasks of each `rate_key` back until the key admits them, so that they wait without a place.
 
 A held item is in no lane of the backlog, and costs nothing while it waits. The steward learns of admissions from
-`node.services.resources.admissions`. One admission lets one job be leased. It is no right to send a request: the job
-still asks for a token, so a wrong admission only costs a place.
+`node.services.resources.admissions`. One admission lets one job be leased. It does not permit a request: the job still
+asks for a token, so a wrong admission only costs a place.
 
 The tasks of a server that is down wait in such a queue too. It has no `RateKey`, and `outages` admits its probes.
 """
@@ -17,7 +17,7 @@ from collect_node.schema.spec import Limits
 MAX_DEMAND = 500
 """The most admissions that a steward asks for at once."""
 YIELDING_PRIORITY = -1
-"""Below the priority of any task; see `KeyedItem.is_yielding`."""
+"""The priority of an item that lets all others of its key go first; see `KeyedItem.is_yielding`."""
 
 
 class RateKey(NamedTuple):
@@ -62,7 +62,10 @@ Item = TypeVar("Item", bound=KeyedItem)
 
 
 class _Line(NamedTuple):
-    """The lines of one priority take turns, so that a backfill does not keep scheduled tasks waiting for days."""
+    """Identifies one waiting line within a rate queue.
+
+    The lines of one priority take turns, so that a backfill does not keep scheduled tasks waiting for days.
+    """
 
     priority: int
     recurring: bool
@@ -73,13 +76,13 @@ def _choose_line(item: KeyedItem) -> _Line:
 
 
 class RateQueue(Generic[Item]):
-    """The items of one key.
+    """The backlog items that wait for one `rate_key`, or for one server that is down.
 
     Attributes:
         admitted: Item -> its unspent admissions. These items are in the lanes of the backlog.
         spare: Admissions that no item has needed yet.
         reason: What its tasks wait for, for users. Empty in an outage; see `node.core.outage_view`.
-        probed_at: Batch -> when one of its tasks has last probed the closed key.
+        probed_at: Maps a task batch to the time at which one of its tasks last probed the closed key.
 
     """
 
@@ -144,7 +147,7 @@ class RateQueue(Generic[Item]):
             del self._lines[line]
 
     def admit_items(self) -> list[Item]:
-        """Give the spare admissions to the first held items, and return these."""
+        """Give the spare admissions to the first held items, and return the items that got some."""
         items = []
         while self.spare and self._lines:
             line = self._pick_line()
@@ -167,9 +170,15 @@ def _explain_wait(key: RateKey) -> str:
 
 
 class RateQueues(Generic[Item]):
-    """The queues of all keys. `enqueue`: puts an admitted item into its lane.
+    """The rate queues of all keys of one steward.
 
-    `on_demand`: called when `RateQueue.find_demand` of a key may have changed. While it is None, nothing is held back.
+    Args:
+        enqueue: Puts an admitted item into its lane of the backlog.
+
+    Attributes:
+        on_demand: Is called when `RateQueue.find_demand` of a key may have changed. While it is None, nothing is held
+            back.
+
     """
 
     def __init__(self, enqueue: Callable[[Item], None]) -> None:
@@ -241,7 +250,10 @@ class RateQueues(Generic[Item]):
             self._advance_queue(queue)
 
     def add_admissions(self, key: RateKey, count: int, obstacle: str = "") -> None:
-        """Apply an answer of the key's coordinator. `obstacle`: why it admits nothing, as the end of a sentence."""
+        """Apply an answer of the key's coordinator.
+
+        `obstacle` says why it admits nothing, and is appended to the reason that users see.
+        """
         queue = self.queues.get(key)
         if queue is not None:
             queue.spare += count
@@ -271,7 +283,10 @@ class RateQueues(Generic[Item]):
         return True
 
     def drop_empty_queues(self) -> None:
-        """Call it after the parked items have come back. They reuse their admissions, so no further ones are wasted."""
+        """Remove the queues that have no items. Call it after the parked items have been queued again.
+
+        These items then reuse the spare admissions of their queues, which would otherwise be wasted.
+        """
         self.queues = {key: queue for key, queue in self.queues.items() if not queue.is_empty}
 
     def _advance_queue(self, queue: RateQueue[Item]) -> None:

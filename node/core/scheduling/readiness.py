@@ -56,7 +56,10 @@ class RunReadiness:
         return self._slot_leases.get_time_left(slot, now) > 0 and self._slot_leases.have_grants_expired(slot, live, now)
 
     def update_slot_leases(self) -> None:
-        """Update which slot leases are needed: those of slots where a task that pauses runs, or is about to."""
+        """Update which slot leases this node wants.
+
+        It wants the lease of each slot in which a task with `on_partition = "pause"` runs, or is about to run.
+        """
         tasks = self._scheduler.tasks
         self.quorum_tasks = {key for key in self.quorum_tasks if key in tasks and tasks[key].needs_quorum}
         for task in (tasks[key] for key in self.quorum_tasks):

@@ -47,7 +47,7 @@ class LeaseReclaimer:
     def revoke_leases(self, task: LiveTask, *, drain: bool, keep_publishing: bool = False) -> None:
         """Take back every lease of the run. The last reports of the executors say what the sinks hold.
 
-        `keep_publishing`: let the streams that are being published finish.
+        With `keep_publishing`, the streams that are being published may finish.
         """
         run = task.run
         if run is None:

@@ -18,7 +18,7 @@ from state.facts import RESTARTED
 from state.merge import RunRequest
 
 MAX_RESTARTS = 3
-"""How often a run starts again before it fails."""
+"""The number of times that a run starts again before it fails."""
 _INFIX = "-again"
 
 
@@ -62,7 +62,7 @@ def find_successor(facts: TaskFacts, run: str) -> str:
 
 
 def list_restart_requests(facts: TaskFacts, requested: Sequence[RunRequest]) -> Iterator[RunRequest]:
-    """Yield a request for each successor. `requested`: what users have asked for."""
+    """Yield a request for each run that replaces a restarted one. `requested` lists the users' requests."""
     for name, run in facts.runs.list_unsettled():
         if successor := find_successor(facts, name):
             first = _split_run_id(name)[0]

@@ -74,7 +74,7 @@ from state.facts import (
 from state.ledger import CHUNK_BYTES
 
 MAX_CLEARED_PER_FACT = 10_000
-"""Ids in one fact: some 200 KB."""
+"""The most ids of cleared dead letters in one fact, which then has about 200 KB."""
 MAX_REPEATS = 3
 """How often a run repeats shards that a sink has lost, before it fails."""
 MAX_COUNTED_CAUSES = 50
@@ -86,11 +86,16 @@ position is what counts.
 
 
 class RunCounters:
-    """Counters for the runs that this node schedules. `runs`: (tenant, final state) -> runs.
+    """Counters for the runs that this node schedules.
 
-    `records`: outcome -> tenant -> number of records. `read_bytes`: tenant -> bytes read from sources.
-    `failed_attempts`: tenant -> (side, code) -> attempts.
     No count decreases while its tenant exists. A record that is read again after a failure counts again.
+
+    Attributes:
+        runs: The number of runs, by tenant and final state.
+        records: The number of records, by outcome and then by tenant.
+        read_bytes: The bytes read from sources, by tenant.
+        failed_attempts: The number of failed attempts, by tenant and then by the side and code of the error.
+
     """
 
     def __init__(self) -> None:
@@ -147,8 +152,10 @@ def _count_by_outcome(totals: Totals) -> dict[str, int]:
 class ResultRecorder:
     """Records the reports of executors for one steward.
 
-    `ended`: tasks whose run has ended. `single_reports`: reports that make a task leave its bulk group. The
-    steward empties both.
+    Attributes:
+        ended: The tasks whose run has ended. The steward empties this list.
+        single_reports: The reports that make a task leave its bulk group. The steward empties this list too.
+
     """
 
     def __init__(
@@ -188,7 +195,7 @@ class ResultRecorder:
         if shard is None or shard.state not in OPEN_STATES:
             return
         if shard.node != sender and report.state not in ("done", "planned"):
-            return  # of a node that no longer has the lease, only a completed job counts
+            return  # only a completed job counts if the node no longer has the lease
         if report.attempt < shard.attempt and (report.state == "failed" or get_local_fault(report)):
             return  # a repeated report of an attempt that is already counted
 
@@ -226,7 +233,7 @@ class ResultRecorder:
         return FailedAttempt(self.scheduler, task, shard, report, alternatives)
 
     def handle_bundle_success(self, sender: NodeId, success: messages.BundleSucceeded) -> None:
-        """Record a success as if each member of the bundle had sent its own report."""
+        """Record a success as if each job of the bundle had sent its own report."""
         keys = success.keys
         counts = success.counts
         task_id = parse_task_id(keys[0].task)
@@ -630,7 +637,10 @@ class ResultRecorder:
         self.finish_run(task, run, failure_state if error else _pick_success_state(task, run), error=error)
 
     def _finish_targets(self, task: LiveTask, run: LiveRun, targets: model.TargetTotals) -> None:
-        """End a run in which targets or their list have failed. A run of some targets answers only for these."""
+        """End a run in which targets or their list have failed.
+
+        If the user has chosen only some targets for the run, the failures of other targets do not count.
+        """
         chosen = run.request.targets
         parts = [shard.totals.targets for shard in run.shards.values() if shard.totals.targets]
         errors = sorted((target, name_host(text, fault)) for part in parts for target, text, fault in part.errors)
@@ -649,7 +659,7 @@ class ResultRecorder:
     def finish_run(self, task: LiveTask, run: LiveRun, state: str, *, error: str = "", restart: bool = False) -> None:
         """End the run. If it has published everything and the task has steps, begin those instead.
 
-        `restart`: a successor takes its place, for the reason in `error`.
+        With `restart`, a new run takes its place, for the reason in `error`.
         """
         # A run that is "partial" without an error only has dead letters.
         has_failed = state in ("failed", "partial") and bool(error)
@@ -873,7 +883,11 @@ def _list_superseded_letters(task: LiveTask, run: LiveRun, replaced: set[str]) -
 
 
 def _list_superseded_targets(task: LiveTask, run: LiveRun, replaced: set[str]) -> list[str]:
-    """Do the same for one result of targets. Its failed targets are those of the last list, even if it appends."""
+    """Return the ids of the dead letters that the run has made obsolete, in a task whose targets form one result.
+
+    The entries for failed targets of earlier runs are obsolete even if the run appends, because only the last list
+    counts.
+    """
     if not run.shards:  # the list was empty, so the earlier result stays
         return []
     old = set(find_superseded_letter_ids(task.facts, run.name, run.origin or run.name, {""}))

@@ -41,7 +41,7 @@ MAX_OUTAGE_BACKOFF = 6
 """During an outage, the delay stops growing after this attempt: by default at 32 seconds."""
 MIN_YIELD_SECONDS = 60.0
 YIELD_FACTOR = 10
-"""A task whose requests keep closing its `rate_key` yields for so many times its `Retry-After`."""
+"""A task whose requests keep closing its `rate_key` lets others go first for this many times its `Retry-After`."""
 
 
 def is_outage(code: str) -> bool:
@@ -56,9 +56,10 @@ def get_retry_policy(scheduler: SchedulerState, task: LiveTask) -> tuple[Retry, 
 
 
 def count_rate_limit(task: LiveTask, shard: LiveShard, report: FailedReport, now: float) -> None:
-    """Let the others of its `rate_key` go first, if the task is limited again. Call it after `FailedAttempt.count`.
+    """Count a failure due to a rate limit. From the second on, the other tasks of the `rate_key` go first.
 
-    Its own account may be over its quota. It would then close the key whenever that has just opened.
+    The task's own account may be over its quota. It would then close the key whenever that has just opened. Call this
+    after `FailedAttempt.count`.
     """
     has_advanced = shard.stuck_since == now
     if has_advanced:
@@ -70,7 +71,7 @@ def count_rate_limit(task: LiveTask, shard: LiveShard, report: FailedReport, now
 
 
 def _has_checkpoint(task: LiveTask) -> bool:
-    if task.effective.spec.has_target_scopes:  # only the sink has theirs
+    if task.effective.spec.has_target_scopes:  # the checkpoints of targets are only in the sink
         return any(load.totals.targets for load in task.iter_recent_loads())
     return any(position is not None for _, position in iter_positions(task))
 
@@ -78,7 +79,7 @@ def _has_checkpoint(task: LiveTask) -> bool:
 class FailedAttempt:
     """The failure of a shard under the retry policy of its task. Call `count` first.
 
-    `alternatives`: the eligible nodes if the cause may lie with the host, and otherwise none.
+    `alternatives` lists the eligible nodes if the cause may lie with the host, and is otherwise empty.
     """
 
     def __init__(
@@ -108,7 +109,7 @@ class FailedAttempt:
         return self._has_untried_node and has_attempt
 
     def count(self) -> None:
-        """Count it. An outage that is retried without end uses up none of the attempts for other errors."""
+        """Count the failure against the shard's attempts. An outage that is retried without end uses up none."""
         if self._is_failed_probe:
             return
         is_wait = self._is_endless or self._report.give_up_after is not None

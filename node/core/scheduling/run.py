@@ -37,10 +37,14 @@ CANCEL_PUBLISH_TIMEOUT = 30.0
 
 @dataclass(slots=True, eq=False, repr=False, kw_only=True)
 class LiveRun:
-    """A run in progress. `phase`: plan, wait (until the plan is durable), shards, publish, steps.
+    """A run in progress, in the memory of its steward.
 
-    `solo`: one job does everything. `min_records`: with fewer records the run is not published. `step`: the plan,
-    publish or steps job, which is treated like a shard.
+    Attributes:
+        solo: Whether one job reads and publishes everything.
+        min_records: The fewest records with which the run is published.
+        phase: "plan", "wait" (until the plan is durable), "shards", "publish" or "steps".
+        step: The job that plans, publishes or runs the task's `[[steps]]`. It is tracked like a shard.
+
     """
 
     request: RunRequest
@@ -61,7 +65,7 @@ class LiveRun:
     crashes: int
     """How often the task has hung or crashed a worker of its own since its last progress."""
     host_failures: tuple[model.HostFailure, ...] = ()
-    """The oldest comes first."""
+    """The hosts on which jobs of the task have failed, oldest first."""
     has_begun: bool = False
     """Whether this steward or an earlier one may have leased a job of the run."""
     streams: dict[str, model.StreamProfile] = field(default_factory=dict)
@@ -97,7 +101,7 @@ class LiveRun:
     only_stream: StreamPlan | None = None
     """The key and the mode that the plan has chosen for the sinks of a task with a single stream."""
     stream_runs: RunStreams | None = None
-    """Set if the run has several streams. It then stays in the phase "shards" until all are published."""
+    """The run's streams, if it has several. It then stays in the phase "shards" until all are published."""
     cursor: Any = None
     """The cursor that the run leaves, once it is published."""
     loaded: model.FinishedLoad | None = None
@@ -296,8 +300,8 @@ class LiveRun:
         steward waits for the executor's report, or has the run published again, for at most `CANCEL_PUBLISH_TIMEOUT`
         seconds.
 
-        A task of a batch waits for the last report of each job. So the batch counts the rows of a commit that was under
-        way, and does not finish before it.
+        A task in a task batch waits for the last report of each job. So the task batch counts the rows of a commit that
+        was under way, and does not finish before it.
         """
         if self.cancelled_since is None:
             self.cancelled_since = now

@@ -89,7 +89,7 @@ def find_run_definition(task: LiveTask, run: str) -> EffectiveSpec:
 def create_run(
     task: LiveTask, request: RunRequest, token: Token, now_ms: int, *, definition: EffectiveSpec, sharded: bool
 ) -> LiveRun:
-    """Create a new run. `sharded`: whether the source splits its runs into shards.
+    """Create a new run. `sharded` says whether the source splits its runs into shards.
 
     A run over a range is always planned, because the plan says what the run covers. The plan of a dead-letter replay
     is fixed.
@@ -204,7 +204,7 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
         run.begin_steps(loaded)
         return
 
-    if spec.has_target_scopes:  # their cursors are in the sink. A retry skips those that the retried run has published
+    if spec.has_target_scopes:  # the sink has the targets' cursors. A retry skips targets that are already published
         before = task.facts.runs.get(run.request.origin)
         fact = merge.pick_run_fact(before.facts) if before else None
         if fact and fact.revision == run.effective.revision:
@@ -233,9 +233,9 @@ def set_starting_point(scheduler: SchedulerState, task: LiveTask, run: LiveRun) 
 
 
 def _find_finished_load(task: LiveTask, run: LiveRun) -> FinishedLoad | None:
-    """Return the load of a run that begins with its steps; None for other runs.
+    """Return the finished load if the run can begin directly with the task's `[[steps]]`, or else None.
 
-    A retry does so if only the steps have failed, unless the task has started over since.
+    A task of steps alone always can. A retry can if only the steps have failed, unless the task has started over since.
     """
     if run.effective.spec.steps and run.effective.spec.has_only_steps:
         return FinishedLoad(run.name, "succeeded", 0)
@@ -248,7 +248,7 @@ def _find_finished_load(task: LiveTask, run: LiveRun) -> FinishedLoad | None:
 
 
 def _find_unfinished_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun) -> str:
-    """Return the earlier run whose positions this run can take over. "": none.
+    """Return the id of the earlier run whose positions this run can take over, or "" if there is none.
 
     Usually that is the run that the user retries. An incremental run also continues an unpublished last run if:
 
@@ -397,7 +397,7 @@ def _resume_from_run(scheduler: SchedulerState, task: LiveTask, run: LiveRun, or
 
 
 def find_cursor(task: LiveTask, generation: int) -> object:
-    """Return the highest cursor that a run of this generation has left; without a field, the last one."""
+    """Return the highest cursor that a run of this generation has left, or the last if there is no cursor field."""
     given = task.desired.cursor if generation == task.desired.generation else None
     step = _pick_last_cursor if task.effective.spec.incremental is None else _pick_highest_cursor
     cursor: object = merge.fold_carried_state(task.facts, step, None, generation, task.desired.cursor_revision)
@@ -416,12 +416,12 @@ def _pick_highest_cursor(cursor: object, states: Sequence[CarriedState]) -> obje
 
 
 def list_covered_range_parts(task: LiveTask, generation: int) -> list[tuple[object, object]]:
-    """Return the ranges that finished shards of this generation cover, not joined."""
+    """Return the ranges that finished shards of this generation cover, without merging adjacent ones."""
     return [part for _, part in merge.list_covered_ranges(task.facts, generation)]
 
 
 def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mesh_id: str, is_command: bool) -> Job:
-    """Build the job for a shard that is leased now. `nodes`: how many nodes are alive."""
+    """Build the job for a shard that is leased now. `nodes` is the number of live nodes."""
     # The run is published, and only the task's steps remain.
     if run.loaded is not None:
         return _build_steps_job(task, run, run.loaded)
@@ -457,7 +457,10 @@ def build_job(task: LiveTask, run: LiveRun, shard: LiveShard, *, nodes: int, mes
 
 
 def _build_retry_hints(task: LiveTask, run: LiveRun) -> dict[str, Any]:
-    """Tell a retry what is published already. It may not be able to continue the failed run, as after an edit."""
+    """Return the `Job.hints` that tell a retry what is already published.
+
+    It needs them if it cannot continue the failed run, for example after an edit.
+    """
     retried = _list_retried_runs(task, run.name)
     if retried and run.effective.spec.has_target_scopes:
         return {RETRIED_RUN_HINT: retried[0]}
@@ -490,7 +493,7 @@ def _find_last_reload(task: LiveTask, run: LiveRun) -> int:
 
 
 def _build_targets_job(task: LiveTask, run: LiveRun, job: Job, *, nodes: int, mesh_id: str) -> Job:
-    """Extend the job of a task with targets. Each shard plans and publishes its own, and needs the data for both."""
+    """Add to a job what a task with targets needs. Each shard plans and publishes its own targets."""
     requests = [request for request in task.desired.requests if request.run <= run.name]
     refreshes = [request for request in requests if request.refreshes_targets]
     reloads = [request for request in requests if request.reloads_targets]
@@ -804,7 +807,7 @@ def _count_committed_letters(run: LiveRun) -> int:
 
 
 def _encode_spec_with_rate(effective: EffectiveSpec, key: str | None, rate: float | None, priority: int) -> bytes:
-    """Encode the spec of a run with the rate key and what goes with it, as the user may have changed them since."""
+    """Encode the spec of a run with the task's current rate key, rate and priority, which a user may have changed."""
     spec = effective.spec
     if key == spec.limits.rate_key and (key is None or (rate, priority) == (spec.limits.rate, spec.priority)):
         return effective.raw

@@ -40,7 +40,7 @@ _LOGIN_CODES = frozenset({"credentials", "access", "secret-command", "sign-in", 
 _SERVER_ERROR = re.compile(r"HTTP Error 5\d\d|5\d\d Server Error|Server error '5\d\d|ClientResponseError: 5\d\d")
 """A 5xx in the words of urllib, requests, httpx and aiohttp. The exceptions of a Python function have no code."""
 _LOGIN_ERROR = re.compile(r"HTTP Error 401|401 Client Error|Client error '401|Error: 401|invalid_(grant|client)")
-"""The same for a 401, and the refusals of OAuth 2.0, which come with status 400 (RFC 6749, section 5.2)."""
+"""A 401 in the words of HTTP libraries, and the refusals of OAuth 2.0, which have status 400 (RFC 6749, 5.2)."""
 _URL_HOST = re.compile(r"[\w+]+://(?:[^/?#]*@)?([^/?#]+)")
 
 
@@ -53,9 +53,14 @@ class ServerError(enum.Enum):
 
 
 class ServerKey(NamedTuple):
-    """`side`: "proxy", "source" or "sink". `tenant`, `server`: digests of the name and the address.
+    """Identifies a server, or a login at a server, that tasks of one tenant use.
 
-    `login`: a digest of the names of the credentials, or 0 for the server itself.
+    Attributes:
+        tenant: A digest of the tenant's name.
+        side: "proxy", "source" or "sink".
+        server: A digest of the server's address.
+        login: A digest of the names of the credentials, or 0 for the server itself.
+
     """
 
     tenant: int
@@ -129,7 +134,7 @@ def list_credentials(tenant: str, spec: TaskSpec, side: str) -> list[str]:
 def classify_failure(report: FailedReport) -> ServerError | None:
     """Return how a failure may concern all tasks of its server, or None if it is the fault of its own task.
 
-    Backlogs and lists both decide by this function.
+    Both backlogs of tasks and lists of targets detect outages with this function.
     """
     if report.fault is None:
         return None
@@ -186,7 +191,7 @@ def _find_address(table: PluginTable) -> str:
     if "connection" in table:
         return str(table["connection"])
 
-    config = table.get("config")  # that of a function or a program
+    config = table.get("config")  # the options of a function or a program
     options = table | config if isinstance(config, dict) else table
     for value in (options.get("url"), *options.values()):
         url = _URL_HOST.match(value) if isinstance(value, str) else None

@@ -39,20 +39,20 @@ class LiveShard:
     _state: str = "pending"
     node: NodeId | None = None
     sink_nodes: tuple[str, ...] = ()
-    """`Job.sink_nodes` of its last lease."""
+    """The nodes that run the sinks under the shard's last lease, as in `Job.sink_nodes`."""
     failed_nodes: dict[NodeId, bool] | None = None
     """Node whose host may have caused a failure -> whether that error is retryable. The oldest comes first."""
     is_probe: bool = False
     """Whether this attempt tests a host that has failed before; see `avoidance`."""
     rate: float | None = None
-    """The last rate that its executor was told."""
+    """The rate limit that was last sent to the shard's executor."""
     attempt: int = 1
     stalled_attempts: int = 0
     """Failed attempts in a row that did not advance the position."""
     throttled_attempts: int = 0
     """Attempts since the last progress that ended because the source asked to wait, or in a tolerated outage."""
     stuck_since: float = math.inf
-    """When the first of these failures has reached this steward."""
+    """When the first failure since the shard's last progress reached this steward."""
     _failed_position: Any = None
     position: Any = None
     reached: Any = None
@@ -128,7 +128,7 @@ class LiveShard:
 
     @property
     def has_recovered(self) -> bool:
-        """Whether it has committed since its last error."""
+        """Whether the shard has committed since its last error."""
         return bool(self.position != self._failed_position)
 
     def release(self) -> None:
@@ -176,8 +176,9 @@ class LiveShard:
 
 
 ByState = defaultdict[str, OrderedDict[str, LiveShard]]
-"""State -> key -> shard, in the order in which the shards entered the state. `_BEGUN`: see
-`ShardSet.list_begun_shards`.
+"""An index of shards by state and then by key, in the order in which they entered the state.
+
+The extra state `_BEGUN` holds the shards for `ShardSet.list_begun_shards`.
 """
 
 
@@ -193,7 +194,10 @@ class ShardSet(dict[str, LiveShard]):
         self._succeeded = 0.0
 
     def list_begun_shards(self) -> list[LiveShard]:
-        """Return the open shards on which work has begun. Those that ended since the last call go into the sums."""
+        """Return the open shards on which work has begun.
+
+        As a side effect, the shards that have ended since the last call are added to the cached totals.
+        """
         begun = self._by_state[_BEGUN]
         for shard in [shard for shard in begun.values() if shard.state not in OPEN_STATES]:
             del begun[shard.key]
@@ -253,7 +257,7 @@ class ShardSet(dict[str, LiveShard]):
 def interpolate_weight(plan: PlannedShard, position: Any) -> float:
     """Return the part of a shard's weight that lies before `position`; 0 if its positions are not numbers."""
     start = plan.start or 0
-    if isinstance(position, dict):  # such as that of a list of targets
+    if isinstance(position, dict):  # such as the position in a list of targets
         position = position.get("done")
     if not all(isinstance(number, int | float) for number in (position, start, plan.end)) or plan.end <= start:
         return 0.0

@@ -22,7 +22,10 @@ from node.spec.streams import list_all_transforms
 class PluginUse(NamedTuple):
     """What one plugin of a task needs from a node.
 
-    `roots`: the names of those that a plugin uses with its options; None if that is unknown.
+    Attributes:
+        roots: The names of the roots that the plugin uses with its options; None if they are unknown.
+        runs_sql: Whether it is a sink that can run the SQL of a step.
+
     """
 
     roots: frozenset[str] | None = None
@@ -30,13 +33,13 @@ class PluginUse(NamedTuple):
 
 
 InspectPlugin = Callable[[str, PluginTable], PluginUse]
-"""Takes the role ("source", "transform" or "sink") and the table of a plugin."""
+"""A function that returns what a plugin needs, given its role ("source", "transform" or "sink") and its table."""
 
 
 def derive_sides(
     needs: TaskRequirements, nodes: Mapping[NodeId, NodeFacts], inspect: InspectPlugin
 ) -> list[TaskRequirements]:
-    """Return the needs of the node that gets the job, followed by those of each sink that it may reach remotely."""
+    """Return the needs of the node that gets the job, followed by the needs of each sink that it may reach remotely."""
     if (spec := needs.spec) is None or spec.targets:
         return [needs]
 
@@ -63,7 +66,10 @@ def derive_sides(
 def _derive_step_side(
     steps: TaskRequirements, sinks: Sequence[TaskRequirements], uses: Sequence[PluginUse], *, has_sql: bool
 ) -> TaskRequirements:
-    """Steps run at a sink: the one that runs SQL, or else the first that writes files, or else the first."""
+    """Return the needs of the job that runs a task's `[[steps]]`.
+
+    Steps run at a sink: the one that runs SQL, or else the first that writes files, or else the first.
+    """
     index = min(range(len(sinks)), key=lambda index: (not (has_sql and uses[index].runs_sql), not sinks[index].roots))
     sink = sinks[index] if has_sql else replace(sinks[index], plugins=frozenset(), secrets=frozenset())
     return replace(sink, plugins=sink.plugins | steps.plugins, secrets=sink.secrets | steps.secrets)

@@ -48,7 +48,7 @@ class SchedulerState:
     """
 
     is_command = False
-    """Set by the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
+    """Whether this is the private node of a command. It is only passed on to the jobs; see `Job.run_policy`."""
     paused_tenants: Mapping[str, str] = MappingProxyType({})
     """Tenant -> who has paused it. Change it with `Core.set_paused_tenants`."""
     request_upstream: Callable[[TaskKey], None] | None = None
@@ -86,12 +86,12 @@ class SchedulerState:
         self.writes_log: Callable[[Sequence[PluginTable]], bool] = lambda _: False
         """Tells whether one of these sinks `is_log`."""
         self.mesh_id = ""
-        """Tells this mesh's submits from those of another mesh with the same Idempotency-Key."""
+        """The id of this mesh, which tells its submits from another mesh's submits with the same Idempotency-Key."""
         self.keep_runs = KEEP_RUNS
         self.default_retry = Retry()
-        """For tasks that have no retry policy of their own."""
+        """The retry policy for tasks that have none of their own."""
         self.default_attempts = DEFAULT_ATTEMPTS
-        """For a retry policy without `attempts`."""
+        """The number of attempts for a retry policy that does not set `attempts`."""
 
         self.unsaved: dict[tuple[int, str], int] = {}
         """(slot, submission) -> the log write that makes the newest request of a user about this submission durable
@@ -103,9 +103,9 @@ class SchedulerState:
 
         self.tasks = LiveTaskIndex()
         self.dependents: set[TaskKey] = set()
-        """The live tasks that have `after`, and some that are gone."""
+        """The live tasks that have `after`. It may still include tasks that are no longer live."""
         self.batch_dependents: set[TaskKey] = set()
-        """Likewise, those that have `after_batch`."""
+        """The live tasks that wait for a task batch with `after_batch`, and some that are no longer live."""
         self.site_tasks: set[TaskKey] = set()
         """The tasks with `sites` that may have changed. The service that announces them empties it."""
         self.bulk: dict[tuple[int, str], list[BulkGroup]] = {}
@@ -254,7 +254,7 @@ class SchedulerState:
 
     @property
     def run_policy(self) -> RunPolicy:
-        """That of the jobs which this node leases."""
+        """The `RunPolicy` of the jobs that this node leases."""
         return COPY_POLICY if self.is_command else TASK_POLICY
 
     @property
@@ -293,13 +293,13 @@ class SchedulerState:
             self.wake_task(task, since_ms=self.wall_ms)
 
     def wake_task(self, task: LiveTask, *, since_ms: int) -> None:
-        """Add the task to `woken`, unless it waits there. `since_ms`: see `LiveTask.queue_due_runs`."""
+        """Add the task to `woken`, unless it is there already. It counts as waiting from `since_ms`."""
         if not task.woken_ms:
             task.woken_ms = since_ms
             self.woken.append(task)
 
     def emit_notice(self, task: LiveTask, state: str, *, fault: Fault | None = None, **data: object) -> None:
-        """Report a task's new state as an event. `fault`: of the error in `data`; the event names its host."""
+        """Report a task's new state as an event. If `fault` is given, the event names the host of that error."""
         fields = {"task": str(task.id), **_identify_tasks(task.submission, data.get("run")), "state": state, **data}
         if fault and fault.host:
             fields["host"] = fault.host

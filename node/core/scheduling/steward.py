@@ -58,7 +58,10 @@ from state.summaries import is_run_pruned
 UNPARK_INTERVAL = 0.25
 """Seconds between attempts to lease work that no node could take. Shorter: more CPU if much work waits."""
 UNPARK_DELAY_PER_ITEM = 0.0001
-"""That interval per parked item, while other nodes run bundles. The attempts then take about a fifth of the time."""
+"""Seconds per parked item until parked work is tried again, once another node has reported that it has room.
+
+The attempts then take about a fifth of the steward's time.
+"""
 RECHECK_INTERVAL = 1.0
 """Seconds between two checks of the slots that may need another steward.
 
@@ -72,11 +75,11 @@ MAX_ADOPTED_PER_TICK = 5000
 answer nothing for seconds, and lose its slots as a result.
 """
 LIVE_TASK_COST = 20
-"""A submission or a live task costs about as much as this many bulk tasks."""
+"""The cost of taking up a submission or a live task, measured in bulk tasks; see `MAX_ADOPTED_PER_TICK`."""
 MAX_WOKEN_PER_TICK = 25
 """Woken tasks that are advanced in one tick: about 10 ms if each starts a run. Thousands may share one schedule."""
 RUNS_PER_WOKEN_TASK = 10
-"""Reading so many kept runs for the first time costs about as much as one woken task."""
+"""The number of kept runs whose first reading costs about as much as advancing one woken task."""
 MAX_ABANDONED_PER_TICK = 25
 """Items that fail in one tick because an outage has lasted too long. More would hold up the node."""
 TENANT_WAKEUP_STEP = 0.0002
@@ -86,8 +89,11 @@ TENANT_WAKEUP_STEP = 0.0002
 class Steward:
     """Schedules the tasks in the slots that this node stewards.
 
-    `sharded(name)`: whether this source plugin splits its runs into shards. `resumes(name)`: `resumes_last_run`.
-    `captures_changes(name)`: the attribute of that name.
+    Args:
+        sharded: Tells whether the source plugin with a given name splits its runs into shards.
+        resumes: Tells whether that plugin continues where its last run ended (`Source.resumes_last_run`).
+        captures_changes: Tells whether that plugin follows a change log (`Source.captures_changes`).
+
     """
 
     def __init__(
@@ -207,7 +213,7 @@ class Steward:
             self._dirty_tasks.update(key for key in self.scheduler.tasks.list_slot_keys(slot) if key[1] in submissions)
 
     def on_members_changed(self, lost_nodes: Iterable[NodeId]) -> None:
-        """Recheck all slots. `lost_nodes`: nodes that have died, left or been restarted."""
+        """Recheck all slots, and requeue the jobs of the `lost_nodes`, which have died, left or been restarted."""
         self._recheck_all = True
         self._recheck_at = self.scheduler.now + self.scheduler.ownership.config.takeover_delay
         for node in lost_nodes:
@@ -216,7 +222,10 @@ class Steward:
             self.reclaimer.requeue_node_jobs(node)
 
     def set_paused_tenants(self, tenants: Mapping[str, str]) -> None:
-        """Hold back all tasks of these tenants, and release those of the others. `tenants`: tenant -> who paused it."""
+        """Hold back all tasks of these tenants, and release the tasks of all others.
+
+        `tenants` maps each paused tenant to the user who has paused it.
+        """
         scheduler = self.scheduler
         changed = tenants.keys() ^ scheduler.paused_tenants.keys()
         scheduler.paused_tenants = tenants
@@ -267,8 +276,9 @@ class Steward:
         self._next_unpark = min(self._next_unpark, self.scheduler.now + delay)
 
     def on_write_settled(self, write_id: int, level: int) -> None:
-        """Continue the runs whose plan is on disk. `level`: the number of disks that hold the write; 0 if the disk
-        was too slow.
+        """Continue the runs whose plan is on disk.
+
+        `level` is the number of disks that hold the write, or 0 if the disk was too slow.
         """
         if not level:
             self.results.wait_for_barrier(write_id)
@@ -564,7 +574,7 @@ class Steward:
         self.scheduler.trim_spec_cache(slot)
 
     def _adopt_submit_part(self, slot: int, name: str, start: int, by_shape: dict[bytes, list[int]]) -> None:
-        """Add the tasks of the part that have not begun to `by_shape`. Those with facts become live tasks."""
+        """Add the tasks of one `SubmitPart` that have not begun to `by_shape`. Tasks with facts become live tasks."""
         ledger = self.scheduler.replicator.ensure_ledger(slot)
         submission = ledger.submissions[name]
         specs = ledger.get_part_specs(name, start)
@@ -644,7 +654,7 @@ class Steward:
                 shard.state = "leased"
                 shard.node = lease.node
                 shard.leased_at = lease.at
-                shard.position = None  # the job began without one, even if that of a former steward has arrived since
+                shard.position = None  # the job began without one, whatever a former steward has recorded since
                 shard.rate = submitted.limits.rate
                 self.scheduler.rates_changed[key] = task
                 self.scheduler.backlog.track_leases(task)
@@ -680,7 +690,7 @@ class Steward:
             self.scheduler.tasks.pop(task.id)
 
     def _register_task(self, task: LiveTask) -> None:
-        """Register the task with the parts that watch its slot's lease, its upstream tasks, a batch or its sites."""
+        """Register the task with whatever watches its slot's lease, upstream tasks, task batch or sites."""
         spec = task.effective.spec
         if task.needs_quorum:
             self.readiness.quorum_tasks.add(task.id)

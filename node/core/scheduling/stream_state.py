@@ -19,7 +19,7 @@ from state.facts import StreamState, make_publish_key, split_shard_key
 
 
 def collect_stream_states(task: TaskFacts, *, without: str = "") -> dict[str, StreamState]:
-    """Return the state of every stream that a run has planned, by name. `without`: ignore this run and its retries."""
+    """Return the state of each planned stream by name, ignoring the run `without` and its retries."""
     pruned = (state for summary in task.summaries for state in summary.streams)
     states: dict[str, StreamState] = merge.fold_run_states(
         task, pruned, _list_run_states, _add_states, {}, without=without
@@ -40,7 +40,10 @@ def _add_states(earlier: dict[str, StreamState], newer: Sequence[StreamState]) -
 
 
 def apply_given_cursors(states: dict[str, StreamState], desired: merge.DesiredState) -> dict[str, StreamState]:
-    """Put in the cursors that the user has set. Each counts as a reload from there, until a run leaves a new cursor."""
+    """Apply the cursors that the user has set to the states of the streams.
+
+    Each counts as a reload from that cursor, until a run leaves a new one.
+    """
     for name, (revision, generation, cursor) in (desired.stream_cursors or {}).items():
         if (state := states.get(name)) is None or state.plan.generation != generation:
             continue

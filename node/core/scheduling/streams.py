@@ -39,14 +39,14 @@ MAX_NAMED_STREAMS = 5
 
 
 class RunStreams:
-    """The streams of a run in progress. `states`: their state before this run; None until a job needs it."""
+    """Tracks the streams of a run in progress. `states` is their state before the run; None until it is needed."""
 
     def __init__(self, plans: Sequence[StreamPlan], shards: ShardSet, min_records: int) -> None:
         self.plans = {plan.name: plan for plan in plans}
         self.states: dict[str, StreamState] | None = None
         self._shards = shards
         self.has_earlier_streams = any(plan.status == "succeeded" for plan in plans)
-        """The run is a retry, and leaves out streams that are published already. So `min_records` was reached."""
+        """Whether the run is a retry that leaves out already published streams. If so, `min_records` was reached."""
         self._min_records = 0 if self.has_earlier_streams else min_records
 
         self._readers: dict[str, list[LiveShard]] = {plan.name: [] for plan in plans if not plan.status}
@@ -76,7 +76,7 @@ class RunStreams:
 
         self._deferred: set[str] = set()
         self._groups: dict[str, list[str]] = {}
-        """Each stream that was deferred and is no longer -> the streams of its group, beginning with the leader."""
+        """Maps each stream that is released for publishing with a group to that group, whose leader comes first."""
         for shard in (shard for name in self._held for shard in self._readers[name]):
             shard.retry_at = math.inf
 
@@ -165,7 +165,7 @@ class RunStreams:
             self._ready.append(publish)
 
     def _release_waiting_streams(self, *, publishes: bool) -> None:
-        """Continue with the streams that no longer wait for others. `publishes`: streams may be published by now."""
+        """Release the streams that no longer wait for others. `publishes` says whether publishing is allowed yet."""
 
         def holds_back(name: str) -> bool:
             if publishes:
@@ -229,7 +229,7 @@ class RunStreams:
         self._ready = deque(shard for shard in self._ready if shard is not publish)
 
     def repeat_shards(self, publish: LiveShard, lost: Collection[str]) -> None:
-        """Hold the stream back again, and run these shards again. `lost`: their keys as the sinks know them."""
+        """Put off publishing a stream, and run its `lost` shards again, given by their keys in the sinks."""
         name = split_shard_key(publish.key)[0]
         self._shards.reopen_shards([shard for shard in self._readers[name] if split_shard_key(shard.key)[1] in lost])
         self._hold_publish(publish)

@@ -52,10 +52,10 @@ from state.merge import DesiredState, RunRequest
 from state.summaries import is_run_pruned, parse_run_revision
 
 MAX_CATCH_UP = 1000
-"""How many missed instants `catch_up = "all"` makes up for at most."""
+"""The most missed scheduled times that `catch_up = "all"` makes up for."""
 
 MISSED_AFTER_MS = 60_000
-"""An instant that lies further back counts as missed, and `catch_up` decides whether it runs."""
+"""The age from which a scheduled time counts as missed, so that `catch_up` decides whether it runs."""
 
 MAX_CLOCK_SKEW_MS = 60_000
 """By how much the clocks of two nodes may differ before one counts as ahead."""
@@ -75,9 +75,15 @@ _NO_FACTS = TaskFacts()
 
 
 class TaskBatchWait(NamedTuple):
-    """What the steward has last read about the `batch` for which a `run` waits.
+    """What the steward has last read about the task batch for which a run waits.
 
-    `progress`: for users. `ended_ms`: when the wait was over, or 0. `cancel_reason`: set if the run must not be done.
+    Attributes:
+        batch: The name of the task batch.
+        run: The id of the waiting run.
+        progress: The progress of the task batch, as a text for users.
+        ended_ms: When the wait was over, or 0 while it lasts.
+        cancel_reason: Why the run must be cancelled; empty if it may start.
+
     """
 
     batch: str
@@ -92,7 +98,7 @@ class LiveTask:
     """A task in the memory of its steward; a `BacklogItem`."""
 
     held_until_ms = 0
-    """A live task is queued only after its run has started; see `awaits_start_time`."""
+    """Always 0, because a live task is queued only after its run has started; see `awaits_start_time`."""
 
     id: TaskId
     submission: SubmissionFacts
@@ -101,7 +107,7 @@ class LiveTask:
     run: LiveRun | None = None
     queued: bool = False
     is_unplaceable: bool = False
-    """No node was eligible at the last attempt to lease a job."""
+    """Whether no node was eligible at the last attempt to lease a job."""
     due_times: list[int] = field(default_factory=list)
     """Scheduled instants (ms) whose runs wait for their turn."""
     ended_runs: set[str] = field(default_factory=set)
@@ -156,7 +162,10 @@ class LiveTask:
 
     @property
     def admission_limits(self) -> Limits | None:
-        """See `KeyedItem`. Only solo jobs are held back. A task that never ends takes no place from others."""
+        """The task's limits if its next job must be admitted by their `rate_key`, and otherwise None.
+
+        Only solo jobs are held back. A task that never ends is not, because it takes no place from others.
+        """
         limits = self.effective.limits
         if not limits.rate_key or self.effective.is_continuous:
             return None
@@ -191,7 +200,7 @@ class LiveTask:
 
     @property
     def host_failures(self) -> tuple[HostFailure, ...]:
-        """Those of the open run, or else of the last one."""
+        """The hosts on which the task has failed, according to the open run, or else to the last run."""
         if self.run is not None:
             return self.run.host_failures
         last = merge.find_run_fact(self.facts, self.facts.runs.newest)
@@ -205,7 +214,11 @@ class LiveTask:
         return [failure for failure in failures if wall_ms - failure.at_ms < HOST_FAILURE_SHOWN_MS]
 
     def get_node_speeds(self, shard: LiveShard) -> NodeSpeeds | None:
-        """Return the speeds, or None if they do not decide where the shard runs: files and tables need all CPUs."""
+        """Return the measured speeds of the nodes, or None if speed does not decide where the shard runs.
+
+        It decides only for a recurring task, and a solo job or a shard with an affinity. Files and tables need all
+        CPUs.
+        """
         if not self.effective.starts_itself or self.run is None or not (self.run.solo or shard.plan.affinity):
             return None
         self._speeds = self._speeds or NodeSpeeds()
@@ -213,7 +226,10 @@ class LiveTask:
 
     @property
     def delay_ms(self) -> int:
-        """How long after its instant a scheduled run starts. The run is named by the instant, so this may change."""
+        """The milliseconds by which `spread` delays a scheduled run.
+
+        The delay may change between runs, because a run is named after its scheduled time.
+        """
         spec = self.effective.spec
         if not spec.spread:
             return 0
@@ -230,7 +246,10 @@ class LiveTask:
         return self.run.request.at_ms / 1000 + deadline - (seconds.high if seconds else 0)
 
     def measure_lag(self, wall_ms: int) -> float | None:
-        """Return the seconds since `find_lag_start`. None before that time, and for a task without a schedule."""
+        """Return the seconds since the last good run of a scheduled task began; see `find_lag_start`.
+
+        Returns None before the first run is due, and for a task without a schedule.
+        """
         if not self.scheduled:
             return None
         since = self.find_lag_start()
@@ -239,7 +258,7 @@ class LiveTask:
     def find_lag_start(self) -> int:
         """Return when the last good run of a scheduled task began, or else when its first run is due.
 
-        With targets, it is the last success of the stalest one in the list that counts.
+        For a task with targets, it is the last success of the target that is most out of date.
         """
         last = self.past_runs.last_good
         since = last.started_ms if last else self.find_next_start_time(self.submission.created_ms)
@@ -321,13 +340,13 @@ class LiveTask:
 
     @property
     def is_streaming(self) -> bool:
-        """Whether a run without an end is reading. It can never succeed, so this must end an earlier failure."""
+        """Whether a run that never ends is reading. It cannot succeed, so this is what clears an earlier failure."""
         if self.run is None or not self.effective.is_continuous:
             return False
         return any(shard.reached is not None for shard in self.run.shards.list_begun_shards())
 
     def pick_cursor(self, cursors: Iterable[object]) -> object:
-        """Return the highest of these cursors; without a field, the last one."""
+        """Return the highest of these cursors, or the last one if the task has no cursor field."""
         candidates = [cursor for cursor in cursors if cursor is not None]
         if candidates and self.effective.spec.incremental is not None:
             return functools.reduce(ordering.pick_higher, candidates)
@@ -448,7 +467,7 @@ class LiveTask:
         return wait is None or not wait.ended_ms
 
     def find_batch_wait(self, request: RunRequest) -> TaskBatchWait | None:
-        """Return the last reading, unless it was for an earlier run or for another batch."""
+        """Return `batch_wait`, unless it was read for an earlier run or for another task batch."""
         wait = self.batch_wait
         is_current = wait is not None and (wait.batch, wait.run) == (self.effective.spec.after_batch, request.run)
         return wait if is_current else None
@@ -533,7 +552,7 @@ class LiveTask:
         return compute_rate_share(limits, shards, running)
 
     def update_shard_rates(self) -> dict[NodeId, list[tuple[JobKey, float]]]:
-        """Update the shards whose share of the rate has changed enough. Returns the new rates of the jobs, by node."""
+        """Update the rate of each shard whose share has changed enough. Returns the new rates of the jobs, by node."""
         rates: dict[NodeId, list[tuple[JobKey, float]]] = {}
         run = self.run
         share = self.get_rate_share()
@@ -583,8 +602,8 @@ class LiveTask:
     def queue_due_runs(self, wall_ms: int, *, waited_since_ms: int) -> None:
         """Add the scheduled times that have come to `due_times`, as `catch_up` and `overlap` say.
 
-        `waited_since_ms`: since when the steward has only been busy with other tasks. That time makes no instant count
-        as missed, so each one is judged as if the steward had come to it at once.
+        `waited_since_ms` is the time since which the task has waited while the steward was busy with others. That wait
+        does not make a scheduled time count as missed: each is judged as if the steward had come to it at once.
         """
         at_ms = max(waited_since_ms, self.submission.created_ms, self.desired.updated_ms)
         while at_ms < wall_ms:
@@ -707,7 +726,10 @@ def _derive_sourceless_requirements(spec: TaskSpec, roots: dict[str, str], origi
 
 
 def _derive_target_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
-    """Add what the list needs. Without a secret or a connection that the list names, only that target fails."""
+    """Return what a node must have to run a task with targets, and to read their list.
+
+    Secrets and connections that the list chooses are left out. If a node lacks one, only that target fails.
+    """
     needs = derive_requirements(replace(spec, targets=None), roots, origin)
     listing = derive_requirements(build_list_spec(spec), {}, origin) if spec.targets and spec.targets.source else needs
     secrets = frozenset(name for name in needs.secrets | listing.secrets if MARK not in name)
@@ -715,7 +737,7 @@ def _derive_target_requirements(spec: TaskSpec, roots: dict[str, str], origin: s
 
 
 def derive_sink_requirements(spec: TaskSpec, roots: dict[str, str], origin: str) -> TaskRequirements:
-    """Return what a node must have to run only the sink of a task that has one."""
+    """Return what a node must have to run only the sink of a task with a single sink."""
     source = {"plugin": spec.source["plugin"]}  # its class decides how the sinks are created
     sinks = TaskSpec(source=source, sink=spec.sink, tenant=spec.tenant, placement=get_placement(spec, spec.sink[0]))
     needs = derive_requirements(sinks, roots, origin)

@@ -22,16 +22,19 @@ MAX_CONCURRENT_LIMITED = 8
 RATE_WINDOW_MS = 15_000
 """Milliseconds over which the rate of a run is averaged."""
 RATE_SAMPLE_MS = 1_000
-"""The fewest milliseconds between two samples of that rate, and the fewest that give an average."""
+"""The fewest milliseconds between two samples of a run's rate, and the shortest span that gives an average."""
 IDLE_AFTER_MS = 5_000
 """After this many milliseconds without a report, a run counts as idle. Executors report every second."""
 SLOW_FACTOR = 1.5
 """A node is avoided if a record takes this many times as long there as on the fastest node."""
 MIN_SHARD_SECONDS = 1.0
-"""Seconds. If no shard of a task takes this long, another node would gain too little."""
+"""Node speeds are ignored until a shard of the task takes this long, because another node would gain too little."""
 MIN_PROBE_GAP = 4
 MAX_PROBE_GAP = 40
-"""Shards between two tries of another node. A node that was five times slower waits five times as long."""
+"""The range for the number of shards between two trials of another node.
+
+A node that was five times slower waits five times as long.
+"""
 
 
 def compute_concurrency(limits: Limits, shards: int) -> int:
@@ -44,8 +47,7 @@ def compute_concurrency(limits: Limits, shards: int) -> int:
 def compute_rate_share(limits: Limits, shards: int, running: int = 0) -> float | None:
     """Return the rate limit of one shard, so that all running shards together stay within the task's limit.
 
-    `shards`: shards that have not ended. Their number only falls, so a share stays valid until the limits
-    change.
+    `shards` is the number of shards that have not ended. It only falls, so a share stays valid until the limits change.
     """
     if not limits.rate:
         return None
@@ -55,10 +57,15 @@ def compute_rate_share(limits: Limits, shards: int, running: int = 0) -> float |
 def compute_retry_delay(
     retry: Retry, attempt: int, rng: random.Random, *, after: float | None = None, exact: bool = False
 ) -> float:
-    """Return the seconds to wait after attempt number `attempt` (1 is the first).
+    """Return the seconds to wait before the next attempt.
 
-    `after`: the shortest wait that the source asked for. `exact`: the source is only busy, so wait no longer than
-    `after`. Exponential delays are spread over their upper half, so that many shards do not retry at the same moment.
+    Exponential delays are spread over their upper half, so that many shards do not retry at the same moment.
+
+    Args:
+        attempt: The number of the attempt that has failed, from 1.
+        after: The shortest wait that the source has asked for.
+        exact: Whether the source is only busy, so that the wait should be no longer than `after`.
+
     """
     if exact and after is not None:
         return after
@@ -87,7 +94,7 @@ class ThroughputMeter:
     """Counts the records that a run reads. Pauses are left out of the average."""
 
     _samples: deque[tuple[int, int]] = field(default_factory=deque)
-    """When, and how many records were read until then."""
+    """Pairs of a time in milliseconds and the number of records that were read until then."""
     _records: int = 0
     _updated_ms: int = 0
 
@@ -120,7 +127,7 @@ class NodeSpeeds:
     _since_probe: int = 0
 
     def record_shard(self, node: NodeId, seconds: float, records: int | None) -> None:
-        """Record the speed of a shard that has ended. `records`: None if it has failed."""
+        """Record the speed of a shard that has ended. `records` is None if the shard has failed."""
         if self._costs or (records is not None and seconds >= MIN_SHARD_SECONDS):
             self._costs.pop(node, None)
             self._costs[node] = math.inf if records is None else max(1e-3, seconds) / max(1, records)
