@@ -19,14 +19,18 @@ members are reachable it adds one anyway, because two nodes with different newes
 one.
 """
 MAX_KNOWN_HASHES = 4 * MAX_ELECTORATES
-"""Electorates, and lists of statuses, that a node recognises by their hash. For others it has to ask for the lists."""
+"""The number of electorates, and of status lists, that a node recognises by their hash.
+
+For any others, it has to ask for the full lists.
+"""
 
 T = TypeVar("T")
 
 
 class Electorate:
-    """An immutable set of members, which determines the voters of every slot. `version`: a hash of all that the
-    voters depend on.
+    """An immutable set of members, which determines the voters of every slot.
+
+    `version` is a hash of everything on which the voters depend.
     """
 
     def __init__(self, candidates: Iterable[Candidate], *, replicas: int, slots: int) -> None:
@@ -67,7 +71,10 @@ class Electorate:
 
 
 class PeerView(NamedTuple):
-    """What another node has reported. `statuses` may lack entries that this node has merged already."""
+    """The electorates and statuses that another node has reported.
+
+    `statuses` may lack entries that this node has already merged.
+    """
 
     electorates: list[Electorate]
     forgotten: list[str]
@@ -75,7 +82,7 @@ class PeerView(NamedTuple):
 
 
 class _RecentHashes(dict[bytes, T]):
-    """What the latest `MAX_KNOWN_HASHES` hashes stand for."""
+    """A cache that maps the latest `MAX_KNOWN_HASHES` hashes to the values for which they stand."""
 
     def remember(self, key: bytes, value: T) -> None:
         self.pop(key, None)
@@ -85,7 +92,13 @@ class _RecentHashes(dict[bytes, T]):
 
 
 class Electorates:
-    """The electorates in force at this node. `active`: oldest first. `settled`: this node may vote."""
+    """The electorates in force at this node.
+
+    Attributes:
+        active: The electorates, oldest first.
+        settled: Whether this node may vote.
+
+    """
 
     def __init__(self, me: NodeId, *, replicas: int, slots: int) -> None:
         self.me = me
@@ -96,7 +109,7 @@ class Electorates:
         self.forgotten: set[NodeId] = set()
         self.resignations = Resignations()
         self.accepts_resignations = True
-        """False while a member runs a version that would not follow them."""
+        """Whether resignations take effect. False while a member runs a version that would not follow them."""
         self.borrowed: list[Electorate] = []
         """The electorates that a settled member sent last. This node asks with them until it is settled itself."""
         self.suspected: frozenset[NodeId] = frozenset()
@@ -118,7 +131,7 @@ class Electorates:
 
         self._known_electorates = _RecentHashes[Electorate]()
         self._known_statuses = _RecentHashes[tuple[list[str], VoterStatuses]]()
-        """Status hash -> the forgotten nodes, and those of the statuses that this node may not have merged yet."""
+        """Maps a status hash to its forgotten nodes, and to the statuses that this node may not have merged yet."""
         self._last_hashed: tuple[set[NodeId], VoterStatuses | None, bytes] = (set(), None, b"")
         """The forgotten nodes and the statuses of this node when they were last hashed, and their hash."""
 
@@ -138,7 +151,7 @@ class Electorates:
         return frozenset(node for electorate in self.active for node in electorate.members)
 
     def list_candidates(self) -> list[Candidate]:
-        """List the members of the electorates in force, and of those with which this node asks. Nodes may repeat."""
+        """List the members of the electorates in force, and of any borrowed ones in use. Nodes may repeat."""
         electorates = self.active if self.settled else [*self.borrowed, *self.active]
         return [candidate for electorate in electorates for candidate in electorate.candidates]
 
@@ -209,7 +222,7 @@ class Electorates:
     # ---- hashes in place of lists
 
     def hash_own_statuses(self) -> bytes:
-        """Return the status hash of this node. From now on it is known, also when the statuses have changed."""
+        """Return the status hash of this node, and remember it, so that it is still recognised after a change."""
         forgotten, statuses, status_hash = self._last_hashed
         if forgotten != self.forgotten or statuses is not self.resignations.statuses:
             status_hash = hash_statuses(self.forgotten, self.resignations.statuses)
@@ -325,8 +338,9 @@ class Electorates:
                 self._reported_members.setdefault(candidate.id, candidate)
 
     def merge_resignations(self, electorates: list[Electorate], statuses: VoterStatuses) -> bool:
-        """Learn from another node which nodes resign. `electorates`: those in which that node votes. Returns whether
-        anything is new.
+        """Learn from another node which nodes resign. Returns whether anything is new.
+
+        `electorates` are the electorates in which that node votes.
         """
         removed_before = self.removed
         changed = self.resignations.merge_statuses(statuses)

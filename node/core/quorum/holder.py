@@ -17,9 +17,14 @@ Propose = Callable[[str, int, LeaseToken, Callable[[LeaseResult], None]], None]
 
 @dataclass(slots=True, eq=False)
 class _SlotLeaseState:
-    """The lease of one slot.
+    """This node's hold on the lease of one slot.
 
-    `until`: when it ends. `next_at`: when to send the next request. `busy`: a request is under way.
+    Attributes:
+        until: When the lease ends.
+        next_at: When to send the next request.
+        busy: Whether a request is under way.
+        last: The result of the last request.
+
     """
 
     token: LeaseToken | None = None

@@ -26,9 +26,14 @@ WAITING_POLL_INTERVAL = 0.2
 
 @dataclass(slots=True, eq=False)
 class _Permit:
-    """The permit of one job.
+    """The permission to run one job for a limited time.
 
-    `owner`: its steward. `since`: when it was leased. `until`: when its time ends. `waits`: it has not started yet.
+    Attributes:
+        owner: The steward that has leased the job.
+        since: When the job was leased.
+        until: When its time ends.
+        waits: Whether it has not started yet.
+
     """
 
     job: Job
@@ -38,11 +43,11 @@ class _Permit:
     until: float
     waits: bool = True
     stop: bool | None = None
-    """None: not told to stop. True: told to stop after a last commit. False: told to stop at once."""
+    """How the job was told to stop: True after a last commit, False at once. None if it was not told to."""
 
 
 class RunPermits:
-    """The permits of the jobs that pause during a partition. `ttl`: how long slot leases last, in seconds."""
+    """The permits of the jobs that pause during a partition. `ttl` is the duration of slot leases, in seconds."""
 
     def __init__(self, ttl: float) -> None:
         self.ttl = ttl

@@ -37,7 +37,7 @@ LISTED_MEMBERS_PER_ROUND = 64
 UPDATE_INTERVAL_PER_MEMBER = 0.0005
 """Seconds between two checks for a new electorate. A check goes through all members, so a large mesh makes fewer."""
 POLL_NUMBER = -1
-"""The number of a query whose answer has no promises, and so is no confirmation."""
+"""The number that marks a query as a mere poll. Its answer has no promises, and so is not a confirmation."""
 FORGET_INTERVAL = 600.0
 FORGET_AFTER = 3600.0
 """Seconds between two searches for unused locks, and for which a lock must be unused to be forgotten."""
@@ -53,9 +53,11 @@ ALONE_REMEDY = (
 class LeaseConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of majority leases.
 
-    `ttl`: seconds that a slot's lease lasts. A shorter lease moves work sooner after a node has died, but needs
-    faster disks and networks. `stable_after`: seconds that the members must be unchanged before a new electorate is
-    added.
+    Attributes:
+        ttl: The seconds that a slot's lease lasts. A shorter lease moves work sooner after a node has died, but needs
+            faster disks and networks.
+        stable_after: The seconds for which the members must be unchanged before a new electorate is added.
+
     """
 
     ttl: float = 15.0
@@ -72,11 +74,10 @@ SyncMessage = messages.ElectorateSync | messages.ElectorateDigest
 
 
 class QueryPacer:
-    """Decides which members a round of queries asks, and which of them get lists. It only delays messages, so it has
-    no part in the safety of leases.
+    """Decides which members a round of queries asks, and which of them get full lists instead of hashes.
 
-    Gossip usually brings all nodes to the same lists within moments. So the larger the mesh, the longer a node waits
-    before it sends its own.
+    It only delays messages, so it has no part in the safety of leases. Gossip usually brings all nodes to the same
+    lists within moments. So the larger the mesh, the longer a node waits before it sends its own.
     """
 
     def __init__(self, me: NodeId) -> None:
@@ -87,12 +88,15 @@ class QueryPacer:
 
         self._list_size = 0
         self._list_budget = 0.0
-        """Both are counted in members."""
+        """How many more list entries may be sent. Like `_list_size`, it is counted in members."""
         self._got_lists: set[NodeId] = set()
         self._has_denied_lists = False
 
     def restart(self, *, needs_lists: bool) -> None:
-        """Ask all members again. `needs_lists`: this node is new, so gossip cannot tell it what the others know."""
+        """Start to ask all members again.
+
+        Set `needs_lists` if this node is new, because gossip then cannot tell it what the others know.
+        """
         self._asked.clear()
         self._got_lists.clear()
         self._list_budget = math.inf if needs_lists else 0.0
@@ -136,8 +140,10 @@ class QueryPacer:
 class QuorumLeases:
     """One node's part in all majority leases.
 
-    `founded`: this node founds a new mesh, so it votes without hearing from other members first.
-    `list_enrolled`: lists the nodes on the roster that are not revoked.
+    Args:
+        founded: Whether this node founds a new mesh, so that it votes without hearing from other members first.
+        list_enrolled: Lists the nodes on the roster that are not revoked.
+
     """
 
     def __init__(
@@ -175,8 +181,10 @@ class QuorumLeases:
         self._rounds: dict[int, VotingRound] = {}
         self._used_epochs: dict[str, int] = {}
         self._failed_takes: dict[int, tuple[str, LeaseToken, float, set[NodeId]]] = {}
-        """Takes that failed: name, token, time until which a voter may be bound by it, voters that were told to undo
-        it.
+        """This node's failed attempts to take a lease, by their round.
+
+        Each has the lease's name, the token, the time until which a voter may be bound by it, and the voters that were
+        told to undo it.
         """
 
         # Numbers of an earlier boot never come again, so late answers to it match no question.
@@ -315,7 +323,7 @@ class QuorumLeases:
     def handle_permit_request(
         self, sender: NodeId, request: messages.PermitRequest, not_leased: list[JobKey], now: float
     ) -> None:
-        """Tell an executor how long its jobs may run. `not_leased`: its jobs that another node may run by now."""
+        """Tell an executor how long its jobs may run. `not_leased` lists its jobs that another node may run by now."""
         self.now = now
         slot_by_job = {key: task.slot for key in request.jobs if (task := parse_task_id(key.task)) is not None}
         unleased_slots = {slot_by_job[key] for key in not_leased if key in slot_by_job}
@@ -358,8 +366,12 @@ class QuorumLeases:
         note: str = "",
         now: float | None = None,
     ) -> None:
-        """Ask the voters for a lease. `kind`: "take" (chooses the epoch itself), "renew", "release" or "read". `done`
-        is called once, with the result.
+        """Send a request about a lease to the voters of its slot.
+
+        Args:
+            kind: "take", "renew", "release" or "read". A take chooses the epoch itself.
+            done: Is called once, with the result.
+
         """
         if now is not None:
             self.now = now
@@ -511,7 +523,7 @@ class QuorumLeases:
                 self._send_query(node, POLL_NUMBER)
 
     def _send_query(self, node: NodeId, number: int, *, lists: bool = False) -> None:
-        """Ask a node for its electorates. `lists`: send lists instead of a digest, and so ask for its lists."""
+        """Ask a node for its electorates. With `lists`, both nodes send full lists instead of hashes."""
         query: SyncMessage
         if lists:
             query = self._build_lists(number, asks=True)
@@ -588,7 +600,7 @@ class QuorumLeases:
         self._replies.append(Send(sender, answer))
 
     def _handle_answer(self, sender: NodeId, message: SyncMessage, electorates: list[Electorate]) -> None:
-        """Record the confirmation in an answer. `electorates`: those in force at the sender."""
+        """Record the confirmation in an answer. `electorates` are the electorates in force at the sender."""
         if sender not in self._asked_again and self.voter.has_rival_grant(message.promises, self.now):
             self._asked_again.add(sender)  # probably a failed take, soon undone; a merge would block the holder
             return

@@ -14,13 +14,17 @@ ROUND_TIMEOUT = 1.0
 
 
 class LeaseResult(msgspec.Struct, frozen=True, kw_only=True):
-    """How a request ended.
+    """The outcome of a request for a majority lease.
 
-    `won`: a majority granted it, until `until` on this node's clock.
-    `grant`: the token that holds the lease, for at most `left` more seconds. Except in a read, it is never the
-    request's own token. `note`: a human-readable description of its holder.
-    `silent`: the voters that did not answer.
-    `ready` False: this node may not ask yet, because it has not heard from a node that votes.
+    Attributes:
+        won: Whether a majority has granted the request.
+        until: When the granted lease ends, on this node's clock.
+        grant: The token that holds the lease. Except in a read, it is never the request's own token.
+        left: The most seconds for which `grant` still holds the lease.
+        note: A human-readable description of that holder.
+        silent: The voters that did not answer.
+        ready: False if this node may not ask yet, because it has not heard from a node that votes.
+
     """
 
     won: bool
@@ -37,8 +41,11 @@ class LeaseResult(msgspec.Struct, frozen=True, kw_only=True):
 class VotingRound:
     """One round of voting on a lease.
 
-    `kind`: "take", "renew", "release" or "read". A take may choose a larger epoch and try again; a renewal keeps
-    its token. `retries`: how often it has done so.
+    Attributes:
+        kind: "take", "renew", "release" or "read". A take may choose a larger epoch and try again; a renewal keeps its
+            token.
+        retries: How often a take has tried again.
+
     """
 
     number: int

@@ -8,7 +8,7 @@ from node.core.protocol.leases import VoterStatus, VoterStatuses
 from sharding.placement import Candidate
 
 MIN_VOTERS = 3
-"""Resignations leave a region this many voters: the fewest of which one may fail."""
+"""The number of voters that resignations leave in a region. It is the smallest number of which one may fail."""
 
 
 class Resignations:

@@ -19,7 +19,7 @@ from node.core.protocol.leases import (
 class Voter:
     """Answers requests for votes, and remembers its promises.
 
-    `changed`: promises that must be on disk before any answer leaves.
+    `changed` holds the promises that must be on disk before any answer leaves.
     """
 
     def __init__(self) -> None:
