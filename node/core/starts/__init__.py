@@ -2,7 +2,7 @@
 
 - `facts`: the input: what the user has asked for, what earlier runs have left, and what the sink holds
 - `answers`: the output: an action, its reason, and the generation in which the run writes
-- `decide`: `decide_start`, the only place that gets from one to the other
+- `decide`: `decide_start`, the only function that derives the answer from the facts
 
 The facts arrive at two times. `SinkFacts` are gathered in one place for commands, tasks and targets, by
 `node.execution.pipeline.sink_facts`. `PlanFacts` come from the place where the job keeps its past:

@@ -18,7 +18,7 @@ class StartAction(enum.Enum):
 
 
 class StartReason(enum.Enum):
-    """Why the run does that."""
+    """The reason for a `StartAction`."""
 
     ORDINARY = "nothing special has happened"
     REQUESTED = "the user has asked for it, or has edited the job"
@@ -66,7 +66,7 @@ class TableStart:
     """How a run begins in one table.
 
     Attributes:
-        generation: The one in which it writes. Only a plan chooses it, and a refusal has none.
+        generation: The generation in which the run writes. Only a plan chooses it, and a refusal has none.
         acceptance: Set if the open sink contradicts the job's past, and `--accept-sink` would let the run go on.
 
     """

@@ -101,7 +101,10 @@ def _find_refusal(facts: PlanFacts) -> StartReason | None:
 
 
 def _must_roll_back(facts: PlanFacts, content: TableContent) -> bool:
-    """The state from before a failed refresh still counts. A refresh that was only interrupted is finished instead."""
+    """Check whether a failed refresh must be withdrawn, so that the state from before it counts again.
+
+    A refresh that was only interrupted is finished instead.
+    """
     intent = facts.intent
     if not content.has_failed_refresh or intent.is_one_off or intent.reading is Reading.LOG:
         return False
@@ -154,7 +157,7 @@ def _start_without_cursor(facts: PlanFacts) -> TableStart:
 
 
 def _follow_last_run(facts: PlanFacts, past: KnownPast) -> TableStart:
-    """The past agrees with the table. Decide whether to finish its last run, or to begin the next one."""
+    """Decide whether to finish the last run or to begin the next, once the known runs agree with the table."""
     intent = facts.intent
     accepts_new = intent.request is Request.ACCEPT_NEW
 
@@ -176,7 +179,7 @@ def _follow_last_run(facts: PlanFacts, past: KnownPast) -> TableStart:
 
 
 def _keep_rows(facts: PlanFacts, action: StartAction, reason: StartReason) -> TableStart:
-    """Stay in the newest generation."""
+    """Return a start that keeps the rows of the table, by staying in the newest generation."""
     return TableStart(action, reason, _find_newest_generation(facts))
 
 
@@ -273,7 +276,10 @@ def _recover_rows(rows: NewestRows) -> TableStart | None:
 
 
 def _recover_restored_table(rows: NewestRows) -> TableStart:
-    """An upsert reads the lost rows again. An append could store rows twice, so the user must agree."""
+    """Decide how a run continues in a table that was restored from a backup, and so lacks its newest rows.
+
+    An upsert reads the lost rows again. An append could store rows twice, so the user must agree.
+    """
     # A run that has begun would append rows which the next one, going back, would append again.
     is_too_late = rows.has_begun and rows.knows_highest_value
     if rows.appends and (is_too_late or not rows.accepts_restore):

@@ -94,8 +94,8 @@ class KnownPast:
     """What the earlier runs have left for this one, in the ledger of the task or in a bookmark.
 
     Attributes:
-        generation: The one in which they have written.
-        is_published: One of them was published in that generation.
+        generation: The generation in which those runs have written.
+        is_published: Whether one of them was published in that generation.
 
     """
 
@@ -111,7 +111,7 @@ class TableContent:
     """What a command has found by inspecting the table before its run.
 
     Attributes:
-        published_generation: That of the last published run; None if there is none.
+        published_generation: The generation of the last published run; None if there is none.
         has_rows: The table exists, and is not empty.
         is_replaced: Each run replaces its rows.
         is_expendable: Replacing the rows would lose none that the write mode keeps.
@@ -134,13 +134,14 @@ class TableContent:
 
 @dataclass(frozen=True, kw_only=True)
 class PlanFacts:
-    """What is known when the run is planned. They decide its generation, and where it begins to read.
+    """The inputs that decide the generation of a run, and where it begins to read. They are known when it is planned.
 
     Attributes:
-        past: None if no earlier run is known, or its state is not that of these rows.
-        generation: The newest one in which a run is known to have begun to write.
-        is_ahead: A later version of the job has written there.
-        content: None for a task or a target. Its rows must then be kept, and no user is there to confirm a start.
+        past: What earlier runs have left. None if no run is known, or its state does not belong to these rows.
+        generation: The newest generation in which a run is known to have begun to write.
+        is_ahead: Whether a later version of the job has written to the table.
+        content: What an inspection of the table has found. None for a task or a target, whose rows must then be kept,
+            because no user is there to confirm a start.
 
     """
 
@@ -240,7 +241,8 @@ class SinkFacts:
     Attributes:
         has_older_generation: The published rows are of an older generation, so publishing the run replaces them.
         lacks_rows: The sink has fewer rows or files than it has published.
-        rows: None unless the run continues published rows, and the sink has looked up the newest ones.
+        rows: The result of looking up the newest rows. None unless the run continues published rows, and the sink has
+            looked them up.
 
     """
 
