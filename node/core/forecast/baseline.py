@@ -34,7 +34,10 @@ ERROR_QUANTILE = 0.8
 
 
 class _SeasonValues:
-    """The last values of each season. A list for each of the 193 seasons would take over 100 bytes for a value."""
+    """The last values of each season, packed into arrays.
+
+    A list for each of the 193 seasons would take over 100 bytes per value.
+    """
 
     __slots__ = ("_numbers", "_values")
 
@@ -60,7 +63,7 @@ class _SeasonValues:
 
 
 def _number_season(season: Season) -> int:
-    """Return 0 for no season, and eight numbers for each hour: one for any weekday, and one for each."""
+    """Return the number of a season: 0 for none, then eight per hour, for any weekday and for each of the seven."""
     if not season:
         return 0
     hour_number = 1 + 8 * season[0]

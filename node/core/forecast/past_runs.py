@@ -35,8 +35,13 @@ DEADLINE_MISSED = "deadline missed"
 
 
 class RunMetric(NamedTuple):
-    """A quantity measured for each run. `min_delta`, `min_ratio`: see `Baseline`. `two_sided`: drops are unusual
-    too.
+    """A quantity that is measured for each run.
+
+    Attributes:
+        min_delta: The smallest absolute difference from the expected value that can be unusual.
+        min_ratio: The smallest such difference as a fraction of the expected value.
+        two_sided: Whether values below the expected one can be unusual too.
+
     """
 
     formatter: Callable[[float], str]
@@ -101,7 +106,10 @@ def measure_run(fact: RunFact, errors: int) -> dict[str, float]:
 
 
 class PastRun(NamedTuple):
-    """A finished run with its anomalies. `normal`: (metric, stream) -> value, if the user marked the run as normal."""
+    """A finished run with its anomalies.
+
+    If the user has marked the run as normal, `normal` holds its values by metric and stream.
+    """
 
     encoded_fact: bytes
     state: str
@@ -117,7 +125,11 @@ class PastRun(NamedTuple):
 class PastRuns:
     """The finished runs of one task, and what they predict.
 
-    `recent`: by id, oldest first. `last_good`: the last run that delivered its records. `metrics`: its metrics.
+    Attributes:
+        recent: The latest runs by id, oldest first.
+        last_good: The last run that has delivered its records.
+        metrics: The measurements of that run, by the names in `RUN_METRICS`.
+
     """
 
     def __init__(self, facts: TaskFacts, effective: EffectiveSpec, desired: merge.DesiredState) -> None:
@@ -171,7 +183,7 @@ class PastRuns:
     def _learn_run(self, fact: RunFact, errors: int, kind: str | None, *, judge: bool) -> list[Anomaly]:
         """Learn from one run, and return its anomalies.
 
-        `kind`: that of the run's request, or "targets" if the run has collected only some of the task's targets.
+        `kind` is the kind of the run's request, or "targets" if the run has collected only some of the task's targets.
         """
         if fact.state not in GOOD_STATES or fact.error:
             return []
@@ -255,7 +267,10 @@ class PastRuns:
 
 
 def find_past_runs(facts: TaskFacts, effective: EffectiveSpec, desired: merge.DesiredState) -> PastRuns:
-    """Return what an earlier reader has learned about the task, or else a new object. Call its `learn_new_runs`."""
+    """Return the cached `PastRuns` of a task if it is still valid, or else a new one.
+
+    The caller must call its `learn_new_runs`.
+    """
     known = facts.forecast
     if isinstance(known, PastRuns) and (known.effective.raw, known.desired) == (effective.raw, desired):
         known.effective = effective  # each reader decodes its own

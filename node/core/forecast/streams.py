@@ -28,7 +28,10 @@ TYPE_LABELS = {2: "text", 4: "a number", 8: "a boolean", 16: "a list", 32: "an o
 
 
 def update_profile(known: StreamProfile | None, records: Sequence[Any], others: int) -> StreamProfile:
-    """Return the profile of a shard's stream after one more batch. `others`: its records that are not given."""
+    """Return the profile of a shard's stream after one more batch of rows.
+
+    `others` is the number of rows in that batch that are not included in `records`.
+    """
     if known is not None:
         return StreamProfile(known.records + len(records) + others, known.fields)
     sample = functools.reduce(_merge_field_types, map(_infer_field_types, records[:SAMPLE_SIZE])) if records else None
