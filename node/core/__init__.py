@@ -27,7 +27,7 @@ simulator (`tests/sim`) runs the production code under a virtual clock.
 - `counts`: the states of bulk tasks, and the end of a submission
 - `task_rows`: what lists and counts need to know about the tasks of a submission
 - `letter_causes`: groups dead letters by their cause
-- `task_batches`: merges the counts of a batch from all nodes, and decides whether it is finished
+- `task_batches`: merges the counts of a task batch from all nodes, and decides whether it is finished
 
 May import `gossip`, `sharding`, `state`, `plugins`, `collect_node.schema` and `node.spec`.
 """

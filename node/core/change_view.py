@@ -16,7 +16,10 @@ CHECKPOINT_SECONDS = 15.0
 
 
 def find_change_position(task: LiveTask, run: str = "") -> ChangePosition | None:
-    """Return the latest checkpoint of one run or of all. None if there is none, or the task captures no changes."""
+    """Return the latest checkpoint of a change stream, in the given run or in any run.
+
+    Returns None if there is none, or if the task captures no changes.
+    """
     spec = task.effective.spec
     if spec.mode != "incremental" or spec.incremental is not None:
         return None
@@ -44,7 +47,7 @@ def describe_changes(task: LiveTask, wall_ms: int, size: SlotSize | None = None)
     if (position := find_change_position(task)) is None:
         return None
 
-    tables = []  # all but those that are simply streaming
+    tables = []  # the tables that are not simply streaming
     for name, state in sorted(position.tables.items()):
         if state.status or state.load:
             shown = state.shown_status or "loading"

@@ -11,7 +11,7 @@ from node.spec.problems import redact_value
 from state.merge import DesiredState
 
 MAX_VALUE_LENGTH = 300
-"""Characters of a lost value in a warning. `Task.lost_edits` has all of it."""
+"""The most characters of a lost value that a warning shows. `Task.lost_edits` has the whole value."""
 DISMISS = "`collect task apply FILE` removes this warning, even if the file changes nothing"
 
 
@@ -34,7 +34,7 @@ def explain_superseded_task(task_id: str, winner: str) -> str:
 def list_conflict_warnings(
     task_id: str, desired: DesiredState, lost_edits: list[LostEdit], transforms: list[PluginTable]
 ) -> list[str]:
-    """List what the user must know about conflicts. `transforms`: all that the task has after the merge."""
+    """List the warnings about a task's conflicts. `transforms` are all transforms that it has after the merge."""
     warnings = [_describe_lost_edit(edit, transforms) for edit in lost_edits]
     if desired.superseded_by:
         return [*warnings, explain_superseded_task(task_id, desired.superseded_by)]

@@ -19,7 +19,7 @@ from state.facts import FIRST_RUN
 MIN_TASKS_FOR_SHARE = 100
 """Among fewer tasks than this, no failure counts as rare."""
 WARNED = "warned"
-"""A key of `SubmissionEnd.states`, always with 0, that marks a submission of a batch whose tasks have warnings.
+"""A key of `SubmissionEnd.states`, always with 0, that marks a submission of a task batch whose tasks have warnings.
 
 It is not a field of the archive's row, because a new field would change the checksums of existing rows.
 """
@@ -28,7 +28,8 @@ It is not a field of the archive's row, because a new field would change the che
 def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFacts, bulk: BitMap) -> dict[str, BitMap]:
     """Split tasks of a submission by their state, without reading any of them. Deleted ones are left out.
 
-    `bulk`: tasks that have no facts of their own and are not live. Only the steward knows which of them are running.
+    `bulk` holds the tasks that have no facts of their own and are not live. Only the steward knows which of them are
+    running.
     """
     groups = core.scheduler.bulk.get((slot, name), ())
     desired = submission.bulk_state
@@ -49,7 +50,7 @@ def split_bulk_tasks(core: Core, slot: int, name: str, submission: SubmissionFac
 
 
 def iter_bulk_ends(submission: SubmissionFacts, indices: BitMap) -> Iterator[tuple[int, int, int]]:
-    """Yield `(ended_ms, tasks, rows written)` for those of these tasks that have a bulk outcome, each task once."""
+    """Yield `(ended_ms, tasks, rows written)` for each bulk outcome of these tasks. Each task is counted once."""
     uncounted = indices & submission.done
     for outcome in submission.outcomes:
         if not uncounted:
@@ -62,7 +63,7 @@ def iter_bulk_ends(submission: SubmissionFacts, indices: BitMap) -> Iterator[tup
 def find_last_end(reader: TaskReader) -> tuple[int, int]:
     """Return `(ended_ms, rows written)` of the last run of a task that has ended; zeros if none has.
 
-    A replay writes only dead letters, so its rows are added to those of the run before it.
+    A replay writes only dead letters, so its row count is added to the count of the run before it.
     """
     submission = reader.submission
     index = reader.id.task_index
@@ -87,10 +88,15 @@ def find_last_end(reader: TaskReader) -> tuple[int, int]:
 
 
 class SubmissionEnd(NamedTuple):
-    """A submission whose tasks have all ended. `lasting`: it holds a named task, which never expires. `states`: number
-    of tasks by state. The key "partial" is present, possibly with 0, if a task still has dead letters. So alerts find
-    such a submission in the archive without opening the others. A companion counts as 0. `records`: the rows that its
-    tasks have written, if they belong to a batch.
+    """The summary of a submission whose tasks have all ended.
+
+    Attributes:
+        lasting: Whether it holds a named task, which never expires.
+        states: The number of tasks by state, in which a companion counts as 0. The key "partial" is present, possibly
+            with 0, if a task still has dead letters. So alerts find such a submission in the archive without opening
+            the others.
+        records: The number of rows that its tasks have written, if they belong to a task batch.
+
     """
 
     ended_ms: int

@@ -10,11 +10,20 @@ from typing import NamedTuple
 from node.core.machine import Core
 
 HANDOVER_TIMEOUT = 18.0
-"""Seconds. With the other steps of a stop, this fits into the 30 s that the files in `examples/deploy` allow."""
+"""Seconds that a stopping node waits at most for its handover.
+
+With the other steps of a stop, this fits into the 30 s that the files in `examples/deploy` allow.
+"""
 
 
 class PendingHandover(NamedTuple):
-    """`slots`: how many lack copies on nodes that stay. `vote`: whether a change of voters still needs this node."""
+    """What a stopping node still has to hand over.
+
+    Attributes:
+        slots: The number of slots that lack copies on the nodes that stay.
+        vote: Whether a change of voters still needs this node.
+
+    """
 
     slots: int
     vote: bool

@@ -1,4 +1,4 @@
-"""Describes the failed targets of one result, which are among the dead letters of their task."""
+"""Describes the failed targets of a task whose targets form one result. They are stored as dead letters."""
 
 from collect_node.plugin.faults import Fault
 from collect_node.schema.targets import TargetItem
@@ -7,7 +7,7 @@ from node.spec.targets import FAILED_MARK, is_failed_entry
 
 
 def describe_failed_targets(reader: TaskReader) -> list[TargetItem]:
-    """List each once, without the values that the task hides."""
+    """List each failed target of a task once, without the values that the task hides."""
     failed = {}
     for letter in reader.list_dead_letters():
         if is_failed_entry(letter.record):

@@ -81,7 +81,7 @@ class SubmissionHistory:
         return [task for task in kept if task.recurring or task.find_next_request()]
 
     def has_same_submit(self, other: "SubmissionHistory") -> bool:
-        """Check whether both began with one submit. Otherwise they only share a name."""
+        """Check whether both histories began with the same submit. Otherwise their tasks only share a name."""
         return (self.submission.key, self.submission.created_ms) == (other.submission.key, other.submission.created_ms)
 
     def is_superset(self, other: "SubmissionHistory") -> bool:
@@ -106,7 +106,10 @@ class SubmissionHistory:
         return {(index, run) for index, task in self.submission.tasks.items() for run in task.runs}
 
     def rewrite_facts(self, writer: Writer, *, origin: str, roots: Mapping[str, str]) -> Iterator[FactWrite]:
-        """Yield the facts under keys that this writer may write. `origin`, `roots`: see `SubmitPart`."""
+        """Yield the facts under keys that this writer may write.
+
+        `origin` and `roots` replace the home node and the folders in each `SubmitPart`.
+        """
         for stored in self.ledger.iter_facts():
             kind, _, *key_parts = stored.key.split("|")
             fact = model.decode_fact(stored.key, stored.value)

@@ -11,7 +11,7 @@ from node.error_summary import normalize_error
 MAX_EXAMPLES = 5
 MAX_GROUPS = 200
 _ROW_DETAIL = re.compile(r"\s*(DETAIL:\s*)?Failing row contains.*", re.DOTALL)
-"""PostgreSQL appends the whole row, which differs for each dead letter."""
+"""Matches the whole row that PostgreSQL appends to an error, which differs for each dead letter."""
 _KEY_VALUE = re.compile(r"(?<=\)=\().*(?=\))")
 _NAMED_COLUMN = re.compile(
     r"""(?:\b(?:column|field|value in) ["'`]|Key \()(?P<quoted>[^"'`)]+)|(?:^|: )(?P<leading>[^:]+)(?=: )""",
@@ -22,7 +22,7 @@ _QUOTED = re.compile(r"""["'`]([^"'`]+)["'`]""")
 
 
 def find_column(reason: str, record: object) -> str | None:
-    """Return the field of the record that the reason names: itself, in the name of a constraint, or by its value."""
+    """Return the field of the record that an error text refers to by its name, by a constraint or by its value."""
     if not isinstance(record, dict):
         return None
     reason = _ROW_DETAIL.sub("", reason)

@@ -15,11 +15,11 @@ from state.facts import CommandFact
 
 _REQUESTS = (commands.StartRun, commands.RetryRun, commands.ReplayLetters)
 _STOPS = (commands.Delete, commands.Cancel, commands.Pause, commands.AbandonRun)
-"""A deletion does what these ask for."""
+"""The commands that stop a task. They never lose against a deletion, because it stops the task too."""
 
 
 class LostCommand(NamedTuple):
-    """`fact` has lost against `rival`."""
+    """A command (`fact`) that has no effect, because a concurrent one (`rival`) has won."""
 
     fact: CommandFact
     rival: CommandFact
@@ -116,7 +116,11 @@ def _find_lost_switches(known: Sequence[tuple[CommandFact, Command]]) -> Iterato
 def _find_lost_with_cancel(
     known: Sequence[tuple[CommandFact, Command]], desired: merge.DesiredState
 ) -> Iterator[LostCommand]:
-    """A cancel ends the runs that were requested up to its revision. A higher request starts the task again."""
+    """Yield the conflicts between the last cancel and concurrent requests for a run.
+
+    A cancel ends the runs that were requested up to its revision. A request with a higher revision wins, and starts the
+    task again.
+    """
     cancels = [fact for fact, command in known if isinstance(command, commands.Cancel)]
     if not cancels:
         return

@@ -53,10 +53,14 @@ REGION_CHECK_INTERVAL = 1.0
 class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a node's core.
 
-    `slots`: number per region, the same on all its nodes; only the simulator uses fewer than `SLOTS`.
-    `concurrency`: long jobs that this node runs at once. `far_interval`: seconds between digests to a node in another
-    region. `protocol`: the newest protocol version that this node speaks; only the simulator sets an older one.
-    `routine_digests`: see `ROUTINE_DIGESTS`; only the simulator uses fewer, so that its meshes behave like large ones.
+    Attributes:
+        slots: The number of slots per region, the same on all its nodes. Only the simulator uses fewer than `SLOTS`.
+        concurrency: The number of long jobs that this node runs at once.
+        far_interval: The seconds between digests to a node in another region.
+        routine_digests: See `ROUTINE_DIGESTS`. Only the simulator uses fewer, so that its meshes behave like large
+            ones.
+        protocol: The newest protocol version that this node speaks. Only the simulator sets an older one.
+
     """
 
     region: str = DEFAULT_REGION
@@ -73,11 +77,14 @@ class CoreConfig(msgspec.Struct, frozen=True, kw_only=True):
 class Core:
     """The state machine of one node.
 
-    `sharded(name)`: whether this source plugin splits its runs into shards. `client_id()`: a fresh random 53-bit
-    id.
-    `load_archived(slot, submission)`: the facts of an archived submission, which is live from then on. Empty if the
-    submission is in memory already, or not in the archive. `founded`: this node founds the mesh.
-    `list_enrolled()`: the nodes on the roster that are not revoked.
+    Args:
+        client_id: Returns a fresh random 53-bit id.
+        sharded: Tells whether the source plugin with a given name splits its runs into shards.
+        load_archived: Takes a slot and a submission, and returns the archived facts of that submission, which is live
+            from then on. Returns none if the submission is already in memory, or is not in the archive.
+        founded: Whether this node founds the mesh.
+        list_enrolled: Lists the nodes on the roster that are not revoked.
+
     """
 
     def __init__(
@@ -104,7 +111,7 @@ class Core:
         self.replication_slot_sizes: dict[TaskId, SlotSize | None] = {}
         """The replication slots of the tasks that this node stewards, as last measured. They are only displayed."""
         self.backlogs: dict[TaskId, int | None] = {}
-        """The same for the unread records of the tasks that read a log of messages."""
+        """The last measured number of unread records of each task that reads a message log. It is only displayed."""
 
         self.writer = make_writer(me, boot)
         self.ownership = Ownership(me, config.ownership, config.region)
@@ -327,7 +334,7 @@ class Core:
         return self.list_remembered_voters(), self.leases.list_unmet_nodes()
 
     def _observe_regions(self, now: float) -> None:
-        """Count the regions, and choose the protocol. Both depend on members that gossip may not list."""
+        """Update the known regions and the mesh's protocol version. Both depend on members that gossip may not list."""
         self._unlisted = self._find_unlisted_members()
         voters, unmet = self._unlisted
         members = self.ownership.members
@@ -495,7 +502,7 @@ class Core:
         return self.replicator.write(slot, facts, now, disks=disks)
 
     def set_paused_tenants(self, tenants: Mapping[str, str], now: float, wall_ms: int) -> None:
-        """Apply the pauses of the mesh's settings. `tenants`: tenant -> who has paused it."""
+        """Apply the tenant pauses in the mesh's settings. `tenants` maps each paused tenant to who has paused it."""
         self._set_time(now, wall_ms)
         # The steward of a job may be out of reach, so this node does not wait for it to revoke the lease.
         for tenant in sorted(tenants.keys() - self.scheduler.paused_tenants.keys()):

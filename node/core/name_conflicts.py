@@ -30,10 +30,10 @@ from state.replication.messages import Send
 CHECK_INTERVAL = 3.0
 """Seconds between two searches for names that another region has not answered about yet."""
 MAX_RECORDED_USES = 1000
-"""Claims in one message. The others follow in the next rounds."""
+"""The most claims in one message. The others follow in the next rounds."""
 
 Name = tuple[str, str]
-"""The tenant, and the name without that of a sink."""
+"""A tenant and a task name, without the `.SINK` suffix of a task with several `sinks`."""
 
 
 class NameConflicts:
@@ -88,7 +88,10 @@ class NameConflicts:
             self._accept_reply(message)
 
     def _answer_query(self, sender: NodeId, query: NameQuery) -> None:
-        """Only the steward at home answers: the copy in another region may lack the newest tasks."""
+        """Answer a query with this region's claims, if this node is the steward of the slot in its home region.
+
+        A node with the copy in another region does not answer, because it may lack the newest tasks.
+        """
         scheduler = self._scheduler
         me = scheduler.ownership.members.get(scheduler.ownership.me)
         if me is None or me.meta.region != query.region:
@@ -105,7 +108,10 @@ class NameConflicts:
             self._resolve_conflicts(reply.query.slot, reply.claims)
 
     def _resolve_conflicts(self, slot: int, rivals: list[NameClaim]) -> list[NameClaim]:
-        """Pause the tasks of the slot that lose against a rival, and note the rivals that lose. Returns own claims."""
+        """Pause the slot's tasks that lose against a rival's claim to their name, and note the rivals that lose.
+
+        Returns this slot's own claims to these names.
+        """
         names = self._index_names(slot) if rivals else {}
         claims = []
         for rival in rivals:
@@ -134,7 +140,7 @@ class NameConflicts:
         return names
 
     def _count_changes(self, slot: int, submissions: list[str]) -> int:
-        """Count the submits and commands of a name. After each of them its claim may be another."""
+        """Count the submits and commands of the tasks with one name. Each of them may change the claim to that name."""
         stored = self._scheduler.replicator.ledgers[slot].submissions
         return sum(1 + len(stored[submission].command_names) for submission in submissions)
 
@@ -174,5 +180,5 @@ class NameConflicts:
 
 
 def rank_claim(claim: NameClaim) -> tuple[bool, bool, int, str]:
-    """The claim with the smallest rank wins."""
+    """Return the sort key of a claim to a name. The claim with the smallest key wins."""
     return claim.is_superseded, not claim.is_recurring, claim.accepted_ms, claim.task

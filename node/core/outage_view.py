@@ -1,4 +1,4 @@
-"""Puts an outage into words. Tasks, batches, alerts and the log all use them; see `node.core.scheduling.outages`."""
+"""Describes an outage for tasks, task batches, alerts and the log; see `node.core.scheduling.outages`."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -15,7 +15,7 @@ from node.spec.proxies import format_add_command
 MAX_SUMMARY_LENGTH = 400
 MAX_COMMANDS = 3
 MAX_SHOWN_LIMIT = 100 * 365 * 86_400
-"""Seconds. A setting that is meant as "for ever" must not overflow a date."""
+"""The longest time limit that is shown, in seconds. A setting that means "for ever" must not overflow a date."""
 _TIME_FORMAT = "%Y-%m-%d %H:%M:%S UTC"
 
 
@@ -35,13 +35,13 @@ def describe_outage(outages: Outages, outage: Outage) -> BatchOutage:
 
 
 def explain_outage(outages: Outages, outage: Outage) -> str:
-    """Return the reason of a task that waits."""
+    """Return the `Task.reason` of a task that waits for the end of this outage."""
     described = describe_outage(outages, outage)
     return f"waiting, because {described.summary}{REMEDY_SEPARATOR}{described.remedy}"
 
 
 def iter_batch_outages(outages: Outages) -> Iterator[tuple[tuple[str, str], BatchOutage]]:
-    """Yield each confirmed outage once for each batch that waits for it, with the tenant and the name of that batch."""
+    """Yield each confirmed outage once per task batch that waits for it, with the tenant and name of that batch."""
     for outage in outages.list_confirmed():
         described = describe_outage(outages, outage)
         for batch, tasks in outages.count_waiting_tasks(outage).items():

@@ -24,7 +24,7 @@ ShardStatus = ShardProgress | EndedShard
 
 
 class ShardReader:
-    """Reads the shards of one run. `live`: the run, if it is in progress and this node is its steward."""
+    """Reads the shards of one run. `live` is the run itself, if it is in progress and this node is its steward."""
 
     def __init__(self, facts: RunFacts, live: LiveRun | None) -> None:
         self._facts = facts
@@ -72,7 +72,7 @@ class ShardReader:
         return [(self._get_state(plan), plan, self._get_status(plan)) for plan in plans[page]]
 
     def collect_nodes(self) -> set[str]:
-        """Return the ids of the nodes that work on the run now, or else of those that have worked on it."""
+        """Return the ids of the nodes that work on the run now, or else of the nodes that have worked on it."""
         if self.live and (leased := self.live.list_leased_shards()):
             return {shard.node for shard in leased if shard.node}
 

@@ -49,7 +49,7 @@ def _has_stopped_tables(task: Task) -> bool:
 
 
 def choose_stream_status(stream: StreamDetail, task: Task, max_lag: float) -> str:
-    """Return `StreamDetail.status`. `max_lag`: the seconds by which a table may be behind the log."""
+    """Return `StreamDetail.status`. A table that is more than `max_lag` seconds behind the log is "late"."""
     if stream.state in ("pending", "running") and task.status in ("paused", "blocked"):
         return task.status
     if stream.state == "running" and stream.error:

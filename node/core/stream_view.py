@@ -21,7 +21,10 @@ _Shards = dict[str, tuple[str, ShardStatus | None]]
 
 
 def describe_with_streams(reader: TaskReader, run: Run | None = None) -> Task:
-    """Describe a task together with its streams, which lists of tasks leave out. `run`: in place of the latest run."""
+    """Describe a task together with its streams, which lists of tasks leave out.
+
+    If `run` is given, it is shown instead of the latest run.
+    """
     task = reader.describe_task()
     task.run = run or task.run
     task.streams = _list_streams(reader, run.id if run else None)
@@ -74,7 +77,7 @@ def _mark_stream_failed(row: StreamStatus, run: RunFact) -> StreamStatus:
 
 
 def _describe_stream_run(stream: StreamPlan, shards: _Shards, dead_letters: int) -> StreamStatus:
-    """Describe what a run has done with one stream. `shards`: those of the stream, including its publishing one."""
+    """Describe what a run has done with one stream. `shards` are the stream's shards, including the publishing one."""
     row = describe_stream_plan(stream)
     row.dead_letters = dead_letters
     # The stream was skipped, is missing, or has failed during planning, so it has no shards.

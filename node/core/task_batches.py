@@ -1,7 +1,7 @@
-"""Merges what the nodes report about a batch, and decides whether it is finished.
+"""Merges what the nodes report about a task batch, and decides whether it is finished.
 
-Every live node reports on every copy of a slot that it stores; see `node.runtime.task_batch_index`. The counts are
-those of the stewards. The other copies have to agree, because they may have acknowledged a submit or a retry first.
+Every live node reports on every copy of a slot that it stores; see `node.runtime.task_batch_index`. The counts come
+from the stewards. The other copies have to agree, because they may have acknowledged a submit or a retry first.
 
 Invariant (I27): if a batch is called finished, all its tasks have ended, as far as their submit or retry was
 acknowledged before the question, and is on two disks or on a live node. The reason: at most one node of the mesh may
@@ -36,31 +36,32 @@ from state.merge import TERMINAL
 RATE_WINDOW = 30
 """Seconds over which the rate is measured. Tasks that have ended so recently are usually still in memory."""
 MAX_CAUSES = 20
-"""Causes of each kind in the status of a batch."""
+"""The most causes of each kind that the status of a task batch lists."""
 MAX_REPORTED_CAUSES = 50
-"""Causes of outages, of rejections and of warnings in the report of one node."""
+"""The most causes of outages, of rejections and of warnings in the report of one node."""
 MAX_SUMMARY_LENGTH = 500
 NEVER = 1 << 62
 
 TaskBatchKey = tuple[str, str]
-"""Tenant and name."""
+"""The tenant and the name of a task batch."""
 Cause = TypeVar("Cause", BatchFailure, BatchRejection, BatchWarning)
 
 
 class Tally(msgspec.Struct):
-    """The sums over some submissions of one batch.
+    """The counts of one task batch, summed over some of its submissions.
 
     Attributes:
-        submissions: Their number, without those that are older than the retention.
-        digest: The `hash_submission_id` of these, combined by XOR.
-        newest_ms: When the last one was created.
-        created_ms: When the first one was created that still has tasks.
+        submissions: The number of submissions, without any that are older than the retention.
+        digest: The `hash_submission_id` of these submissions, combined by XOR.
+        newest_ms: When the newest submission was created.
+        created_ms: When the oldest submission that still has tasks was created.
         ended_ms: When a task has last ended.
-        cancelled_ms: When the whole batch was last cancelled, or 0.
-        recent_ends: Unix second -> tasks that have ended in it. Those before `RATE_WINDOW` may be missing.
-        failures: By cause, as are `rejections` and `warnings`.
+        cancelled_ms: When the whole task batch was last cancelled, or 0.
+        recent_ends: The number of tasks that have ended in each Unix second. Seconds before the `RATE_WINDOW` may be
+            missing.
+        failures: The failed tasks by cause. `rejections` and `warnings` are grouped in the same way.
         unread_rows: (submission, ended_ms) of archived submissions whose causes are not counted yet.
-        awaited: The batches that its waiting tasks name in `after_batch`.
+        awaited: The task batches that its waiting tasks name in `after_batch`.
 
     """
 
@@ -145,7 +146,10 @@ class TaskCauses:
 
     @functools.cached_property
     def tally(self) -> Tally:
-        """Their causes. Grouping many dead letters is slow, so callers let other work run after each task."""
+        """The task's error, dead letters and warnings, grouped by cause.
+
+        Grouping many dead letters is slow, so callers let other work run after each task.
+        """
         tally = Tally()
         if self._error is not None:
             tally.add_failure(self._task, self._error)
@@ -161,7 +165,10 @@ class TaskCauses:
 
 
 def _add_causes(causes: dict[str, Cause], added: Iterable[Cause]) -> None:
-    """Tallies share these structs, so none is changed. The example is the same in whatever order they are added."""
+    """Merge the `added` causes into `causes`, with a result that does not depend on their order.
+
+    Tallies share these structs, so they are replaced and never changed.
+    """
     for new in added:
         known = causes.get(new.cause)
         if known is None:
@@ -192,7 +199,14 @@ def hash_submission_id(name: str) -> int:
 
 
 class SlotMark(NamedTuple):
-    """Which submissions of a batch a node has in a slot, as in `Tally`, and whether its report counts their tasks."""
+    """A summary of the submissions that one node has of a task batch in one slot.
+
+    Attributes:
+        submissions: The number of these submissions.
+        digest: Their `hash_submission_id`, combined by XOR.
+        is_counted: Whether the node's report counts their tasks.
+
+    """
 
     submissions: int
     digest: int
@@ -205,12 +219,17 @@ _decode_marks = msgspec.msgpack.Decoder(dict[int, SlotMark]).decode
 
 
 class TaskBatchReport(msgspec.Struct):
-    """What one node knows of a batch.
+    """What one node knows of a task batch.
 
-    `tally`: of the slots that it stewards. `has_ended`: in all its copies. `marks`: slot -> `SlotMark` for all its
-    copies. They stay encoded, because they may be thousands, and are mostly the same as in the last report.
-    `has_jobs`: the node runs a job of the batch, for any slot. `newest_ms`: as in `Tally`, for all its copies.
-    `outages`: those for which it holds tasks of the batch back.
+    Attributes:
+        tally: The counts in the slots that the node stewards.
+        has_ended: Whether the tasks have ended in all slots that it stores.
+        marks: The `SlotMark` of each slot that it stores. The marks stay encoded, because there may be thousands, and
+            they are mostly the same as in the last report.
+        has_jobs: Whether the node runs a job of the task batch, for any slot.
+        newest_ms: When the newest submission in any slot that it stores was created.
+        outages: The outages because of which it holds back tasks of the task batch.
+
     """
 
     tenant: str
@@ -224,7 +243,7 @@ class TaskBatchReport(msgspec.Struct):
 
 
 class TaskBatchHeader(msgspec.Struct, frozen=True):
-    """What a node needs to know of a batch to place it in the list."""
+    """The fields by which a task batch is sorted in the list of task batches."""
 
     tenant: str
     name: str
@@ -236,7 +255,7 @@ class TaskBatchHeader(msgspec.Struct, frozen=True):
 
 
 def choose_listed_batches(headers: Iterable[TaskBatchHeader], limit: int) -> list[TaskBatchKey]:
-    """Return the first batches of the list. `headers`: those of all nodes."""
+    """Return the first `limit` task batches of the list, given the headers from all nodes."""
     ranked = sorted(headers, key=TaskBatchHeader.rank)
     return list(dict.fromkeys((header.tenant, header.name) for header in ranked))[:limit]
 
@@ -244,7 +263,7 @@ def choose_listed_batches(headers: Iterable[TaskBatchHeader], limit: int) -> lis
 def have_enough_nodes_answered(core: Core, answered: Collection[NodeId], enrolled: Iterable[NodeId] = ()) -> bool:
     """Check that all live nodes have answered, and that no write on two disks can be on missing nodes alone.
 
-    `enrolled`: the nodes of the roster that are not revoked.
+    `enrolled` lists the nodes of the roster that are not revoked.
     """
     if not all(node in answered for node in core.ownership.get_live_nodes()):
         return False
@@ -274,7 +293,10 @@ def have_enough_nodes_answered(core: Core, answered: Collection[NodeId], enrolle
 def merge_reports(
     key: TaskBatchKey, reports: Sequence[TaskBatchReport], *, has_enough_answers: bool, now_ms: int
 ) -> BatchStatus | None:
-    """Return the status of a batch, or None if it surely has no task. See `have_enough_nodes_answered`."""
+    """Merge the nodes' reports into the status of a task batch. Returns None if it certainly has no task.
+
+    `has_enough_answers` is the result of `have_enough_nodes_answered`.
+    """
     tally = Tally()
     for report in reports:
         tally.add(report.tally)
@@ -351,7 +373,7 @@ def _do_copies_agree(encoded_marks: tuple[bytes, ...], *, exactly: bool) -> bool
 
 
 def _measure_rate(tally: Tally, now_ms: int) -> float:
-    """Return the tasks that have recently ended per second."""
+    """Return the number of tasks that have ended per second, averaged over `RATE_WINDOW`."""
     first_second = now_ms // 1000 - RATE_WINDOW + 1
     ended = sum(count for second, count in tally.recent_ends.items() if second >= first_second)
     seconds = (now_ms - max(first_second * 1000, tally.created_ms)) / 1000

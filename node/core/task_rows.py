@@ -28,7 +28,14 @@ from state.ledger import Ledger
 
 
 class Failure(NamedTuple):
-    """The `error` of a task's last run, its normalized `cause`, and its `host`. `at`: `Task.updated_at`."""
+    """The failure of a task's last run.
+
+    Attributes:
+        cause: The `error` in normalized form, by which failures are grouped.
+        host: The host on which the error arose, if it is known.
+        at: The task's `Task.updated_at`.
+
+    """
 
     error: str
     cause: str
@@ -45,7 +52,13 @@ class SortValue(NamedTuple):
 
 @dataclass(slots=True)
 class TaskRow:
-    """One task. `is_failing`: see `FAILING`. `sort_values`: those that were needed so far, by sort key."""
+    """What lists and counts need to know about one task.
+
+    Attributes:
+        is_failing: Whether it is a recurring task whose last run has failed; see `FAILING`.
+        sort_values: The sort values that were needed so far, by sort key.
+
+    """
 
     state: str
     is_failing: bool
@@ -56,9 +69,14 @@ class TaskRow:
 
 
 class Ranking(NamedTuple):
-    """The tasks of a submission by their value for one sort key.
+    """The tasks of a submission, grouped by their value for one sort key.
 
-    `expires_ms`: that of the first value to expire. `lowest`, `highest`: of the values; None if no task has one.
+    Attributes:
+        groups: Maps each value to the indices of the tasks that have it.
+        expires_ms: The earliest time at which one of the values expires.
+        lowest: The lowest value; None if no task has one.
+        highest: The highest value; None if no task has one.
+
     """
 
     groups: dict[Any, BitMap]
@@ -86,10 +104,10 @@ class SubmissionRows:
         rows: The rows by index. A deleted task has none.
         bulk: The bulk tasks by state.
         bulk_failures: The bulk tasks whose run has failed, by their failure.
-        states: All tasks by state. Those that are `FAILING` are also under that key.
+        states: All tasks by state. Tasks that are `FAILING` are also under that key.
         tasks: All tasks that are not deleted.
         counts: The number of tasks by the state in which they are counted.
-        rankings: By sort key, those that were needed since the last change.
+        rankings: The rankings that were needed since the last change, by sort key.
 
     """
 
@@ -99,7 +117,7 @@ class SubmissionRows:
     )  # fmt: skip
 
     def __init__(self, slot: int, submission: str, facts: SubmissionFacts, live: Iterable[int] = ()) -> None:
-        """`live`: the indices of its live tasks."""
+        """Create the rows of a submission, to be filled by `refresh`. `live` has the indices of its live tasks."""
         self.slot = slot
         self.submission = submission
         self.batch = facts.batch
@@ -118,12 +136,12 @@ class SubmissionRows:
         self._individual = BitMap()
         """The tasks that are not bulk tasks, including deleted ones."""
         self._leased = BitMap()
-        """Those of them that had a leased job when they were read."""
+        """The tasks of `_individual` that had a leased job when they were read."""
         self._option_groups: list[BitMap] | None = None
         self._ranked_ms = 0
         """The time of the wall clock at which a ranking was last asked for."""
         self._recurring: BitMap | None = None
-        """See `_find_recurring_tasks`. None until the first refresh."""
+        """The recurring tasks that had no facts at the first refresh. None until then."""
 
     def mark_changed(self, indices: Iterable[int] = ()) -> None:
         """Note that these tasks may have changed, and so may the bulk tasks."""
@@ -159,7 +177,7 @@ class SubmissionRows:
         """Find the recurring tasks that have no facts yet. They are live only on a steward that has adopted them."""
         facts = ledger.submissions[self.submission]
         unstarted = list(facts.present - facts.done - BitMap(facts.tasks))
-        if facts.batch or not unstarted:  # a batch has no recurring task
+        if facts.batch or not unstarted:  # a task batch has no recurring task
             return BitMap()
 
         specs = ledger.get_specs(self.submission, unstarted)
@@ -275,7 +293,7 @@ class SubmissionRows:
             yield (index,), known[key]
 
     def _list_bulk_classes(self, core: Core, ledger: Ledger, key: str) -> list[BitMap]:
-        """Divide the bulk tasks so that one task of a class has the sort value of all, apart from their outcomes."""
+        """Divide the bulk tasks into classes whose tasks have the same sort value, unless their outcomes differ."""
         classes = list(self.bulk.values())
         if key in ("priority", "updated", "records"):
             for command in ledger.submissions[self.submission].bulk_commands:
@@ -329,7 +347,10 @@ def _read_sort_value(reader: TaskReader, key: str) -> SortValue:
 
 
 def _iter_outcome_values(reader: TaskReader, indices: BitMap, key: str) -> Iterator[tuple[BitMap, SortValue]]:
-    """Yield "updated" or "records" for bulk tasks that have succeeded. `reader`: of one of them."""
+    """Yield the sort values for "updated" or "records" of bulk tasks that have succeeded.
+
+    `reader` reads any one of these tasks.
+    """
     facts = reader.submission
     changed_ms = max(facts.created_ms, reader.desired.updated_ms)
     left = indices.copy()

@@ -121,7 +121,7 @@ class TaskReader:
     """Reads one task at one moment. Raises KeyError if the task is not there."""
 
     def __init__(self, core: Core, task: TaskId, wall_ms: int, ledger: Ledger | None = None) -> None:
-        """Open the task. `ledger`: where its facts are, if they are not in the core's memory."""
+        """Open the task. Pass `ledger` if the task's facts are not in the core's memory."""
         ledger = ledger or core.replicator.ledgers[task.slot]
         self.submission: SubmissionFacts = ledger.submissions[task.submission]
         if task.task_index not in self.submission.present:
@@ -237,7 +237,10 @@ class TaskReader:
     def _get_recurring_state(
         self, request: RunRequest | None, waits: str | None, code: str
     ) -> tuple[str, str | None, str]:
-        """Return `get_state` for a recurring task between its runs. `waits`, `code`: why a due run cannot start."""
+        """Return the state, reason and reason code of a recurring task between its runs.
+
+        `waits` and `code` say why a due run cannot start, if that is the case.
+        """
         if (labels := self.effective.spec.sites) is not None:
             selection = ", ".join(f"{key}={value}" for key, value in labels.items())
             return "scheduled", f"runs at the sites with {selection}" if labels else "runs at all sites", ""
@@ -601,7 +604,7 @@ class TaskReader:
         ends_in = ForecastRange(*(round(end, 1) for end in ends)) if any(ends) else None
         return Forecast(records=records, seconds=seconds, ends_in=ends_in, learning=past.learning)
 
-    # ---- the shapes
+    # ---- the objects of the API
 
     def describe_task(self) -> Task:
         state, reason, reason_code = self.get_state()
@@ -765,7 +768,7 @@ class TaskReader:
         for state, plan, status in self._open_shards(run).read_page(page, by_state=by_state):
             known = status or _NOT_STARTED
             low, high = plan.covers if plan.covers is not None else (conceal(plan.start), conceal(plan.end))
-            position = known.position if is_companion(spec) else conceal(known.position)  # that is its result
+            position = known.position if is_companion(spec) else conceal(known.position)  # a comparison's result
             node = known.node or copiers.get(split_shard_key(plan.key)[0])
             started_at = updated_at = None
             if known.at_ms:
@@ -868,7 +871,7 @@ class TaskReader:
 
 
 def _has_copied_all_streams(load: RunFact) -> bool:
-    """Check whether a run has published all its streams. A failed run has if only its steps have failed."""
+    """Check whether a run has published all its streams. This includes a failed run in which only steps have failed."""
     if load.state == "failed":
         return load.published
     return load.state in GOOD_STATES and not load.error
@@ -893,7 +896,7 @@ def estimate_time_left(progress: float | None, read: int, rate: float | None) ->
 
 
 LOST_REGION_GUIDE = 'if it is gone for good, see "When a region is lost for good" in docs/regions.md'
-"""What a message about an unreachable region offers. It names no command, because the region may still be working."""
+"""The advice in a message about an unreachable region. It names no command, because the region may still work."""
 
 
 def explain_blocked_task(core: Core, task: LiveTask) -> tuple[str, str] | None:

@@ -28,9 +28,16 @@ TIMESTAMP_LENGTH = len("20130101T000000Z")
 
 
 class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a submit is stored from. `node`, `roots`: the `Home` of its tasks. `writer`: that of the replica.
+    """Where a submit comes from, and what is stored along with its tasks.
 
-    `checkpoint_key`, `batch`, `message_id`, `awaited`, `who`: see `SubmitPart`.
+    `checkpoint_key`, `batch` (the name of a task batch), `message_id`, `awaited` and `who` are copied into the fields
+    of `SubmitPart` with the same names.
+
+    Attributes:
+        node: The node of the tasks' `Home`.
+        writer: The writer of the replica that stores the submit.
+        roots: The folders of the tasks' `Home`, as fingerprints by root name.
+
     """
 
     node: str
@@ -45,7 +52,7 @@ class SubmitOrigin(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
-    """The tasks of one submit that are stored together, in one slot. `ids`: those of the tasks."""
+    """The tasks of one submit that are stored together, in one slot. `ids` holds the ids of these tasks."""
 
     slot: int
     id: str = msgspec.field(name="batch")
@@ -118,8 +125,11 @@ def build_command_fact(
 ) -> FactWrite:
     """Build the fact for a command about existing tasks. Its revision is one above all known ones about these tasks.
 
-    `key`: the key of the user's request. Repeating the request gives the same fact; see `is_duplicate_command`.
-    `who`: see `CommandAuthor`. `after`: a revision that is known from elsewhere.
+    Args:
+        key: The key of the user's request. Repeating the request gives the same fact; see `is_duplicate_command`.
+        who: The name of the user's token, or "" for a command of the mesh itself.
+        after: A revision that is known from elsewhere, and that the new one must also exceed.
+
     """
     known = [fact for index in indices for fact in ledger.submissions[submission].list_commands(index)]
     if isinstance(command, Edit) and len(indices) == 1:
@@ -168,7 +178,10 @@ def _attach_base(ledger: Ledger, submission: str, index: int, edit: Edit) -> Edi
 def build_erase_facts(
     task: TaskId, facts: TaskFacts, ids: Iterable[str], *, writer: Writer, key: str
 ) -> list[FactWrite]:
-    """Return the facts that take these dead letters off the list and delete their records. `key`: a unique word."""
+    """Return the facts that take these dead letters off the list and delete their records.
+
+    `key` must be unique, because it becomes part of the keys of these facts.
+    """
     run = max(facts.runs, default=model.FIRST_RUN)
     return [
         (
