@@ -21,7 +21,7 @@ STANDARD_STREAM = "-"
 DATABASE_FILES = ("sqlite", "duckdb")
 """The databases that are files. Each name is a format and a scheme."""
 FILE_SCHEMES = (*STORE_OPTIONS, "http", "https")
-"""Schemes of the URLs that the file plugins take as their option `path`."""
+"""The URL schemes that the file plugins accept in their option `path`."""
 
 SUFFIXES = {
     ".avro": "avro",
@@ -34,7 +34,7 @@ SUFFIXES = {
     **dict.fromkeys((".duckdb", ".ddb"), "duckdb"),
     ".xml": "xml",
 }
-"""Suffix -> format."""
+"""Maps a file suffix to its format."""
 _CODEC_SUFFIXES = (".gz", ".bz2", ".xz", ".lzma", ".zst", ".zstd")
 _TAR_SUFFIXES = (".tar", ".tgz", ".tbz", ".tbz2", ".txz", ".tzst", *(f".tar{codec}" for codec in _CODEC_SUFFIXES))
 ARCHIVE_SUFFIXES = (".zip", *_TAR_SUFFIXES)

@@ -78,7 +78,7 @@ MAX_MATCHED_LENGTH = 256
 only their folders are compared.
 """
 MAX_CPU_SECONDS = 2.0
-"""For one check. Most tasks need a millisecond, and one with 500 computed columns less than a second."""
+"""The CPU time limit of one check. Most tasks need a millisecond, and one with 500 computed columns under a second."""
 BURST_SECONDS = 0.25
 """For how long checks may follow each other without a pause."""
 _STREAMS_TYPE = next(field.type for field in msgspec.structs.fields(TaskSpec) if field.name == "streams")
@@ -111,7 +111,7 @@ class CheckQueue:
         """When the loop will have been free for as long as the checks have taken."""
 
     async def run_check(self, check: Callable[[], T]) -> T:
-        """Wait for a turn, and then do as `limit_effort`."""
+        """Wait for this check's turn, and run it under the CPU time limit. Raises InvalidSpec if it takes too long."""
         async with self._lock:
             if (pause := self._rested_at - time.monotonic()) > BURST_SECONDS:
                 await asyncio.sleep(pause)
@@ -123,10 +123,13 @@ class CheckQueue:
 
 
 class CheckedSpec(msgspec.Struct, frozen=True):
-    """A task that passed. `data`: its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes.
+    """A task that has passed its check.
 
-    `hints`: a warning for each option that was written in an old spelling, or is probably a mistake.
-    `shape`: the key of the shape by which it has passed; empty after the full check. See `node.spec.shapes`.
+    Attributes:
+        data: Its canonical spec, which `TaskSpec` decodes. Equal tasks have equal bytes.
+        hints: A warning for each option that was written in an old spelling, or is probably a mistake.
+        shape: The key of the cached shape by which it has passed; empty after the full check. See `node.spec.shapes`.
+
     """
 
     data: bytes
@@ -140,10 +143,14 @@ class CheckedSpec(msgspec.Struct, frozen=True):
 class SpecChecker:
     """Checks tasks against the installed plugins and the current state of the mesh. Create one per request.
 
-    `context`: if it is a function, it is called once, when a task names a path, a secret, a program or a node.
-    `find_connection`: looks up a connection by its key, and so saves building the context.
-    `tenants`: the tenants created by an admin. `own`: the tenant of the sender's token; all tasks must belong to it.
-    `assigned`: the tasks come from the main mesh of this site; see `node.sites.uplink.assignments`.
+    Args:
+        context: The state of the mesh, or a function that returns it. A function is called once, when a task names a
+            path, a secret, a program or a node.
+        find_connection: Looks up a connection by its key, which saves building the context.
+        tenants: The policies of the tenants that an admin has created.
+        own: The tenant of the sender's token. All tasks must belong to it.
+        assigned: Whether the tasks come from the main mesh of this site; see `node.sites.uplink.assignments`.
+
     """
 
     def __init__(
@@ -221,7 +228,7 @@ class SpecChecker:
         return self.token_tenant is not None or (tenant != DEFAULT and tenant in self.tenants)
 
     def accepts_source(self, sample: TaskSpec, source: PluginTable) -> bool:
-        """Check `source` in the place of that of a task that has passed, and bind it to its connection."""
+        """Check whether the valid task `sample` also passes with this source, and bind it to its connection."""
         problems = SpecProblems()
         self._check_table_credentials("source", source, problems)
         placed = self._check_own_placement(sample, source, "/source", problems)
@@ -300,7 +307,7 @@ class SpecChecker:
         return self._check_converted_spec(spec, problems, single=single)
 
     def _check_converted_spec(self, spec: TaskSpec, problems: SpecProblems, *, single: bool) -> CheckedSpec:
-        """Apply the rules and check the plugins. `single`: the user gave one sink as a table, not a list."""
+        """Apply the rules and check the plugins. `single` says that the user gave the sink as a table, not a list."""
         self._assign_tenant(spec, problems)
         check_rules(spec, lambda: self.plugins.context, problems)
         self._check_url_credentials(spec, problems)
@@ -329,7 +336,7 @@ class SpecChecker:
         )
 
     def _check_own_placement(self, spec: TaskSpec, table: PluginTable, pointer: str, problems: SpecProblems) -> bool:
-        """Check the `placement` of the source or a sink. Returns whether that or the task's says where it runs."""
+        """Check the `placement` of the source or a sink. Returns whether it or its task has a placement."""
         if "placement" not in table:
             return spec.placement != PlacementSpec()
         pointer += "/placement"
@@ -384,7 +391,7 @@ class SpecChecker:
         source: type[Source] | None,
         steps: list[TransformStep],
     ) -> None:
-        """Check one sink. After its first error, the later checks are skipped. `source`: None if it is unknown."""
+        """Check one sink, and stop at its first error. `source` is None if the source's class is unknown."""
         plugins = self.get_plugin_checker(spec)
         is_placed = self._check_own_placement(spec, table, pointer, problems)
         plugins.bind_connection("sink", table, spec.tenant, pointer, problems)
@@ -455,8 +462,11 @@ def _check_source(
 def _check_source_options(
     spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool
 ) -> tuple[type[Source] | None, TaskSpec]:
-    """Bind the table `[source]` to its connection, and check it. Returns the same as `_check_source`."""
-    # The source of such a task is completed by each site or target, so a sample of it is checked here.
+    """Bind the table `[source]` to its connection, and check it.
+
+    Returns the class of the source if it is known, and the spec for further checks, in which the source has an address.
+    """
+    # Each site or target completes the source of its task, so only a sample of that source is checked here.
     is_template = spec.sites is not None or spec.targets is not None
     if not is_template:
         plugins.bind_connection("source", spec.source, spec.tenant, "/source", problems)
@@ -480,7 +490,7 @@ def _check_source_options(
 
 
 def _check_lag(spec: TaskSpec, registry: Registry, problems: SpecProblems, *, source_keys: bool) -> None:
-    """Require a key in every sink. A sink that upserts may take it from the source."""
+    """Require a key in every sink if the task has a `lag`. A sink that upserts may take its key from the source."""
 
     def has_key(table: PluginTable) -> bool:
         sink = registry.find_sink_traits(table) or SinkTraits()
@@ -601,8 +611,8 @@ def convert_fields(
 ) -> S | None:
     """Convert `table` to `shape`. Wrong fields are reported and keep their defaults.
 
-    `instead`: values for required fields that are missing or wrong. Returns None if one of them has no such
-    value.
+    `instead` gives substitutes for required fields that are missing or wrong. Returns None if such a field has no
+    substitute.
     """
     if not isinstance(table, dict):
         problems.add(pointer, f"expected a table, got {describe_type(table)}", value=table, code="structure")

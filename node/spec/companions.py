@@ -23,7 +23,7 @@ from sharding.slots import hash_task_name
 OPTION = "compares"
 REQUESTED = "diff"
 SCHEDULED = "scheduled-diff"
-"""A task has up to two companions, so that a schedule never inherits the options of a request."""
+"""The two kinds of companions. A task may have one of each, so that a schedule never inherits a request's options."""
 DIFFERENT = "rows differ from the source"
 REPAIRED = "rows were repaired"
 NOT_COMPARED = "a comparison is incomplete"
@@ -35,10 +35,16 @@ _CONCURRENCY = 8
 
 
 class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """What a companion does. `task`, `name`: those of the compared task. `streams`: names or patterns.
+    """The settings of a comparison between a task's source and its sinks.
 
-    `confirmed`: the user has agreed to a repair that destroys data. `site`: the only site to compare, if any.
-    `target`: the id of the one to compare, if the task has targets.
+    Attributes:
+        task: The id of the compared task.
+        name: The name of the compared task.
+        streams: The names or patterns of the streams to compare.
+        confirmed: Whether the user has agreed to a repair that destroys data.
+        site: The only site to compare, if any.
+        target: The id of the target to compare, if the task has targets.
+
     """
 
     task: str
@@ -71,7 +77,7 @@ def parse_companion_name(name: str | None) -> TaskId | None:
 
 
 def format_part(sink: int, number: int, site: str = "") -> str:
-    """Return the key of a shard within its stream. `number`: counts the ranges of the stream's key."""
+    """Return the key of a comparison's shard within its stream. `number` is the index of its range of keys."""
     return f"{sink}-{number}-{site}" if site else f"{sink}-{number}"
 
 
@@ -93,7 +99,7 @@ def explain_incomparable(source: type[Source]) -> str:
 
 
 def explain_incomparable_sink(table: PluginTable, registry: PluginRegistry, *, changes: bool) -> str:
-    """Say why a sink cannot be compared; "" if it can. `changes`: the source of its task follows a log."""
+    """Say why a sink cannot be compared, or return "". `changes` says whether the task's source follows a log."""
     traits = registry.get_sink_traits(table)
     if not traits.has(Comparable):
         return "it cannot be read back; compare a sink that writes to a database or to files"
@@ -123,7 +129,7 @@ def read_comparison(spec: TaskSpec) -> Comparison:
 
 
 def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: float | None = None) -> bytes:
-    """Return the canonical spec of a companion. `rate`: replaces that of the task."""
+    """Return the canonical spec of a companion. If `rate` is given, it replaces the rate limit of the task."""
     section = spec.diff or DiffSpec()
     if spec.sites is not None:  # its source and its transforms need nothing of the node that compares
         sink = {key: value for key, value in spec.sink[0].items() if key != "placement"}
@@ -135,7 +141,7 @@ def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: flo
             streams={},
             placement=get_placement(spec, spec.sink[0]),
         )
-    if spec.targets is not None:  # what a target names is no need of the node
+    if spec.targets is not None:  # the comparing node does not need what only a target names
         spec = replace(spec, source={key: value for key, value in spec.source.items() if MARK not in str(value)})
 
     limits = spec.limits

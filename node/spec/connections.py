@@ -45,7 +45,7 @@ _MAX_SOCKS_LOGIN_BYTES = 255
 PROXY_PROBE_URL = "http://connection-test.invalid/"
 """The test of a proxy requests this URL. A proxy checks the login before it finds that the host does not exist."""
 BASE_SCHEMES = ("http", "https", *STORE_OPTIONS)
-"""The URL of such a connection is a base, to which a task adds a path."""
+"""The schemes of the connections whose URL is a base, to which a task adds a path."""
 _OPTIONS = {"sql": ("tls",), "http": ("auth", "headers", "params")} | {
     option: (option,) for option in STORE_OPTIONS.values()
 }
@@ -73,7 +73,7 @@ def make_connection_key(tenant: str, name: str) -> str:
 
 
 def list_connection_keys(spec: TaskSpec) -> list[str]:
-    """List the keys of the connections that the source and the sinks name, and then that of the source's proxy."""
+    """List the keys of the connections that the source and the sinks name, and last the key of the source's proxy."""
     names = [table["connection"] for table in (spec.source, *spec.sink) if "connection" in table]
     if proxy := get_proxy_name(spec.source):
         names.append(proxy)
@@ -298,7 +298,7 @@ def choose_probe_role(info: ConnectionInfo) -> str:
 
 
 def build_probe_table(info: ConnectionInfo, schema: str = "") -> PluginTable:
-    """Build the smallest table that uses the connection. `schema`: for SQL, if not the default one."""
+    """Build the smallest source or sink table that tests a connection. `schema` replaces the default SQL schema."""
     if info.proxy:
         return {"plugin": "http", "url": PROXY_PROBE_URL, "proxy": info.name}
 
@@ -390,7 +390,7 @@ def list_endpoints(spec: ConnectionSpec) -> frozenset[Endpoint]:
 
 
 def _hash_place(spec: ConnectionSpec) -> str:
-    """Hash what decides which data the connection leads to. Credentials and settings of the driver do not."""
+    """Hash the parts of a connection that decide which data it leads to, without credentials and driver settings."""
     parts = urlsplit(spec.url)
     # PostgreSQL's default database has the name of the user.
     path = parts.path.strip("/") or (parts.username if parts.scheme.startswith("postgres") else "")
@@ -465,7 +465,7 @@ def _describe_route(spec: ConnectionSpec) -> object:
 
 
 def list_lost_options(old: ConnectionSpec, patch: ConnectionPatch, new: ConnectionSpec) -> list[str]:
-    """Name the options that went with the credentials for the earlier server, although the patch does not name them."""
+    """List the options that were dropped with the credentials for the earlier server, without the patch naming them."""
     lost = []
     for option, table in _merge_options(old.options, patch.options).items():
         if not isinstance(table, dict):
@@ -528,7 +528,7 @@ def _build_sample_url(system: System) -> str:
 
 
 def extract_options(table: PluginTable) -> PluginTable:
-    """Return the options of the plugin in the table of a source."""
+    """Return only the plugin's own options from the table of a source."""
     return {name: value for name, value in table.items() if name not in {"plugin", "placement", *CONNECTION_KEYS}}
 
 
@@ -779,7 +779,7 @@ def is_public_header(name: str) -> bool:
 
 
 def _replace_credentials(value: Any, path: tuple[str, ...], name_secret: Callable[[str], str]) -> Any:
-    """Replace each credential in the options of a connection by a reference to a secret. `path`: the keys above it."""
+    """Replace each credential in a connection's options by a reference to a secret. `path` leads to `value`."""
     if isinstance(value, dict):
         return {name: _replace_credentials(item, (*path, name), name_secret) for name, item in value.items()}
     if isinstance(value, list):

@@ -21,9 +21,9 @@ from node.spec.problems import describe_type, escape_pointer, find_closest_word
 from plugins.traits import TRAITS, get_traits
 
 MAX_SPEC_BYTES = 200_000
-"""The most YAML that a submit parses."""
+"""The most bytes of YAML that a submit parses."""
 MAX_STEPS = 20_000
-"""Parts of a schema that one check visits. YAML aliases can make a short schema endless."""
+"""The most parts of a schema that one check visits. YAML aliases can make a short schema endless."""
 _ITEMS_PER_STEP = 10
 _SPEC_SECTION = re.compile(rb"^spec:.*\n(?:(?:[ #\r].*)?\n)*", re.MULTILINE)
 _TYPES: dict[str, tuple[type, ...]] = {
@@ -112,7 +112,7 @@ class _ConfigChecker:
         self._steps = 0
 
     def find_problems(self, schema: Any, value: Any, pointer: str) -> Iterator[ProblemItem]:
-        """Yield the errors of a value under its schema. Of several allowed forms, the one with the fewest counts."""
+        """Yield the errors of a value under its schema. Of several allowed forms, the best-fitting one counts."""
         parts = [value, *(get_part(schema, key, list) for key in ("type", "enum", "required", "oneOf", "anyOf"))]
         self._steps += 1 + sum(len(part) for part in parts if isinstance(part, list | dict)) // _ITEMS_PER_STEP
         if self._steps > MAX_STEPS:

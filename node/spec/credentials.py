@@ -13,7 +13,7 @@ from node.spec.problems import SpecProblems
 from plugins.shared.options.credential_names import Certainty, is_credential, rate_credential
 
 MIN_KEY_LENGTH = 16
-"""Characters. In the address of a web page, a shorter value of `key` is an id or a search term."""
+"""The length from which the parameter `key` of a web page counts as a credential, not as an id or a search term."""
 _URL_WITH_PASSWORD = re.compile(r"\w+://[^/?#]*:[^/?#]*@")
 _FREE_TABLES = (".auth.body", ".login.fields", "steps.env", "targets.values")
 """Tables in which the user chooses the names."""
@@ -30,7 +30,7 @@ _SIGN_IN_URLS = {
     "catalog/auth/token_url": _AUTH_REMEDY,
     "login/url": 'send it as {secret = "NAME"} in fields of login, or in headers',
 }
-"""The path of an option -> where its credential belongs."""
+"""Maps the path of an option with a sign-in URL to the remedy for a credential in that URL."""
 
 
 def _may_have_credentials(spec: TaskSpec) -> bool:

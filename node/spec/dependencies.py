@@ -1,4 +1,4 @@
-"""Orders tasks by their `after`, and finds cycles. The name of a task with `sinks` stands for all its NAME.SINK."""
+"""Orders tasks by their `after`, and finds cycles. A NAME in `after` also stands for all tasks NAME.SINK."""
 
 import graphlib
 from collections.abc import Mapping, Sequence
@@ -7,7 +7,7 @@ from collect_node.grouping import group_pairs
 
 
 def sort_tasks(edges: Mapping[str, Sequence[str]]) -> list[str]:
-    """Return the names with upstream tasks first. `edges`: name -> its `after`. Raises graphlib.CycleError."""
+    """Return the names with upstream tasks first. `edges` maps a name to its `after`. Raises graphlib.CycleError."""
     tasks = group_pairs((alias, name) for name in edges for alias in {name, name.partition(".")[0]})
     graph = {name: [task for other in after for task in tasks.get(other, ())] for name, after in edges.items()}
     return list(graphlib.TopologicalSorter(graph).static_order())

@@ -43,7 +43,7 @@ _PATCHED_KEYS = {SetPriority.kind: "priority", ChangeLimits.kind: "limits", Chan
 
 
 def apply_spec_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
-    """Return the definition of a task. `original`: its spec as it was submitted."""
+    """Return the current definition of a task: its submitted spec (`original`) with the user's edits applied."""
     raw = desired.spec or original
     lost: tuple[LostChange, ...] = ()
     if desired.concurrent_edits:
@@ -64,10 +64,10 @@ def apply_spec_changes(original: bytes, desired: DesiredState) -> EffectiveSpec:
 
 @functools.lru_cache(MAX_CACHED_MERGES)
 def _merge_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes, tuple[LostChange, ...]]:
-    """Return the spec without the patches that follow its last replacement, and the changes that lost.
+    """Merge concurrent edits. Returns the spec without the patches after its last replacement, and the lost changes.
 
-    Facts of a faulty node, or more transforms than a spec may have, give a spec whose runs fail. Choosing one of the
-    edits instead could lose a mask.
+    If the edits cannot be merged, it returns a spec whose runs fail. That happens with the facts of a faulty node, or
+    with more transforms than a spec may have. Choosing one of the edits instead could lose a mask.
     """
     try:
         raw, lost = _fold_edits(original, edits)
@@ -101,7 +101,7 @@ def _fold_edits(original: bytes, edits: tuple[EditRecord, ...]) -> tuple[bytes, 
 
 
 def _iter_changed_parts(before: Any, after: Any, path: Part = ()) -> Iterator[Part]:
-    """Yield the paths at which two specs differ, and those of the tables around them."""
+    """Yield the paths at which two specs differ, and the paths of the tables that contain them."""
     if before == after:
         return
     yield path
@@ -135,7 +135,7 @@ def _apply_patch(spec: Table, edit: EditRecord, stored: bytes) -> Table:
 class _ThreeWayMerge:
     """Merges an edit, which turned `base` into `proposed`, with the edits that have led to `current`.
 
-    `changed_ms`: when those edits last changed each part. The empty part stands for the whole spec.
+    `changed_ms` says when those edits last changed each part. The empty part stands for the whole spec.
     """
 
     def __init__(
@@ -253,7 +253,10 @@ def _find_new_error(merged: Table, sides: tuple[Table, Table]) -> str:
 
 
 def _list_errors(spec: Table) -> list[tuple[str, str]]:
-    """Check a spec as a submit does, in a mesh that has all that it names. So the answer is the same on every node."""
+    """Return the errors that a submit would find in a spec, assuming that the mesh has everything that it names.
+
+    With that assumption, the answer is the same on every node.
+    """
     words = frozenset(text for _, text in walk_texts(spec))
     context = SpecContext(
         roots={split_path(word)[0]: True for word in words},
@@ -276,5 +279,5 @@ def _list_errors(spec: Table) -> list[tuple[str, str]]:
 
 @functools.cache
 def _load_own_plugins() -> Registry:
-    """Plugins of other packages are left out, because some replicas may lack them."""
+    """Load only the built-in plugins, because some replicas may lack the plugins of other packages."""
     return Registry.from_entry_points(importlib.metadata.distribution(OWN_PACKAGE).entry_points)

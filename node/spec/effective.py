@@ -38,7 +38,7 @@ _PLACE_PARAMETERS = ("database", "db", "socket")
 MAX_CACHED_SPECS = 256
 """Number of decoded specs that are cached. That is enough for the submits that wait for a disk at the same time."""
 MAX_CACHED_BYTES = 8192
-"""Bytes. A larger spec is decoded each time, because it may take thirty times its size in memory."""
+"""The size of the largest spec that is cached. A decoded spec may take thirty times its size in memory."""
 _recent = OrderedDict[bytes, TaskSpec]()
 
 
@@ -100,12 +100,15 @@ def is_recurring_spec(raw: bytes) -> bool:
 
 
 def can_queue_in_bulk(spec: TaskSpec) -> bool:
-    """Check whether the task has a single run, of which its steward only decides when and where it runs."""
+    """Check whether a task is simple enough for a bulk group.
+
+    It must have a single run, about which its steward only decides when and where it runs.
+    """
     if spec.is_recurring or spec.after_batch is not None:
         return False
     if spec.steps or spec.mode != "full" or spec.on_partition != "continue":
         return False
-    if spec.expect != Expectations(records=spec.expect.records):  # the job checks this one, and its steward the others
+    if spec.expect != Expectations(records=spec.expect.records):  # only a steward checks the other expectations
         return False
     if spec.streams or spec.targets or spec.placement != _ANYWHERE:
         return False
@@ -154,9 +157,15 @@ def _validate_command(arguments: dict[str, Any]) -> None:
 
 
 class LostChange(NamedTuple):
-    """A change that lost against a concurrent edit. `part`: its dotted path. `value`: None if it removed the part.
+    """A change to a task that has lost against a concurrent edit.
 
-    `kept`, `kept_ms`: the value that the part has got instead, and the time of the edit that has won.
+    Attributes:
+        part: The dotted path of the changed part.
+        value: The value that was lost; None if the change removed the part.
+        at_ms: The time of the edit that has lost.
+        kept: The value that the part has got instead.
+        kept_ms: The time of the edit that has won.
+
     """
 
     part: str
@@ -168,7 +177,7 @@ class LostChange(NamedTuple):
 
 
 class EffectiveSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A task's spec with the user's later changes applied. `submitted`: the spec without them."""
+    """A task's spec with the user's later changes applied. `submitted` is the spec without them."""
 
     raw: bytes
     submitted: bytes
@@ -225,7 +234,7 @@ def merge_section(base: Any, changes: dict[str, Any]) -> Any:
 
 
 def list_sources(spec: TaskSpec) -> list[PluginTable]:
-    """Return the source of a task, and that of its list of targets if it has one."""
+    """Return the source of a task, followed by the source of its list of targets if it has one."""
     return [spec.source, spec.targets.source] if spec.targets and spec.targets.source else [spec.source]
 
 
@@ -234,7 +243,7 @@ def has_placed_sides(spec: TaskSpec) -> bool:
 
 
 def get_placement(spec: TaskSpec, table: PluginTable) -> PlacementSpec:
-    """Return the placement of the source or a sink: its own, or else that of the task."""
+    """Return the placement of the source or a sink: its own, or else the task's."""
     try:
         return msgspec.convert(table["placement"], PlacementSpec) if "placement" in table else spec.placement
     except msgspec.ValidationError:  # only while it is being checked
@@ -299,7 +308,10 @@ COMPONENTS_SUFFIX = " with components.py"
 
 
 def get_program_name(table: PluginTable) -> str | None:
-    """Return the program in `[exec]` that a source or a sink runs. With Python components, it counts as another."""
+    """Return the name of the program in `[exec]` that a source or a sink runs, or None.
+
+    If it uses Python components, the name gets `COMPONENTS_SUFFIX`, because that needs a separate permission.
+    """
     if "program" not in table or not get_traits(table).runs_program:
         return None
     return str(table.get("program")) + (COMPONENTS_SUFFIX if table.get("components") else "")
@@ -310,7 +322,7 @@ _RECENT_SECONDS = (10**9, 4 * 10**9)
 
 
 def compute_lower_bound(spec: TaskSpec, cursor: Any) -> tuple[Any, bool]:
-    """Return where an incremental run starts reading, as `(value, inclusive)`. `cursor`: None before the first run."""
+    """Return where an incremental run starts reading, as `(value, inclusive)`. `cursor` is None for a first run."""
     section = spec.incremental
     assert section is not None
     if cursor is None:

@@ -31,7 +31,10 @@ def refuse_stream_options(spec: TaskSpec, problems: SpecProblems) -> None:
 
 
 def refuse_endpoints_at_sites(spec: TaskSpec, problems: SpecProblems) -> None:
-    """Raise InvalidSpec for a task of sites. A site checks only `[source]` against what its owner allows."""
+    """Raise InvalidSpec if a task with several endpoints runs at sites.
+
+    A site checks only `[source]` against what its owner allows.
+    """
     if spec.sites is not None or spec.tenant == UPSTREAM:
         problems.add("/sites", "cannot be used with several endpoints", remedy=_OWN_TASKS)
         problems.raise_if_invalid()

@@ -19,7 +19,7 @@ _PLUGIN_TITLES = {
     "crawl": "Website", "csv": "CSV", "delta": "Delta Lake", "exec": "Program", "http": "HTTP", "json": "JSON",
     "jsonl": "JSON Lines", "sql": "SQL", "sqlalchemy": "SQL", "sqlite": "SQLite", "xml": "XML",
 }  # fmt: skip
-"""Plugins that stand for no single system, and whose usual spelling is more than a capital first letter."""
+"""The titles of the plugins that stand for no single system, and that need more than a capital first letter."""
 _ADDRESS_OPTIONS = ("url", "urls", "path", "program", "function")
 _PLACE_OPTIONS = ("connection", *_ADDRESS_OPTIONS)
 _OBJECT_OPTIONS = (
@@ -127,7 +127,7 @@ def _name_system(table: Mapping[str, Any]) -> str:
 
 
 def _find_names(table: Mapping[str, Any], options: Iterable[str], noun: str = "") -> str:
-    """Format the first of these options that has names. `noun`: what they are; by default the option's name."""
+    """Format the names in the first of these options that has any. `noun` is used to count them if they are many."""
     texts = (_format_names(table[option], noun or option) for option in options if option in table)
     return next(filter(None, texts), "")
 

@@ -23,7 +23,7 @@ from plugins.traits import get_traits
 
 DIGEST_MARK = "#"
 CODE_OFFER = f"{DIGEST_MARK}accept-code"
-"""The offer of each node that accepts code."""
+"""The program name that a node offers if it accepts code that is sent with tasks."""
 NO_NODE_ACCEPTS_CODE = "no live node accepts code"
 ACCEPT_REMEDY = "start the nodes with --accept-code, or set accept_code = true in [exec] of their node.toml"
 SEND_REMEDY = (
@@ -140,7 +140,7 @@ def pin_function(
 
 
 def _explain_missing_function(function: str, context: SpecContext, *, at_sites: bool) -> tuple[str, str]:
-    """Return the message and the remedy."""
+    """Return the error message and the remedy for a function that no node offers."""
     remedy = (
         f'add "{function}" to [exec] functions in node.toml, and restart the node; if it is there, check that its file '
         "exists and has no syntax error"

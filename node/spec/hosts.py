@@ -1,4 +1,4 @@
-"""Finds the server that a source or sink names, and those of its addresses that a node refuses by default."""
+"""Finds the server that a source or sink names, and which of its addresses a node refuses by default."""
 
 import contextlib
 import socket
@@ -12,7 +12,7 @@ from plugins.shared.network.net import NetworkRules
 
 
 def find_host(table: Mapping[str, Any]) -> str | None:
-    """Return the host in the options of a plugin, or a pattern for Amazon's. None for a local file."""
+    """Return the host in the options of a plugin, or "*.amazonaws.com" for Amazon S3. None for a local file."""
     url = table.get("url") or table.get("path") or ""
     if not isinstance(url, str):  # a secret, or a list
         return None

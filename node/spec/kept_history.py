@@ -6,14 +6,14 @@ from collect_node.schema.spec import TaskSpec
 from node.spec.effective import deletes_rows
 
 HISTORY_ID = "rewind-000310"
-"""Dismisses the warning about these rows. Task files may have it, so it must not change."""
+"""The id in `expect.dismiss` for the warning about kept rows. Task files may have it, so it must not change."""
 HISTORY_NOTICE = "kept-history"
-"""The kind of that warning's notice."""
+"""The kind of the `Notice` that warns of rows which version 3.1.0 has kept despite `on_delete`."""
 HISTORY_EFFECT = "the reload would delete or mark the rows that the source lacks, which earlier versions have kept"
 
 
 def dismiss_history(spec: TaskSpec) -> TaskSpec:
-    """Return the task with that warning dismissed, if it can have it."""
+    """Return the task with the warning about kept rows dismissed, if one of its sinks has `on_delete`."""
     if not any(map(deletes_rows, spec.sink)):
         return spec
     dismiss = spec.expect.dismiss

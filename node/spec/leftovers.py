@@ -45,7 +45,7 @@ def list_retyped_columns(before: TaskSpec, after: TaskSpec) -> list[str]:
 
 
 def _collect_masked_fields(spec: TaskSpec) -> set[tuple[str, str]]:
-    """Return pairs of a stream's pattern and a field."""
+    """Return each masked field as a pair of a stream's pattern and the field's name. "" stands for all streams."""
     transforms = {name: rule.transform for name, rule in spec.streams.items()} | {"": spec.transform}
     return {(name, field) for name, steps in transforms.items() for step in steps for field in step.get("mask", ())}
 

@@ -84,7 +84,7 @@ class _Protections:
 
 
 def may_hide_values(specs: bytes) -> bool:
-    """Check canonical specs without decoding them."""
+    """Check quickly whether encoded specs may mask or drop fields, which is the case if any has a transform."""
     return may_have_key(specs, "transform")
 
 
@@ -114,17 +114,20 @@ def hides_field(spec: TaskSpec, stream: str, name: str) -> bool:
 
 
 def conceal_position(spec: TaskSpec, position: Any) -> Any:
-    """Return a position as it is shown. Only the source knows which fields it has."""
+    """Return a position as it is shown to users: concealed if the task hides any field.
+
+    Only the source knows which fields a position contains.
+    """
     return HIDDEN_VALUE if position is not None and hides_values(spec) else position
 
 
 def conceal_cursor(spec: TaskSpec, stream: str, cursor: Any) -> Any:
-    """Return a cursor as it is shown."""
+    """Return a cursor as it is shown to users: concealed if it may hold a hidden value."""
     return HIDDEN_VALUE if cursor is not None and hides_cursor(spec, stream) else cursor
 
 
 def _is_hiding_step(step: PluginTable) -> bool:
-    """A transform of another package may hide any field."""
+    """Check whether a transform may mask or drop fields. A transform of another package always may."""
     is_foreign = not (get_traits(step).is_declarative or get_traits(step).runs_function)
     return is_foreign or bool(_get_kept_fields(step)) or any(map(step.get, ("mask", "drop", "masks")))
 
@@ -137,7 +140,7 @@ def _get_kept_fields(step: PluginTable) -> list[str] | None:
 def keep_masks(winner: list[PluginTable], loser: list[PluginTable], base: list[PluginTable]) -> list[PluginTable]:
     """Return the transforms of the winner, with steps that hide the fields which only the loser hides.
 
-    `base`: the transforms before both edits.
+    `base` holds the transforms before both edits.
     """
     masking = {step["function"] for step in loser if get_traits(step).runs_function and step.get("masks")}
     steps = [step | {"masks": True} if get_function_name(step) in masking else step for step in winner]

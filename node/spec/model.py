@@ -24,7 +24,7 @@ class SpecContext(msgspec.Struct, kw_only=True):
     secrets: frozenset[str]
     """Names of the secrets that any live node has."""
     has_mesh: bool = True
-    """False for `collect try`: the secrets and programs are those of this host."""
+    """Whether there is a mesh. False for `collect try`, which uses the secrets and programs of this host."""
     bindings: Sequence[tuple[str, tuple[str, ...]]] = ()
     """Secrets that a live node binds, each with the only hosts that it may go to."""
     programs: frozenset[str] = frozenset()
@@ -36,11 +36,11 @@ class SpecContext(msgspec.Struct, kw_only=True):
     voters: int = 1
     """Replicas of a slot in this region that vote on its lease, dead ones included."""
     voters_in: Mapping[str, int] = {}
-    """The same for each region."""
+    """The number of voting replicas of a slot in each region, dead ones included."""
     outdated_nodes: Sequence[str] = ()
     """Names of the nodes that run the previous protocol, or may return with it; see `gossip.versions`."""
     policy: ProcessPolicy = NODE_POLICY
-    """That of the process which will run the task."""
+    """The policy of the process that will run the task."""
     tenant: str | None = None
     """The isolated tenant to which roots and secrets were narrowed."""
     connections: Mapping[str, ConnectionInfo] = {}

@@ -24,13 +24,13 @@ OWN_TABLES = "would write into the tables that the source"
 _PORTS = {"postgres": 5432, "postgresql": 5432, "mysql": 3306, "mariadb": 3306}
 _PARENTHESES = re.compile(r"(\w*)\s*\(([^()]*)\)")
 _BEFORE_ROWS = ("", "from", "join", "lateral", "as", "materialized", "union", "all", "distinct", "except", "intersect")
-"""The words before a subquery that gives the rows of the result. "": a comma or another parenthesis."""
+"""The words that may precede a subquery which gives result rows. "" stands for a comma or another parenthesis."""
 _QUERY_TABLE = re.compile(r"""\b(?:from|join)\s+(?:["`]?(\w+)["`]?\.)?["`]?(\w+)""", re.IGNORECASE)
 _PLACE_OPTIONS = (
     "urls", "program", "config", "database", "query", "params", "body", "parent", "keys", "member", "sheet", "s3",
     "azure", "gcs", "sftp", "catalog", "function",
 )  # fmt: skip
-"""With the address, the schema and the table, these say where the data is. Other options say how it is read."""
+"""The options that say where the data is, besides the address, schema and table. Others say how it is read."""
 
 
 def explain_own_tables(source: PluginTable) -> str:
@@ -44,7 +44,10 @@ def explain_own_tables(source: PluginTable) -> str:
 def writes_into_source(
     source: PluginTable, sink: PluginTable, find_connection: Callable[[PluginTable], ConnectionInfo | None]
 ) -> bool:
-    """Compare the addresses of two databases and the names of the tables. Only a run notices an alias of a server."""
+    """Check whether a sink would write into a table that the source reads.
+
+    It compares the addresses of the databases and the names of the tables. Only a run notices an alias of a server.
+    """
     if would_read_copies(source, sink):
         everywhere = {"schema": ALL_SCHEMAS}
         places = [_locate_schema(table | everywhere, find_connection(table)) for table in (source, sink)]
@@ -81,8 +84,8 @@ def _split_table(table: PluginTable, name: str) -> tuple[PluginTable, str]:
 def list_namesakes(source: PluginTable, sink: PluginTable) -> list[tuple[str | None, str, str]]:
     """List the tables of an SQL source that have the name of the sink's table, as (schema, name, name in the sink).
 
-    Empty names stand for all tables. Subqueries count in FROM and in WITH. Those in a condition do not, because they
-    may look up what the sink already has.
+    Empty names stand for all tables. Subqueries count in FROM and in WITH. Subqueries in a condition do not, because
+    they may look up what the sink already has.
     """
     if would_read_copies(source, sink):
         return [(ALL_SCHEMAS, "", "")]
@@ -163,7 +166,10 @@ def _get_label(spec: TaskSpec, registry: Registry) -> str:
 
 
 def _is_same_place(role: str, tables: tuple[PluginTable, PluginTable], stream: str, registry: Registry) -> bool:
-    """Two connections are compared by their fingerprints, and a connection and a URL by their addresses."""
+    """Check whether two sources, or two sinks, refer to the same data.
+
+    Two connections are compared by their fingerprints, and a connection and a URL by their addresses.
+    """
     are_bound = all("connection_url" in table for table in tables)
     places = []
     for table in tables:
@@ -175,7 +181,7 @@ def _is_same_place(role: str, tables: tuple[PluginTable, PluginTable], stream: s
 
 
 def _locate_data(table: PluginTable, stream: str) -> object:
-    """Return what identifies the data of a source or sink. `stream`: a database's table if its options name none."""
+    """Return what identifies the data of a source or sink. `stream` is the table to assume if the options name none."""
     if "connection_url" in table:  # otherwise only the sites know the connection, and its name is all there is
         table = {name: value for name, value in table.items() if name != "connection"}
 

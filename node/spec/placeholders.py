@@ -25,7 +25,7 @@ _REMEDY = "write the value itself; only `collect` and the Python client fill in 
 def check_placeholders(table: Mapping[str, Any], filled: Collection[str], pointer: str, problems: SpecProblems) -> None:
     """Report each placeholder in the options of a plugin that name a place or make up a request.
 
-    `filled`: the options in which the plugin itself replaces `{name}`, and checks these names.
+    `filled` names the options in which the plugin itself replaces `{name}`, and checks these names.
     """
     for option, placeholder in _iter_placeholders(table, filled):
         problems.add(

@@ -49,16 +49,17 @@ from plugins.shared.options.decoding import (
 from plugins.traits import get_proxy_name
 
 MAX_CHECKED_FILES = 100
-"""Files that a submit checks when a pattern matches many."""
+"""The most files that a submit checks when a pattern matches many."""
 MAX_LISTED = 10_000
-"""Entries of a folder that a submit reads to find them."""
+"""The most entries of a folder that a submit reads to find the files that match a pattern."""
 MAX_PATH = 4096
 MAX_PART = 255
-"""Bytes. MAX_PATH and MAX_PART are Linux's PATH_MAX and NAME_MAX; a part with 60,000 brackets took a minute
-to compile.
+"""The most bytes in a path, and in one part of it. These are Linux's PATH_MAX and NAME_MAX.
+
+Without a limit, a part with 60,000 brackets took a minute to compile.
 """
 MAX_WILDCARD_PARTS = 32
-"""Parts with a wildcard. Each costs one level of recursion in the standard library."""
+"""The most parts of a path that may have a wildcard. Each costs one level of recursion in the standard library."""
 _SERVER_URL = re.compile(r"[^/?]*/\s*/[^/]")
 """A URL that names a server, unlike `/v1/items` or `file:///data`. Parsers drop tabs and line ends."""
 SINK_MODES = ("append", "replace", "upsert")
@@ -77,8 +78,12 @@ FindConnection = Callable[[str], ConnectionInfo | None]
 class PluginChecker:
     """Checks the tables of sources, sinks and transforms.
 
-    `placed`: the task says where it runs. That may be another node, so missing roots and files are not errors here.
-    `at_sites`: the tables run at sites, which have their own secrets, programs and files.
+    Several methods take `placed`, which is true if the task says where it runs. That may be another node, so missing
+    roots and files are then not errors.
+
+    Attributes:
+        at_sites: Whether the plugins run at sites, which have their own secrets, programs and files.
+
     """
 
     registry: Registry
@@ -98,7 +103,7 @@ class PluginChecker:
 
     @property
     def has_context(self) -> bool:
-        """False as long as no check has asked for the context."""
+        """Whether the `SpecContext` has been built. It is built when a check first asks for it."""
         return isinstance(self._context, SpecContext)
 
     def find_connection(self, key: str) -> ConnectionInfo | None:
@@ -111,7 +116,7 @@ class PluginChecker:
     def check_table(
         self, role: str, table: Any, pointer: str, problems: SpecProblems, *, placed: bool, usage: PluginUsage
     ) -> type[Plugin] | None:
-        """Check one table, and give its options the spelling that the mesh stores. `role`: source, sink or transform.
+        """Check the table of a source, sink or transform, and give its options the spelling that the mesh stores.
 
         Returns the plugin's class, or None if it is unknown.
         """
@@ -226,9 +231,9 @@ class PluginChecker:
     def check_replace_by(
         self, spec: TaskSpec, table: PluginTable, source: type[Source], pointer: str, problems: SpecProblems
     ) -> None:
-        """Refuse a task whose runs may have only a part of a partition. Otherwise state its mode.
+        """Check a sink with `replace_by`, and set its mode to "append", which is how the engine treats it.
 
-        To the engine such a sink appends.
+        A task is refused if its runs may have only a part of a partition.
         """
         plugin = self.registry.find_plugin("sink", str(table.get("plugin")))
         if plugin is None or not table["replace_by"]:
@@ -449,7 +454,7 @@ class PluginChecker:
     ) -> None:
         """Let the plugin check the source files on this node; report the first that it refuses.
 
-        `where`: folder of the root, and the path within it.
+        `where` is the folder of the root, and the path within it.
         """
         for file in list_first_files(*where):
             try:
@@ -472,7 +477,7 @@ def _sends_plain_text_to_proxy(plugin: type[Plugin], table: PluginTable, options
 
 
 def _check_writable_path(folder: str, path: str, location: str, problems: SpecProblems) -> None:
-    """Refuse the path of a sink that this node cannot write to. `folder`: that of the path's root."""
+    """Refuse the path of a sink if this node cannot write to it. `folder` is the folder of the path's root."""
     root, relative = split_path(path)
     obstacle = find_unwritable_part(folder, relative)
     if obstacle is not None:
@@ -482,7 +487,7 @@ def _check_writable_path(folder: str, path: str, location: str, problems: SpecPr
 
 
 def _describe_sink_usage(table: Any, mode: str, source: type[Source], *, source_keys: bool) -> PluginUsage:
-    """Tell the mode in which a sink will probably write. `mode`: that of the task. `table` is not checked yet."""
+    """Predict the mode in which a sink will write, from its unchecked table and the `mode` of the task."""
     upserts = source_keys and mode == "incremental" and (source.captures_changes or not source.resumes_last_run)
     given = table if isinstance(table, dict) else {}
     default = "upsert" if given.get("key") or upserts else "append"
@@ -527,8 +532,9 @@ def _check_sink_keys(
 ) -> None:
     """Check `key` and `mode` of a sink.
 
-    The mode is stored unless it is append. `keeps_append`: an explicit append is stored too, because it differs from
-    no mode. A full run would then replace the previous one, and an incremental one would upsert or warn of its key.
+    The mode is stored unless it is "append". With `keeps_append`, an explicit "append" is stored too, because it
+    differs from no mode. Without a mode, a full run would replace the previous one, and an incremental one would upsert
+    or warn of its key.
     """
     key = table.get("key")
     modes = traits.modes
@@ -586,7 +592,10 @@ def explain_path_too_long(relative: str) -> str | None:
 
 
 def _is_source_missing(folder: str, relative: str, mode: str) -> bool:
-    """The pattern of an incremental task needs only its folder, because the files may come later."""
+    """Check whether the files of a source are missing.
+
+    The pattern of an incremental task needs only its folder, because the files may come later.
+    """
     awaits_files = mode == "incremental" and is_pattern(relative)
     return find_source_paths(folder, get_fixed_prefix(relative) if awaits_files else relative) == []
 

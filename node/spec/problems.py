@@ -17,14 +17,14 @@ MASK = "***"
 IGNORED_OPTION = "ignored"
 """The code of the error for an option that has no effect."""
 MAX_SHOWN_LENGTH = 200
-"""Characters of a wrong value that an error repeats."""
+"""The most characters of a wrong value that an error repeats."""
 
 _USERINFO = re.compile(r"(?<=://)[^/@\s]+(?=@)")
 _PARAMETER = re.compile(r"(?<=[?&;])([\w.$-]{1,64})=([^&;#\s]+)")
 
 
 class InvalidSpec(Exception):
-    """The task was refused and nothing was changed. `items`: every error, at least one."""
+    """The task was refused and nothing was changed. `items` lists every error, and is never empty."""
 
     def __init__(self, items: list[ProblemItem]) -> None:
         super().__init__("; ".join(f"{item.pointer or '/'}: {item.message}" for item in items))
@@ -132,7 +132,7 @@ class SpecProblems:
         return any(item.pointer == pointer or item.pointer.startswith(pointer + "/") for item in self.items)
 
     def refuse_if_invalid(self, what: str) -> None:
-        """Raise Refused 422 if there are errors. `what`: the subject of the request, such as "the site"."""
+        """Raise Refused 422 if there are errors. `what` names the subject of the request, such as "the site"."""
         if self.items:
             raise build_validation_error(self.items, what)
 

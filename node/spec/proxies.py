@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 def _find_proxied_sources(spec: TaskSpec) -> dict[str, PluginTable]:
-    """Return the source and the source of the list of targets by their pointers, as far as they name a proxy."""
+    """Return the task's source and the source of its list of targets, by JSON pointer, if they name a proxy."""
     tables = {"/source": spec.source}
     if spec.targets is not None and spec.targets.source:
         tables["/targets/source"] = spec.targets.source
@@ -78,7 +78,7 @@ def require_usable_proxy(proxy: ConnectionInfo, server: ConnectionInfo | None) -
         server: The connection that the option `connection` names, if there is one.
 
     Raises:
-        InvalidOption: The first is not a proxy, or the second has a route of its own.
+        InvalidOption: `proxy` is not a proxy, or `server` has an SSH tunnel.
 
     """
     if not proxy.proxy:

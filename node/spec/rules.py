@@ -36,7 +36,7 @@ T = TypeVar("T")
 _DEFAULTS = {field.name: field.default for field in msgspec.structs.fields(TaskSpec)}
 
 MAX_SCHEDULE_LENGTH = 1000
-"""Characters. Nodes parse a schedule again for each run. One that lists every value has about 400."""
+"""The most characters in a schedule, which nodes parse again for each run. One that lists every value has about 400."""
 NEVER_ENDS = "the task would never end, and neither would its batch"
 LEAVE_BATCH_REMEDY = "remove this key, or submit the task without a batch"
 MIN_PAUSE_REPLICAS = 3
@@ -241,7 +241,7 @@ def _check_voters(spec: TaskSpec, context: SpecContext, problems: SpecProblems) 
 
 
 def drop_default_sections(spec: TaskSpec) -> None:
-    """Let sections that contain only defaults be the default, so that equal tasks have equal bytes."""
+    """Replace each section that contains only defaults by the default itself, so that equal tasks have equal bytes."""
     for (name, default), value in zip(_DEFAULTS.items(), msgspec.structs.astuple(spec), strict=True):
         if value is not default and value == default:
             setattr(spec, name, default)
@@ -311,7 +311,10 @@ def _check_range(section: RangeSpec, source: PluginTable, problems: SpecProblems
 
 
 def _normalize_range_bound(value: Any, source: PluginTable) -> Any:
-    """Keep an offset other than UTC for an API, because its run warns if a format leaves that offset out."""
+    """Return a bound of a range in its canonical form.
+
+    For an API, an offset other than UTC is kept, because the run warns if a format leaves that offset out.
+    """
     if get_traits(source).is_api and find_offset(value):
         return value
     return _normalize_bound(value, source)

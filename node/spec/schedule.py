@@ -24,13 +24,16 @@ from node.spec.units import parse_duration
 SCHEDULE_FORM = 'five-field cron such as "*/5 * * * *", or "every 5m"'
 INTERVAL_PREFIX = "every "
 MIN_INTERVAL = 1.0
-"""Seconds. A shorter interval would be less than a run takes."""
+"""The shortest interval of a schedule, in seconds. A shorter one would be less than a run takes."""
 MAX_INTERVAL = 366 * 86400.0
-"""Seconds. Use cron beyond a year; the limit also keeps the arithmetic within datetime's range."""
+"""The longest interval of a schedule, in seconds. The limit keeps the arithmetic within the range of datetime."""
 START_YEARS = range(1970, 3000)
 
 SAFETY_FACTOR = 1.5
-"""Factor on a prediction's high end, which one run in ten exceeds. See `make bench ONLY=scheduling`."""
+"""The safety margin on the high end of a predicted duration, which one run in ten exceeds.
+
+See `make bench ONLY=scheduling`.
+"""
 
 MAX_CACHED_SCHEDULES = 4096
 """Schedules whose next instant is cached. Many tasks share a schedule, and each asks every minute."""

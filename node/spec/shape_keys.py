@@ -5,8 +5,8 @@ in `SHAPE_OPTIONS`. So `url`, `params`, `path` and `config` are plain, but `conn
 
 A submit checks a shape once; see `shapes`. A steward queues the tasks of one submission by `derive_shapes`.
 
-Invariant: the members of a `JobBundle` differ only in their key and in the plain options of their source. Everything
-else in their specs is equal, including the name and the priority, and their plain options name the same secrets.
+Invariant: the jobs of a `JobBundle` differ only in their key and in the plain options of their source. Everything else
+in their specs is equal, including the name and the priority, and their plain options name the same secrets.
 """
 
 import re

@@ -41,14 +41,14 @@ from plugins.shared.options.decoding import OptionErrors, build_converter
 from plugins.traits import get_traits
 
 MAX_SHAPES = 256
-"""Shapes in a cache. The oldest one makes room."""
+"""The most shapes in a cache. The oldest one is dropped to make room."""
 MAX_TASK_BYTES = 8192
 """Longest task that has a shape. Decoded, it may take thirty times its size in memory.
 
 A shape and a task of this size together stay below the limit on the size of a task.
 """
 MAX_SOURCE_BYTES = 2048
-"""Longest source that is checked by itself. That check has no limit on its time."""
+"""The size of the largest source that is checked apart from its task. That check has no time limit."""
 
 _FULL_CHECK_OPTIONS = frozenset({*CROSS_CHECKED_OPTIONS, "path"})
 """A task with one of these options of its source gets the full check. A `path` decides which roots the task needs."""
@@ -62,9 +62,13 @@ _encode = msgspec.json.Encoder().encode
 
 
 class ShapeInputs(msgspec.Struct, frozen=True, kw_only=True):
-    """What the check of a shape has read from the mesh.
+    """What the check of a shape has read from the mesh. The shape is valid as long as these are unchanged.
 
-    `policy`: that of its tenant. `connections`: by their keys. `has_context`: it has also read the `SpecContext`.
+    Attributes:
+        policy: The policy of the task's tenant.
+        connections: The connections that the check has looked up, by their keys.
+        has_context: Whether the check has also read the `SpecContext`.
+
     """
 
     policy: TenantPolicy | None
@@ -73,14 +77,15 @@ class ShapeInputs(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Shape(msgspec.Struct, frozen=True, kw_only=True):
-    """A task that has passed, and stands for others.
+    """A task that has passed the full check, and lets similar tasks pass with less checking.
 
     Attributes:
         key: The common part of these tasks, as JSON.
-        sample: The task.
+        sample: The task that has passed.
         convert: Checks the types of the source's options. None if the source needs more than that.
-        base_url: For rule 1, what precedes the path in the URL, after it was bound to its connection.
-        inputs: None if the shape serves only one request.
+        base_url: What precedes the path in the URL, after it was bound to its connection. It is used for tasks that
+            differ only in the plain values of their request.
+        inputs: What the check has read from the mesh. None if the shape serves only one request.
 
     """
 
@@ -92,7 +97,14 @@ class Shape(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _SplitRequest(msgspec.Struct, frozen=True):
-    """A task as rule 1 sees it. `key`: all but its plain values. `path` and `values`: the options that have them."""
+    """The API request of a task, split into its plain values and everything else.
+
+    Attributes:
+        key: The task without the plain values of its request.
+        path: The plain path and query of its URL.
+        values: The options `params` and `body`, which hold the other plain values.
+
+    """
 
     key: bytes
     path: str
@@ -100,7 +112,7 @@ class _SplitRequest(msgspec.Struct, frozen=True):
 
 
 class ShapeCache:
-    """The newest shapes. A key includes the tenant of the sender's token."""
+    """A cache of the newest shapes. Each key includes the tenant of the sender's token."""
 
     def __init__(self) -> None:
         self.shapes = OrderedDict[bytes, Shape]()
@@ -121,7 +133,7 @@ class ShapeCache:
 
 
 class ShapeChecker:
-    """Checks the tasks of one request. `shared`: shapes that outlast the request."""
+    """Checks the tasks of one request by their shapes. `shared` is a cache of shapes that outlasts the request."""
 
     def __init__(self, checker: SpecChecker, shared: ShapeCache | None = None) -> None:
         self._checker = checker
@@ -211,7 +223,10 @@ class ShapeChecker:
         return shape
 
     def _check_source(self, shape: Shape, source: PluginTable) -> bool:
-        """Apply rule 2 or 3, and bind the source to its connection. Returns whether it has passed."""
+        """Check the source of a task with a known shape, and bind it to its connection. Returns whether it has passed.
+
+        Only the types are checked if the options can name no address, secret or placeholder.
+        """
         text = _encode(source)
         if len(text) > MAX_SOURCE_BYTES:
             return False
@@ -227,7 +242,7 @@ class ShapeChecker:
         return True
 
     def _add_request_shape(self, request: _SplitRequest, shape: Shape) -> None:
-        """Let later tasks with the request of the sample pass by rule 1."""
+        """Cache a shape for the tasks whose API request differs from the sample's only in plain values."""
         spec = shape.sample.spec
         if get_traits(spec.source).is_api and len(shape.sample.data) <= MAX_TASK_BYTES:
             base_url = spec.source["url"].removesuffix(request.path)
@@ -260,7 +275,7 @@ def _build_task(shape: Shape, source: PluginTable, priority: int) -> CheckedSpec
 
 
 def _split_request(key: bytes, source: PluginTable) -> _SplitRequest | None:
-    """Separate the plain values of a request from the rest. `key`: that of the task's shape."""
+    """Separate the plain values of a request from the rest. `key` is the key of the task's shape."""
     url = source["url"]
     if type(url) is not str:
         return None
@@ -307,7 +322,7 @@ def _has_plain_options(source: type[Source]) -> bool:
 
 
 def _needs_only_types(source: type[Source], table: PluginTable) -> bool:
-    """Check whether rule 2 can apply to a source."""
+    """Check whether it can be enough to check only the types of a source's options."""
     has_own_checks = source.list_hosts is not Source.list_hosts or (
         source.Options.find_ignored is not PluginOptions.find_ignored
     )

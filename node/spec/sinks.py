@@ -47,7 +47,7 @@ def split_sinks(table: Any) -> dict[str, Any]:
 
 
 def describe_destinations(spec: TaskSpec, folders: Mapping[str, str], registry: PluginRegistry) -> list[str]:
-    """Name each sink's plugin and the places in its options. `folders`: root name -> absolute path.
+    """Name each sink's plugin and the places in its options. `folders` maps each root to its absolute path.
 
     The paths of an isolated task stay relative: a tenant must not learn the folders of the host.
     """

@@ -12,7 +12,7 @@ from plugins.capabilities import RunsSql
 from plugins.registry import PluginRegistry
 
 MAX_TIMEOUT = 86_400
-"""Seconds."""
+"""The longest timeout of a step, in seconds."""
 _ROW_KEYS = (
     "sink", "mode", "incremental", "range", "limit", "transform", "limits", "errors", "streams", "combine_streams",
     "diff", "sites", "targets",
@@ -20,7 +20,7 @@ _ROW_KEYS = (
 _ROW_EXPECTATIONS = ("records", "max_records", "consumed", "hold_deletes_percent", "dismiss")
 """The keys of a task, and of its `expect`, that concern only the rows that it copies."""
 _UNUSED_TABLE = "steps"
-"""A sink runs the SQL of a step. It needs the name of a table, but does not touch that table."""
+"""The table name for the sink that runs the SQL of a step. The sink requires one, but does not touch that table."""
 
 
 def list_sql_sinks(spec: TaskSpec, registry: PluginRegistry) -> list[int]:
@@ -34,7 +34,7 @@ def build_program_table(step: StepSpec) -> PluginTable:
 
 
 def explain_forbidden_sql(table: PluginTable, *, isolated: bool, allowed: bool) -> str:
-    """Say why a step may not run SQL in this sink; "" if it may. `allowed`: the `allow_sql` of its connection."""
+    """Say why a step may not run SQL in this sink, or return "". `allowed` is the `allow_sql` of its connection."""
     embedded = bool(table.get("path")) or str(table.get("url")).lower().startswith(("duckdb:", "sqlite:"))
     if embedded and isolated:
         return "an isolated tenant cannot run SQL steps in an embedded database"

@@ -13,7 +13,7 @@ def is_stream_pattern(pattern: str) -> bool:
 
 
 def list_stream_rules(spec: TaskSpec, name: str) -> list[StreamSpec]:
-    """Return the tables that match a stream, the most specific one last."""
+    """Return the tables of `[streams]` that match a stream, the most specific one last."""
     patterns = list_matching_patterns(spec.streams, name) if name and spec.streams else []
     ordered = sorted(patterns, key=lambda pattern: (pattern == name, len(_WILDCARDS.sub("", pattern)), pattern))
     return [spec.streams[pattern] for pattern in ordered]

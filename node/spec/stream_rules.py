@@ -46,7 +46,10 @@ class _StreamLayout(NamedTuple):
 def check_streams(
     spec: TaskSpec, source: type[Source], plugins: PluginChecker, problems: SpecProblems, *, placed: bool, single: bool
 ) -> None:
-    """Check a task whose source has no errors. `single`: the user gave one sink as a table, not a list."""
+    """Check the streams of a task whose source has no errors.
+
+    `single` says that the user gave one sink as a table, not as a list.
+    """
     _check_stream_patterns(spec, source, problems)
 
     several = streams.has_several_streams(spec, source)
@@ -131,7 +134,7 @@ def _check_stream_tables(
     *,
     placed: bool,
 ) -> None:
-    """Check each table of `[streams]`. `sinks`: those without errors."""
+    """Check each table of `[streams]`. `sinks` has the traits of the sinks that have no errors."""
     for name, rule in spec.streams.items():
         pointer = f"/streams/{escape_pointer(name)}"
         _check_read_mode(spec, rule, pointer, problems)
@@ -216,7 +219,10 @@ def _check_temporary_slot(spec: TaskSpec, sink: SinkTraits, problems: SpecProble
 
 
 def _check_shared_queue(table: PluginTable, pointer: str, problems: SpecProblems) -> None:
-    """The tables of a history may share a queue, because each record names its table."""
+    """Check a queue that gets the changes of several tables.
+
+    They may share a stream or a list, because each record names its table, but not a hash.
+    """
     if get_traits(table).has_hashes and "hash" in table:
         problems.add(f"{pointer}/hash", "cannot hold a history of several tables", remedy="use stream or list")
 

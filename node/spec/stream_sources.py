@@ -21,7 +21,7 @@ from plugins.traits import get_traits
 
 MAX_PARENTS = 16
 _MERGED_TABLES = ("params", "headers", "add_fields", "formats")
-"""An endpoint adds its keys to these options. It replaces any other option as a whole."""
+"""The options into which an endpoint merges its keys. It replaces any other option as a whole."""
 _PARENT_URL = re.compile(r"\{parent(\.[^{}:]+)?\}")
 _TIME_BOUND = re.compile(r"\{(since|until)(:[^{}]+)?\}")
 
@@ -119,7 +119,7 @@ def _override_options(defaults: PluginTable, own: PluginTable) -> PluginTable:
 
 
 def _apply_defaults(spec: TaskSpec, name: str) -> PluginTable:
-    """Return `[source]` with the options of one stream. A parent by name stays a name."""
+    """Return `[source]` with the options of one stream. A `parent` that names another stream is not resolved yet."""
     base = str(spec.source.get("url", ""))
 
     def locate(request: Any) -> Any:
@@ -147,7 +147,10 @@ def _list_parameter_names(query: str) -> set[str]:
 
 
 def _join_url(base: str, url: str) -> str:
-    """Put a URL below that of `[source]`, whose query has defaults. Raises InvalidOption if it leads elsewhere."""
+    """Resolve a URL against the URL of `[source]`, whose query gives default parameters.
+
+    Raises InvalidOption if the result would lie outside that address.
+    """
     if _PARENT_URL.match(url):  # a response names it, and `EndpointReader` keeps credentials from another origin
         return url
 

@@ -39,7 +39,7 @@ from state.facts import SinkSettings, StreamPlan
 REPEATED_ROWS = "each run appends all its rows again"
 REPLACED_INBOX = "each run replaces its copy, so keep all files in their folder, or their rows are lost"
 MAX_PATH_NAME_BYTES = 200
-"""Bytes of a stream's name in a path. File systems allow 255, and a sink may add a prefix or a suffix."""
+"""The most bytes of a stream's name in a path. File systems allow 255, and a sink may add a prefix or a suffix."""
 _POSITION = "\0"
 """Stands for the cursor field of a stream whose cursor is a position."""
 _PATH_OPTION = re.compile(r"(.*_)?(path|url|file|folder|dir|directory|prefix)")
@@ -69,7 +69,7 @@ def list_all_transforms(spec: TaskSpec) -> list[PluginTable]:
 
 
 def find_last_reset(resets: Mapping[str, int], name: str) -> int:
-    """Return the revision at which the user last refreshed a stream; 0: never. `resets`: see `Job.stream_resets`."""
+    """Return the revision at which the user last refreshed a stream, or 0. `resets` is `Job.stream_resets`."""
     return max((revision for pattern, revision in resets.items() if matches_name(pattern, name)), default=0)
 
 
@@ -156,7 +156,7 @@ def has_stream_keys(spec: TaskSpec, source: type[Source]) -> bool:
 
 
 def needs_source_key(spec: TaskSpec, registry: PluginRegistry) -> bool:
-    """Check whether a sink of a task with a single stream has no key, and would upsert with that of the source."""
+    """Check whether a task with a single stream has a sink without a key that would upsert by the source's key."""
     if not knows_keys(source := registry.get_source(spec.source["plugin"])) or source.captures_changes:
         return False
     rule = StreamSpec()
@@ -278,7 +278,7 @@ class _StreamPlanner:
         return ""
 
     def _choose_inbox_cursor(self) -> None:
-        """Let a stream of files that may be moved away add rows, unless its copy is replaced already."""
+        """Make a stream of files that may be moved away add its rows, unless its runs already replace the copy."""
         if self._was_replaced or self._missing_field:
             self._warnings.append(REPLACED_INBOX)
             self._field = ""
@@ -313,7 +313,7 @@ class _StreamPlanner:
 
     def _may_append_changes(self) -> bool:
         rule = self._rule
-        # It is alone, or selected by one of several --table.
+        # The stream is the only one, or one of several --table options has selected it.
         is_selected = not self._is_one_of_several or (rule.skip is False and not self._was_replaced)
         return is_selected or self._source.compares_runs or bool(rule.cursor) or rule.mode == "incremental"
 
@@ -354,9 +354,10 @@ class _StreamPlanner:
 
 
 def _describe_appended_changes(name: str, keyless: str) -> str:
-    """Word the warning for a stream that appends its changed rows because it has no key.
+    """Return the warning for a stream that appends its changed rows because it has no key.
 
-    The key of a sink would apply to the other streams too, so one of several is told to get its own.
+    A key on the sink would apply to the other streams too. So for one of several streams, the remedy is a key in
+    `[streams]`.
     """
     remedy = suggest_stream_option(name, "key", ["COLUMN"]) if name else f"{SET_KEY} to the fields that identify a row"
     return f"changed rows are appended, because {keyless}; to update them instead, {remedy}, and do a full refresh"
@@ -381,7 +382,7 @@ def _describe_missing_key(table: PluginTable, stream: Stream, steps: Sequence[_S
 def _explain_unusable_mode(
     spec: TaskSpec, name: str, mode: str, keyless: str, sink: SinkTraits, *, has_cursor: bool
 ) -> Permanent:
-    """Build the error for a stream that cannot be written in the stated mode. `keyless`: why it has no key."""
+    """Build the error for a stream that cannot be written in the stated mode. `keyless` says why it has no key."""
     missing = "" if has_cursor or mode == "upsert" else choose_cursor_field(spec, merge_stream_rules(spec, name))
     if mode == "upsert":
         problem = f"upsert needs a key, but {keyless}"
@@ -447,7 +448,7 @@ def trace_key_field(stream: str, field: str, source_type: types.Type, steps: Seq
 def list_run_fields(stream: str, steps: Sequence[_Step], *, knows_start: bool = False) -> list[str]:
     """List the fields whose values differ from run to run, under their names after the transforms.
 
-    `knows_start`: leave out those that can be computed again from the start of the run.
+    With `knows_start`, fields that can be computed again from the start time of the run are left out.
     """
     fields = list[str]()
     for plugin, options in steps:
@@ -461,7 +462,10 @@ def list_run_fields(stream: str, steps: Sequence[_Step], *, knows_start: bool = 
 
 
 def find_time_filter(stream: str, steps: Sequence[_Step]) -> int | None:
-    """Return the index of the first transform whose filter depends on the run, also through an earlier one's field."""
+    """Return the index of the first transform whose filter depends on the time of the run, or None.
+
+    The filter may depend on it through a field that an earlier transform has computed.
+    """
     for index, (plugin, options) in enumerate(steps):
         names = plugin.describe_names(options)
         if names.stream not in ("", stream):
@@ -487,10 +491,11 @@ def has_time_filter(spec: TaskSpec, stream: str, registry: PluginRegistry) -> bo
 def choose_sink_key(
     table: PluginTable, key: list[str], stream: Stream, rule: StreamSpec, steps: Sequence[_Step], *, several: bool
 ) -> list[str]:
-    """Choose the key of a sink. Its own `key` serves the streams that have these fields, and no key in [streams].
+    """Choose the key of a sink for one stream.
 
-    The main mesh adds the name of a site to each key. So at a site, `_site` stays in a key only if the source has such
-    a column, or if it is the whole key.
+    The sink's own `key` applies if the stream has these fields, and has no key in `[streams]`. The main mesh adds the
+    name of a site to each key. So at a site, `_site` stays in a key only if the source has such a column, or if it is
+    the whole key.
     """
     own: list[str] = key if rule.key else table.get("key", [])
     if not own:
@@ -605,7 +610,7 @@ def get_stream_label(source: PluginTable, plugin: type[Source]) -> str:
 
 
 def list_stream_filters(source: PluginTable, plugin: type[Source]) -> tuple[list[str], list[str]]:
-    """Return the patterns by which the options of a source select streams, and those by which they exclude some."""
+    """Return two lists of patterns from the options of a source: for streams to select, and for streams to exclude."""
 
     def list_patterns(option: str) -> list[str]:
         given = source.get(option) if option in plugin.stream_filters else None

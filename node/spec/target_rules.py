@@ -1,4 +1,4 @@
-"""Checks a task with `[targets]` at its submit. A sample stands for the targets, whose values only a run judges."""
+"""Checks a task with `[targets]` when it is submitted. Only a run checks the targets' values; a sample stands in."""
 
 import dataclasses
 from collections.abc import Iterator
@@ -59,7 +59,7 @@ def _find_placeholders(value: Any, pointer: str) -> Iterator[str]:
 
 
 def check_target_rules(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems, *, placed: bool) -> None:
-    """Check the list, and the keys of the task that do not go with it."""
+    """Check the list of targets, and refuse the keys of the task that cannot be combined with `[targets]`."""
     section = spec.targets
     assert section is not None
 
@@ -169,7 +169,10 @@ def bind_shared_source(spec: TaskSpec, plugins: PluginChecker, problems: SpecPro
 
 
 def _bind_template(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) -> PluginTable:
-    """Bind the source to its connection. If the list chooses that, bind a copy to the first that it could choose."""
+    """Bind the source to its connection, and return it.
+
+    If the list of targets chooses the connection, a copy of the source is bound to the first one that it could choose.
+    """
     template = spec.source
     if has_variable_connection(template):
         SourceRenderer(None).render_source({"connection": template["connection"]})
@@ -222,7 +225,10 @@ def _check_site_source(table: PluginTable, problems: SpecProblems) -> None:
 
 
 def choose_layout(spec: TaskSpec, source: type[Source], context: SpecContext, problems: SpecProblems) -> None:
-    """Set `targets.one_result` if the task needs it, and refuse what its layout cannot do. Its plugins are valid."""
+    """Set `targets.one_result` if the task needs it, and refuse what the chosen layout cannot do.
+
+    Call it only if the task's plugins are valid.
+    """
     section = spec.targets
     assert section is not None
     sink = spec.sink[0]

@@ -28,7 +28,7 @@ PLACES = (
     "add_fields",
 )  # fmt: skip
 SAMPLE = "sample0"
-"""Stands for each value while a task is checked."""
+"""The value that is filled into each `{target.FIELD}` while a task is checked."""
 
 _MISSPELLED = re.compile(r"\{\s*target\s*\.")
 _URL = re.compile(r"(?P<scheme>[\w+.-]+://)(?P<user>[^/?#]*@)?(?P<servers>[^/?#]*)(?P<rest>.*)", re.DOTALL)
@@ -40,7 +40,7 @@ _COMPARISONS = frozenset(
 """The operators of MongoDB below which a text is only a value, and not a field, a pattern or code."""
 
 _Form = tuple[str, str]
-"""The pattern of a valid value, and that in words."""
+"""A regular expression for a valid value, and its description for error messages."""
 _NAME: _Form = r"[A-Za-z0-9_.-]{1,63}", "a name of letters, digits and _ . -"
 _LABELS: _Form = r"[\w.-]+", "a part of a host name"
 _HOST: _Form = r"[\w.-]+|\[[0-9a-fA-F:.]+\]", "a host"
@@ -57,7 +57,7 @@ _TEXT: _Form = r"(?s).*", "text"
 
 
 class TemplateError(ValueError):
-    """A placeholder is misplaced, or its value does not fit its place. `path`: leads to the option."""
+    """A placeholder is misplaced, or its value does not fit its place. `path` is the path of the option."""
 
     def __init__(self, path: ValuePath, reason: str) -> None:
         super().__init__(f"{'.'.join(map(str, ('source', *path)))}: {reason}")
@@ -88,11 +88,11 @@ def build_sample_source(source: PluginTable) -> PluginTable:
 
 
 class SourceRenderer:
-    """The renderer of one target's source. `fields`: None for a sample.
+    """Fills the `fields` of one target into a source. If `fields` is None, it fills in sample values.
 
     Attributes:
-        has_variable_host: The list has chosen a host that gets requests.
-        secrets: The name of each secret that such a host may get -> whether the list has chosen it.
+        has_variable_host: Whether the list of targets has chosen a host that gets requests.
+        secrets: Maps each secret that such a host may get to whether the list has chosen its name.
 
     """
 
@@ -113,7 +113,7 @@ class SourceRenderer:
         return rendered
 
     def render_endpoint(self, options: PluginTable) -> PluginTable:
-        """Do the same for the options of one stream of the source that was rendered last."""
+        """Return the options of one stream without placeholders. Call `render_source` for its source first."""
         self._has_relative_urls = True
         rendered: PluginTable = self._render_value(options, ())
         return rendered
@@ -198,9 +198,9 @@ class SourceRenderer:
         return PLACEHOLDER.sub(format_value, template)
 
     def _render_scalar(self, template: str, form: _Form, *, is_request: bool) -> Scalar:
-        """Fill in one value. A whole placeholder keeps its type.
+        """Fill the placeholders of one value. If the value is a single placeholder, the field keeps its type.
 
-        `is_request`: the source `http` renders the result as a template.
+        With `is_request`, braces are escaped, because the source `http` renders the result as a template again.
         """
         if PLACEHOLDER.fullmatch(template):
             value = self._get_value(template)
@@ -215,7 +215,7 @@ class SourceRenderer:
         return text
 
     def _render_added_value(self, template: str, *, is_request: bool) -> Scalar | None:
-        """Fill in a value for the rows. It is null if the list has none."""
+        """Fill the placeholders of a value in `add_fields`. Returns None if the target lacks one of their fields."""
         if self._fields is not None and not self._fields.keys() >= set(PLACEHOLDER.findall(template)):
             return None
         return self._render_scalar(template, _TEXT, is_request=is_request)

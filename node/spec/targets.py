@@ -26,26 +26,32 @@ from plugins.shared.options.decoding import OptionErrors, decode_options
 
 DEFAULT_KEY = "id"
 LINE_FIELD = "line"
-"""The only field of a text file. Its value is also the `id` and the `url` of the target."""
+"""The only field of a list that is a text file. Its value is also the `id` and the `url` of the target."""
 FAILED_MARK = "_failed_target"
 """The field by which a dead letter says that it is an entry of the list, and not a row. It has the target's id."""
 MAX_TARGETS = 1_000_000
 MAX_LOGS = 64
-"""The targets whose changes one task follows. Each keeps connections open, and may have a replication slot."""
+"""The most targets whose changes one task follows. Each keeps connections open, and may have a replication slot."""
 MAX_ID_LENGTH = 255
 MAX_VALUE_LENGTH = 4096
 MAX_LIST_LENGTH = 100_000_000
-"""Characters in the used fields of all targets. A job holds the list in memory."""
+"""The most characters in the used fields of all targets together. A job holds the list in memory."""
 FAILED_TARGETS_FILE = "failed-targets.jsonl"
 """The name of the list into which `collect copy` writes the targets that have failed."""
 ROW_LABEL = re.compile(r"\(row [0-9]+\)")
-"""Stands for the id of a row that has no valid one. Such a target never has rows."""
+"""Matches the label that replaces the id of a list's row without a valid one. Such a target never has rows."""
 _ID = re.compile(rf"(?!{ROW_LABEL.pattern}\Z)[^\x00-\x1f\x7f-\x9f]{{1,{MAX_ID_LENGTH}}}")
 _UNSTORABLE = re.compile(r"[\x00\ud800-\udfff]")
 
 
 class Target(msgspec.Struct, frozen=True, array_like=True):
-    """One entry of a list. `fields`: those that the task uses. `error`: why the entry is invalid, if it is."""
+    """One entry of a list of targets.
+
+    Attributes:
+        fields: The fields of the entry that the task uses.
+        error: Why the entry is invalid; empty if it is valid.
+
+    """
 
     id: str
     fields: dict[str, Scalar] = {}
@@ -53,7 +59,7 @@ class Target(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ListBuilder:
-    """The targets among the rows of a list so far. An invalid row becomes a target that fails."""
+    """Builds the targets of a list from its rows, one row at a time. An invalid row becomes a target that fails."""
 
     def __init__(self, spec: TaskSpec) -> None:
         assert spec.targets is not None
@@ -195,7 +201,7 @@ def build_failed_entry(spec: TaskSpec, target: Target) -> dict[str, Scalar | Non
 
 
 def is_failed_entry(record: object) -> TypeGuard[dict[str, Any]]:
-    """Tell the record of a failed target from that of a rejected row."""
+    """Check whether the record of a dead letter is a failed target, as opposed to a rejected row."""
     return isinstance(record, dict) and FAILED_MARK in record
 
 
@@ -207,7 +213,10 @@ def parse_failed_entry(spec: TaskSpec, record: Mapping[str, Any]) -> Target:
 
 
 def format_shard_key(number: int, targets: int) -> str:
-    """Name a shard of one result. The job that publishes it knows only this key."""
+    """Return the key of a shard in a task whose targets form one result.
+
+    It includes the number of the shard's targets, because the job that publishes the result knows only this key.
+    """
     return f"{number}-{targets}"
 
 
@@ -304,7 +313,10 @@ def _require_own_host(source: PluginTable, plugin: type[Source]) -> None:
 
 
 def name_login_secret(login: Sequence[str | None]) -> str:
-    """Name the secret in which `collect copy` keeps the password for a host, port, database and user. None: any."""
+    """Name the secret in which `collect copy` keeps the password for a host, port, database and user.
+
+    A part of `login` that is None matches any value.
+    """
     return f"PGPASS_{hashlib.blake2b(msgspec.json.encode(login), digest_size=16).hexdigest().upper()}"
 
 
@@ -318,7 +330,13 @@ def list_login_secrets(source: PluginTable) -> list[str]:
 
 
 def explain_loose_secret(name: str, hosts: Sequence[str] | None, *, is_variable: bool) -> str:
-    """Say why a secret cannot go to a host from a list; "" if it can. `is_variable`: the list has chosen it too."""
+    """Say why a secret cannot go to a host that a list of targets has chosen, or return "" if it can.
+
+    Args:
+        hosts: The hosts to which the secret is bound; None if it is not bound.
+        is_variable: Whether the list has also chosen the secret.
+
+    """
     remedy = Phrase("bind-secret", f"store it with `collect secrets set {name} --host HOST`", {"name": name})
     if is_variable and (hosts is None or len(hosts) != 1 or "*" in hosts[0]):
         return (

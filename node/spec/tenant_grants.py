@@ -16,7 +16,7 @@ from collect_node.schema.access import TenantPolicy
 from node.spec.model import SpecContext
 
 DEFAULT = "default"
-"""The name of a tenant, and of a root."""
+"""The name of the default tenant, and of the default root."""
 UPSTREAM = "upstream"
 """The tenant of the tasks that the main mesh has assigned to a site. It uses the connections of `default`."""
 

@@ -29,7 +29,7 @@ SIZE_FORM = 'a size such as "64MiB", "500kB" (or a number of bytes)'
 RATE_FORM = 'a rate such as "50/s", "600/m" (or a number per second)'
 
 SECTIONS = ("limits", "retry", "incremental", "expect", "diff", "targets")
-"""The tables of a task that have amounts."""
+"""The tables of a task that have durations, sizes or rates."""
 
 _PART = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|h|d|w)\s*", re.ASCII)
 _DURATION = re.compile(rf"(?:{_PART.pattern})+", re.ASCII)
@@ -105,7 +105,7 @@ AMOUNT_PARSERS = {
 def parse_amounts(table: Any, problems: SpecProblems, pointer: str = "") -> Any:
     """Replace each duration, size and rate in the table and its sections by a number. Report and omit invalid ones.
 
-    `table`: any decoded JSON value; only tables are changed.
+    `table` may be any decoded JSON value; only tables are changed.
     """
     if not isinstance(table, dict):
         return table

@@ -2,7 +2,8 @@
 
 `collect copy` takes the facts from an inspection of its sinks, and a node takes them from the history of the task.
 
-Invariant: a confirmation is no input. It lets a job go on in the mode of its options, and never changes that mode.
+Invariant: the user's confirmation is not an input of the decision. It lets a job go on in the mode of its options, and
+never changes that mode.
 """
 
 import enum
@@ -33,7 +34,7 @@ class Content(enum.StrEnum):
     OTHER_FILTER = "a copy of this source with another filter"
     OTHER_LIST = "the result of another list of targets"
     COMPLETE_COPY = "a complete copy of this source"
-    """Only a sample sees this."""
+    """Only a job that copies a sample sees this. To any other job, such a copy is `OWN_COPY`."""
     FOREIGN = "data that is not known to be a copy of this source"
 
     @property
@@ -42,7 +43,7 @@ class Content(enum.StrEnum):
 
 
 class Decision(enum.Enum):
-    """The answer for one destination."""
+    """Whether a job may write to one destination, or what the user must be asked first."""
 
     GO_ON = enum.auto()
     RELOAD = enum.auto()
@@ -96,7 +97,7 @@ def decide_write(write: PlannedWrite) -> Decision:
 
 
 def describe_question(write: PlannedWrite) -> str:
-    """Say what the job would do, to follow the word "would". Returns "" if there is nothing to ask."""
+    """Say what the job would do, as a phrase that follows the word "would". Returns "" if there is nothing to ask."""
     verb = {"replace": "replace", "append": "add to", "upsert": "overwrite the rows with the same key in"}[write.mode]
     effects = {
         Decision.ASK_MODE: f"{verb} {write.content}",
