@@ -7,7 +7,6 @@ from node.spec.connections import make_connection_key
 from node.spec.model import SpecContext, split_path
 from node.spec.plugins import PluginChecker, escapes_root
 from node.spec.problems import SpecProblems
-from plugins.bridges.step import ProgramStep
 from plugins.capabilities import RunsSql
 from plugins.registry import PluginRegistry
 
@@ -81,6 +80,8 @@ def check_steps(spec: TaskSpec, plugins: PluginChecker, problems: SpecProblems) 
         if (step.sql is None) == (step.program is None):
             problems.add(pointer, "a step needs either 'sql' or 'program'", remedy="write one of them in each step")
         elif step.program is not None:
+            from plugins.bridges.step import ProgramStep  # few tasks run programs, and a copy starts faster without it
+
             plugins.check_program_table(ProgramStep, build_program_table(step), pointer, problems)
         elif step.args or step.env:
             problems.add(pointer, "'args' and 'env' have no effect on SQL", remedy="remove them")

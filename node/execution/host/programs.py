@@ -22,7 +22,6 @@ from node.execution.host.code_store import CodeStore
 from node.spec.effective import COMPONENTS_SUFFIX
 from node.spec.functions import format_offer
 from node.spec.problems import InvalidSpec
-from plugins.bridges.process import build_search_path
 from plugins.transforms.function_code import find_digest
 
 if TYPE_CHECKING:
@@ -149,6 +148,8 @@ class Programs(Mapping[str, Program]):
 
     def find_executables(self) -> dict[str, str]:
         """Map the name of each allowed and installed program to its file."""
+        from plugins.bridges.process import build_search_path  # a copy starts faster without it
+
         files = {}
         for name in self:
             program = self.get(name)
