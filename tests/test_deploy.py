@@ -14,8 +14,8 @@ import yaml
 
 from node.__main__ import notify_systemd
 from node.config.config import load_config
+from tests.support.deploy_examples import DEPLOY
 
-DEPLOY = Path(__file__).parents[1] / "examples" / "deploy"
 UNIT = DEPLOY / "collect-node.service"
 
 

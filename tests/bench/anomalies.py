@@ -7,7 +7,7 @@ import datetime as dt
 from collections.abc import Iterator
 from importlib import import_module
 
-from tests.node.core.forecast.test_baseline import MIN_DETECTION_PERCENT, Series, score_detection
+from tests.support.anomaly_scores import MIN_DETECTION_PERCENT, Series, score_detection
 
 DAY = dt.timedelta(1)
 MAX_DAYS = 3 * 365

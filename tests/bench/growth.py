@@ -22,7 +22,7 @@ import psutil
 
 from tests.bench.site_deletes import measure_cpu
 from tests.node.copy.conftest import COMMAND
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.support.psql import create_database, run_psql
 from tests.support.servers import run_postgresql
 
 MAX_READ_GROWTH = 1.1

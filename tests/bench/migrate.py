@@ -19,9 +19,9 @@ import msgspec
 
 from node.migrate.databases.record import MigrationReport
 from tests.node.copy.conftest import COMMAND
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.node.migrate.conftest import READY, run_application
 from tests.plugins.databases import ScratchDatabase
+from tests.support.psql import create_database, run_psql
 from tests.support.servers import POSTGRESQL, run_mariadb, run_postgresql
 
 TIME_LIMIT = 2.0

@@ -10,9 +10,8 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient
 from tests.page.browser import BrowserTab, launch_chromium, new_tab
-from tests.page.test_mesh import RARE_SCHEDULE, run_task, write_csv
-from tests.page.test_page import make_spec
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
+from tests.support.page_tasks import RARE_SCHEDULE, make_spec, run_task, write_csv
 
 TASKS, BATCH = 1_000_000, 20_000
 LINE = encode({"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}}) + b"\n"

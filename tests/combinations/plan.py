@@ -5,6 +5,7 @@ More are generated for the pairs of values that they lack. `python -m tests.comb
 
 import functools
 import itertools
+import os
 import random
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -18,6 +19,8 @@ CANDIDATES = 300
 """The number of random cases from which the best is chosen."""
 Value = tuple[str, str]
 Pair = tuple[Value, Value]
+ROUNDS = int(os.environ.get("COMBINATION_ROUNDS", "0"))
+SEED = int(os.environ.get("COMBINATION_SEED", "1"))
 
 
 def list_pairs(case: Case) -> set[Pair]:
@@ -92,6 +95,20 @@ def explore_cases(sink: str, seed: int, count: int) -> list[Case]:
         if not ends_early(case) or chance.random() < 0.1:
             events = [*filter(case.allows_event, EVENTS)]
             cases.append(case._replace(events=tuple(chance.sample(events, len(events)))))
+    return cases
+
+
+def cover_value(part: str, value: str) -> list[Case]:
+    """Choose cases that pair this value with each other one."""
+    chance = random.Random(f"{value} {SEED}")
+    drawn = [case for _ in range(10) for case in draw_cases(chance, {part: value}) if not ends_early(case)]
+    with_events = (case._replace(events=tuple(filter(case.allows_event, EVENTS))) for case in drawn)
+    missing = {pair for case in with_events for pair in list_pairs(case) if (part, value) in pair}
+    cases = []
+    while missing:
+        candidates = [add_events(case, missing) for case in drawn]
+        cases.append(max(candidates, key=lambda case: len(list_pairs(case) & missing)))
+        missing -= list_pairs(cases[-1])
     return cases
 
 

@@ -6,8 +6,8 @@ CI plays a few cases. `make chaos` plays one for each pair of `http` with anothe
 import pytest
 
 from tests.combinations.cases import Case
-from tests.combinations.test_combinations import play_cases
-from tests.combinations.test_targets import cover_value
+from tests.combinations.plan import cover_value
+from tests.combinations.rounds import play_cases
 
 pytestmark = [
     pytest.mark.slow,

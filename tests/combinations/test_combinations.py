@@ -7,23 +7,17 @@
 import itertools
 import operator
 import os
-import re
 
 import pytest
 
 from tests.combinations.cases import EVENTS, PARTS, Case
-from tests.combinations.history import SECRET
 from tests.combinations.outcomes import REFUSALS, STOPS, ends_early, find_refusal
-from tests.combinations.plan import explore_cases, plan_cases
-from tests.combinations.rounds import MAX_CASES, play_round
-from tests.combinations.sources import SOURCES
-from tests.plugins.shared.tables.stores import STORES
+from tests.combinations.plan import ROUNDS, SEED, explore_cases, plan_cases
+from tests.combinations.rounds import MAX_CASES, play_cases
 
 pytestmark = [pytest.mark.costly, pytest.mark.core]
 
 CHOSEN = os.environ.get("COMBINATION", "")
-ROUNDS = int(os.environ.get("COMBINATION_ROUNDS", "0"))
-SEED = int(os.environ.get("COMBINATION_SEED", "1"))
 
 
 def choose_cases(sink: str) -> list[Case]:
@@ -39,25 +33,6 @@ def choose_cases(sink: str) -> list[Case]:
 @pytest.mark.parametrize("sink", [Case.parse(CHOSEN).sink] if CHOSEN else PARTS["sink"])
 def test_the_sink_equals_the_model(sink: str, request: pytest.FixtureRequest) -> None:
     play_cases(choose_cases(sink), request)
-
-
-def play_cases(cases: list[Case], request: pytest.FixtureRequest) -> None:
-    capfd = request.getfixturevalue("capfd")
-    for name in sorted({SOURCES[case.source].server for case in cases} - {""}):
-        request.getfixturevalue(name)  # the threads of the cases must find the servers running
-    for sink in sorted({case.sink for case in cases}):
-        STORES[sink](request.getfixturevalue)
-    faults: dict[Case, str] = {}
-    for start in range(0, len(cases), MAX_CASES):
-        root = request.getfixturevalue("tmp_path_factory").mktemp(cases[start].sink)
-        faults |= play_round(cases[start : start + MAX_CASES], request.getfixturevalue, root)
-    log = capfd.readouterr().err
-    report = [f"COMBINATION='{case}'\n{fault}" for case, fault in faults.items()]
-    report += [f"a masked value is logged: {line}" for line in re.findall(f".*{SECRET}.*", log)]
-    if report:
-        warnings = [line for line in log.splitlines() if "[info" not in line]
-        # The faults come last, because a run that is cut off has printed only the end of each failure.
-        pytest.fail("\n\n".join(["\n".join(warnings[-50:]), *report]), pytrace=False)
 
 
 def test_the_fixed_cases_cover_every_pair_of_values() -> None:

@@ -9,7 +9,7 @@ import random
 import pytest
 
 from tests.combinations.days import EVENTS, SINKS, TRANSFORMS, WRITES, Days, Job
-from tests.combinations.test_combinations import SEED
+from tests.combinations.plan import SEED
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ import pytest
 from tests.combinations.cases import Case
 from tests.combinations.driver import TaskDriver
 from tests.combinations.mesh import Mesh
+from tests.combinations.plan import ROUNDS
 from tests.combinations.rounds import play_round
 from tests.combinations.sources import SOURCES
-from tests.combinations.test_combinations import ROUNDS
 from tests.combinations.transforms import MASK_KEY, MASK_SECRET
 from tests.node.copy.conftest import COMMAND
 from tests.plugins.shared.tables.stores import STORES

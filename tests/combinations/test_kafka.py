@@ -15,10 +15,10 @@ from typing import Any
 
 import pytest
 
+from tests.combinations.plan import ROUNDS, SEED
+from tests.combinations.source_changes import change_source, generate_changes
 from tests.combinations.sources import COLUMNS, SOURCES, TABLE, Setup
-from tests.combinations.test_combinations import ROUNDS, SEED
-from tests.combinations.test_migrations import change_source, generate_changes
-from tests.plugins.kafka.test_debezium import ONCE, _home, copy, drop_slots
+from tests.support.kafka_copies import ONCE, _home, copy, drop_slots
 
 __all__ = ["_home"]
 

@@ -9,16 +9,16 @@ import json
 import random
 import re
 import sqlite3
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.combinations.history import count_rows
-from tests.combinations.sources import COLUMNS, SOURCES, TABLE, Setup, SourceTable, to_sqlite
-from tests.combinations.test_combinations import ROUNDS, SEED
-from tests.node.copy.test_servers import run_psql
+from tests.combinations.plan import ROUNDS, SEED
+from tests.combinations.source_changes import change_source, generate_changes
+from tests.combinations.sources import COLUMNS, SOURCES, TABLE, Setup
 from tests.node.migrate.conftest import _home, create_sink, run_migration, start_migration
+from tests.support.psql import run_psql
 
 __all__ = ["_home"]
 
@@ -46,16 +46,6 @@ _SCHEMA_EVENTS = {
 def list_cases() -> list[tuple[str, ...]]:
     cases = itertools.product(*_PARTS) if ROUNDS else _FIXED_CASES
     return [case for case in cases if SOURCES[case[0]].kind == "changes" or case[3] == "rows"]
-
-
-def generate_changes(chance: random.Random, serials: Iterator[int]) -> Iterator[str]:
-    """Insert rows, and then update, delete and move some of all rows."""
-    for serial in itertools.islice(serials, 20):
-        note = chance.choice(["NULL", "''", "'é '", "'it''s'", '\'{"a": 1, "a": 2}\''])
-        yield f"INSERT INTO {TABLE} (id, code, qty, note) VALUES ({serial}, 'c{serial}', {chance.randrange(9)}, {note})"
-    yield f"UPDATE {TABLE} SET qty = qty + 1, city = 'Köln' WHERE qty < {chance.randrange(9)}"
-    yield f"DELETE FROM {TABLE} WHERE qty = {chance.randrange(9)}"
-    yield f"UPDATE {TABLE} SET id = -id WHERE qty = {chance.randrange(9)}"
 
 
 @pytest.mark.slow
@@ -100,9 +90,3 @@ def test_a_migration_equals_the_model(
         expected = count_rows(map(dict, model.execute(f"SELECT * FROM {TABLE}")))
     [rows] = run_psql(sink, f"SELECT jsonb_agg({TABLE}) FROM {TABLE}")
     assert count_rows(json.loads(rows)) == expected
-
-
-def change_source(source: SourceTable, model: sqlite3.Connection, *statements: str) -> None:
-    source.apply_change(statements, [])
-    for statement in statements:
-        model.execute(to_sqlite(statement))

@@ -10,9 +10,8 @@ import pytest
 
 from tests.combinations.cases import EVENTS, PARTS, RARE_EVENTS, Case
 from tests.combinations.outcomes import ends_early
-from tests.combinations.plan import MAX_EVENTS, draw_cases
-from tests.combinations.test_combinations import SEED, play_cases
-from tests.combinations.test_targets import cover_value
+from tests.combinations.plan import MAX_EVENTS, SEED, cover_value, draw_cases
+from tests.combinations.rounds import play_cases
 
 pytestmark = [
     pytest.mark.slow,

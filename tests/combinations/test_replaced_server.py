@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import _home, locate_state
-from tests.node.copy.test_cursors import run_sql
-from tests.node.copy.test_handover import _enter_root, collect, shared_node
-from tests.node.copy.test_servers import run_psql
+from tests.support.handover import _enter_root, collect, shared_node
+from tests.support.incremental_copies import run_sql
+from tests.support.psql import run_psql
 from tests.support.servers import run_postgresql
 
 __all__ = ["_enter_root", "_home", "shared_node"]

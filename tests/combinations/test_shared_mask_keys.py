@@ -10,7 +10,7 @@ from aiohttp import web
 from msgspec.json import Encoder
 
 from collect_node import AsyncClient
-from tests.combinations.test_members import Destination, destination, node
+from tests.combinations.destinations import Destination, destination, node
 from tests.node.running import RunningNode, wait_for_task
 from tests.plugins.http_server import FakeApi, serve_api
 

@@ -4,14 +4,11 @@ The events happen to one target. A second one has the same keys and never change
 CI plays a few cases. `make chaos` plays one for each pair of `targets` or `python` with another value or an event.
 """
 
-import random
-
 import pytest
 
-from tests.combinations.cases import EVENTS, Case
-from tests.combinations.outcomes import ends_early
-from tests.combinations.plan import add_events, draw_cases, list_pairs
-from tests.combinations.test_combinations import SEED, play_cases
+from tests.combinations.cases import Case
+from tests.combinations.plan import cover_value
+from tests.combinations.rounds import play_cases
 
 pytestmark = [
     pytest.mark.slow,
@@ -27,20 +24,6 @@ _CASES = (
     "postgresql full one-table one-result primary-key keep postgresql user-table default",
     "jsonl full one-table one-result no-key filter postgresql our-table default add_bad_input replay",
 )
-
-
-def cover_value(part: str, value: str) -> list[Case]:
-    """Choose cases that pair this value with each other one."""
-    chance = random.Random(f"{value} {SEED}")
-    drawn = [case for _ in range(10) for case in draw_cases(chance, {part: value}) if not ends_early(case)]
-    with_events = (case._replace(events=tuple(filter(case.allows_event, EVENTS))) for case in drawn)
-    missing = {pair for case in with_events for pair in list_pairs(case) if (part, value) in pair}
-    cases = []
-    while missing:
-        candidates = [add_events(case, missing) for case in drawn]
-        cases.append(max(candidates, key=lambda case: len(list_pairs(case) & missing)))
-        missing -= list_pairs(cases[-1])
-    return cases
 
 
 @pytest.mark.core

@@ -11,7 +11,7 @@ from msgspec.json import Encoder
 
 from collect_node import AsyncClient
 from collect_node.plugin import Record
-from tests.combinations.test_members import SQL_SINKS, Destination, Spec, destination, node
+from tests.combinations.destinations import SQL_SINKS, Destination, Spec, destination, node
 from tests.node.running import RunningNode, wait_for_task
 from tests.plugins.http_server import serve_api
 

@@ -25,13 +25,13 @@ from tests.connectors.clickhouse_server import Database
 from tests.connectors.clickhouse_server import db as db  # noqa: PLC0414 -- a fixture
 from tests.connectors.clickhouse_server import port as port  # noqa: PLC0414 -- a fixture
 from tests.docs.tasks import WITH_CLICKHOUSE, run_tasks
-from tests.integration.test_postgresql_changes import BANK, Replication, generate_transaction, start_replication
-from tests.plugins.test_routes import pki as pki  # noqa: PLC0414 -- a fixture
-from tests.plugins.test_routes import read_files, read_records
 from tests.scenarios import flights
 from tests.scenarios.mesh import COMMAND, Mesh, list_executors, submit_task, wait_for_end, wait_for_records, wait_until
 from tests.support.outside_data import needs_flights
+from tests.support.postgresql_replication import BANK, Replication, generate_transaction, start_replication
 from tests.support.servers import run_clickhouse
+from tests.support.tls_routes import pki as pki  # noqa: PLC0414 -- a fixture
+from tests.support.tls_routes import read_files, read_records
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 

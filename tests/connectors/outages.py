@@ -18,18 +18,18 @@ from redis import Redis
 
 from collect_node import AsyncClient
 from node.services.external_stores.rows import RUNS
-from tests.node.services.external_stores.test_stores import (
+from tests.plugins.databases import ScratchDatabase
+from tests.plugins.http_server import respond_with, serve_api
+from tests.plugins.queues import ScratchQueue
+from tests.scenarios.mesh import Mesh, wait_for_end
+from tests.support import servers
+from tests.support.external_stores import (
     SMALL_TASK,
     MongoDatabase,
     poll_in_thread,
     read_task_states,
     wait_for_store_warning,
 )
-from tests.plugins.databases import ScratchDatabase
-from tests.plugins.http_server import respond_with, serve_api
-from tests.plugins.queues import ScratchQueue
-from tests.scenarios.mesh import Mesh, wait_for_end
-from tests.support import servers
 from tests.support.ports import reserve_ports
 
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")

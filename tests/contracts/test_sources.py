@@ -1,8 +1,6 @@
 import bz2
 import contextlib
-import csv
 import gzip
-import io
 import json
 import lzma
 import sqlite3
@@ -14,7 +12,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from collect_node.plugin import Range, Record, Since
+from collect_node.plugin import Record
 from collect_node.plugin.testing import FolderRoots, check_source
 from plugins.bench import BenchSource
 from plugins.files.formats.csv import CsvSource
@@ -25,46 +23,9 @@ from plugins.files.formats.text import LinesSource
 from plugins.http.source import HttpSource
 from plugins.sql.reading.source import SqlSource
 from tests.plugins.http_server import serve_api
-from tests.plugins.sample_data import make_request
+from tests.support.source_requests import REQUESTS, ROWS, encode_csv, requests
 
 pytestmark = pytest.mark.costly
-
-ROWS: list[Record] = [
-    {
-        "id": str(number),
-        "at": f"2024-{1 + number % 3:02d}-{1 + number % 28:02d}T10:00:00+02:00" if number % 10 else "NA",
-        "text": ["plain", 'a "quoted", field', "two\r\nlines", "naïve\n\nüñí", ""][number % 5],
-    }
-    for number in range(1, 61)
-]
-RANGE = Range(field="at", from_="2024-01-01", to="2024-04-01", step="month")
-REQUESTS = {
-    "full": (make_request(), ROWS),
-    "shards": (make_request(hints={"shards": 4}), ROWS),
-    "range": (make_request(mode="range", range=RANGE), [row for row in ROWS if row["at"] != "NA"]),
-    "gaps": (
-        make_request(mode="range", range=RANGE, ranges=[("2024-01-01", "2024-02-01"), ("2024-03-01", "2024-04-01")]),
-        [row for row in ROWS if row["at"].startswith(("2024-01", "2024-03"))],
-    ),
-    "incremental": (
-        make_request(mode="incremental", since=Since("id", "9")),
-        [row for row in ROWS if int(row["id"]) > 9],
-    ),
-    "inclusive": (
-        make_request(mode="incremental", since=Since("id", 9, inclusive=True)),
-        [row for row in ROWS if int(row["id"]) >= 9],
-    ),
-    "first": (make_request(mode="incremental", since=Since("id")), ROWS),
-}
-requests = pytest.mark.parametrize("name", sorted(REQUESTS))
-
-
-def encode_csv(rows: list[Record]) -> bytes:
-    text = io.StringIO(newline="")
-    writer = csv.DictWriter(text, list(rows[0]))
-    writer.writeheader()
-    writer.writerows(rows)
-    return text.getvalue().encode()
 
 
 def encode_jsonl(rows: list[Record]) -> bytes:

@@ -1,6 +1,7 @@
 """The contract suite itself: it finds a plugin that breaks a rule, and names the rule."""
 
 import itertools
+import json
 import sqlite3
 from collections.abc import AsyncIterator, Sequence
 from contextlib import closing
@@ -92,6 +93,12 @@ async def test_a_source_that_cannot_be_read_has_to_say_so(tmp_path: Path) -> Non
         await check_failure(StarterSource, AREA)
 
 
+def read_stored(file: Path) -> list[dict[str, Any]]:
+    """Return the records that the starter sink has written to a file."""
+    with closing(sqlite3.connect(file)) as db:
+        return [json.loads(record) for (record,) in db.execute("SELECT record FROM records")]
+
+
 class NeverReplacingSink(StarterSink):
     """A full run does not replace the one before."""
 
@@ -101,8 +108,6 @@ class NeverReplacingSink(StarterSink):
 
 @pytest.mark.costly
 async def test_a_sink_that_keeps_replaced_records_is_found(tmp_path: Path) -> None:
-    from plugins.starter.tests.test_sink import read_stored
-
     def target(name: str) -> SinkTarget:
         return SinkTarget(
             options=SinkOptions(path=f"{name}.db"),

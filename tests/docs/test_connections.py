@@ -13,7 +13,7 @@ import pytest
 from collect_node.schema.connections import SshTunnel
 from tests.docs.blocks import COMMAND, DOCS, read_blocks
 from tests.node.running import RunningNode
-from tests.node.services.secrets.test_connections import PASSWORD, create_shop
+from tests.support.connections import PASSWORD, create_shop
 from tests.support.servers import find_program
 
 PAGE = DOCS / "connections.md"

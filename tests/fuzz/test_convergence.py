@@ -19,7 +19,7 @@ from state import envelope as envelopes
 from state.envelope import Envelope, Writer
 from state.ledger import Ledger, SequenceGap
 from state.replication import antientropy
-from tests.state.test_ledger import RandomWriters, describe_ledger
+from tests.support.ledger_writers import RandomWriters, describe_ledger
 
 pytestmark = pytest.mark.costly
 

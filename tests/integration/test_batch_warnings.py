@@ -1,82 +1,15 @@
 """A tenant's batch reads an API into PostgreSQL, and is told of rejected rows, unread pages and overlapping tasks."""
 
-import asyncio
 import json
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
 
-from collect_node import AsyncClient
-from collect_node.schema.batches import BatchStatus
-from collect_node.schema.connections import ConnectionSpec
-from node.app import NodeApp
-from tests.integration.test_batches import archive_everything, encode_lines, finish, start_mesh
-from tests.node.cli.test_commands import Capture, run_cli
-from tests.node.services.tenants.conftest import create_tenant
-from tests.plugins.databases import ScratchDatabase
+from tests.integration.batches import archive_everything, finish
+from tests.support.command_line import Capture
+from tests.support.paged_api_tenant import PAGES, TOKEN, make_task, open_tenant
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
-
-TOKEN = "canary-token"
-PAGES = 4
-
-
-async def answer_request(request: web.BaseRequest) -> web.Response:
-    if request.path.startswith("/bad/"):
-        good = {"id": 1, "price": "1", "email": "canary@example.org"}
-        rows = [good, {**good, "id": -1}, {**good, "id": -2}, {**good, "price": TOKEN}]
-        return web.json_response({"items": rows, "incomplete_results": "incomplete" in request.query})
-
-    page = int(request.query.get("page", 1))
-    rows = [{"id": page * 10 + n} for n in range(10) if page <= PAGES]
-    if request.path == "/plain":
-        return web.json_response({"results": rows, "count": PAGES * 10})
-    return web.json_response({"results": rows, "next": f"/linked?page={page + 1}" if page < PAGES else None})
-
-
-def make_task(source: dict[str, Any], **more: Any) -> dict[str, Any]:
-    sink = {"connection": "dwh", "table": "items", "mode": "append"}
-    return {"source": {"connection": "shop", **source}, "sink": sink, **more}
-
-
-class Tenant(NamedTuple):
-    apps: list[NodeApp]
-    client: AsyncClient
-    token: str
-    database: ScratchDatabase
-
-    async def run_batch(self, name: str, sources: list[dict[str, Any]], **more: Any) -> tuple[list[str], BatchStatus]:
-        """Return the warnings of the submit, and the final status."""
-        lines = encode_lines(*(make_task(source, **more) for source in sources))
-        answer = await self.client.submit_bulk(lines, batch=name)
-        assert answer.rejected == []
-        return answer.warnings, await finish(self.client, name)
-
-    async def run_command(self, capsys: Capture, *words: str, code: int = 0) -> str:
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("COLLECT_TOKEN", self.token)
-            return "".join(await asyncio.to_thread(run_cli, capsys, *words, "--url", self.apps[-1].url, code=code))
-
-
-@asynccontextmanager
-async def open_tenant(folder: Path, server: str, *, nodes: int = 1) -> AsyncIterator[Tenant]:
-    database = ScratchDatabase(server)
-    database.run("CREATE TABLE items (id bigint CHECK (id > 0), price bigint, email text)")
-    async with (
-        RawTestServer(answer_request) as api,
-        start_mesh(folder, nodes) as apps,
-        AsyncClient(apps[0].url) as owner,
-    ):
-        token = await create_tenant(owner, "sales")
-        await owner.add_connection("dwh", ConnectionSpec(url=database.url), tenant="sales")
-        await owner.add_connection("shop", ConnectionSpec(url=str(api.make_url("/")), password=TOKEN), tenant="sales")
-        async with AsyncClient(apps[0].url, token) as client:
-            yield Tenant(apps, client, token, database)
 
 
 async def test_rejected_rows_and_warnings_are_counted_by_cause(

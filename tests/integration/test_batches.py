@@ -1,11 +1,10 @@
 """Batches on real nodes: who joins one, what is counted, and when it is finished."""
 
 import asyncio
-import json
 import sqlite3
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, closing
+from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -26,36 +25,15 @@ from node.services.tasks.batches.progress import ReadTaskBatch
 from node.services.tasks.create.bulk_sinks import MANY_TASKS
 from sharding.ids import parse_task_id
 from state.replication.replicator import Replicator
-from tests.integration.test_waits import hold_back_jobs
-from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
+from tests.integration.batches import SPEC, archive_everything, encode_lines, finish, hold_back_jobs, make_failing
+from tests.node.running import get_join_token, make_local_config, wait_for_task
 from tests.plugins.databases import ScratchDatabase
+from tests.support.node_apps import start_mesh
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 pytestmark = pytest.mark.slow
 
-SPEC = {"source": {"plugin": "bench", "records": 3}, "sink": {"plugin": "discard"}}
 YEARLY = {**SPEC, "schedule": "0 0 1 1 *"}
-
-
-def make_failing(number: int) -> dict[str, Any]:
-    return {**SPEC, "source": {"plugin": "bench", "records": number + 2}, "expect": {"records": 10}}
-
-
-def encode_lines(*specs: dict[str, Any]) -> bytes:
-    return "\n".join(map(json.dumps, specs)).encode()
-
-
-@asynccontextmanager
-async def start_mesh(folder: Path, size: int) -> AsyncIterator[list[NodeApp]]:
-    async with AsyncExitStack() as stack:
-        apps: list[NodeApp] = []
-        for number in range(size):
-            config = make_local_config(folder, f"node{number}")
-            apps.append(NodeApp(config, join=get_join_token(apps[0]) if apps else None))
-            await apps[-1].start()
-            stack.push_async_callback(apps[-1].stop, leave=False)
-        await wait_until_ready(*apps)
-        yield apps
 
 
 @pytest.fixture
@@ -68,22 +46,6 @@ async def app(tmp_path: Path) -> AsyncIterator[NodeApp]:
 async def client(app: NodeApp) -> AsyncIterator[AsyncClient]:
     async with AsyncClient(app.url) as client:
         yield client
-
-
-async def finish(client: AsyncClient, name: str | None) -> BatchStatus:
-    assert name is not None
-    status = await client.wait_for_batch(name, timeout=HANG_TIMEOUT)
-    assert (status.state, status.complete) == ("finished", True)
-    return status
-
-
-def archive_everything(app: NodeApp) -> None:
-    compactor = app.driver.compactor
-    compactor.policy = compactor.policy._replace(settled=-1.0)
-    for slot in list(app.core.replicator.ledgers):
-        compactor.compact_slot(slot)
-    compactor.commit_staged_rows()
-    assert not any(ledger.submissions for ledger in app.core.replicator.ledgers.values())
 
 
 async def test_counts_equal_the_tasks_in_memory_in_the_archive_and_after_a_restart(tmp_path: Path) -> None:

@@ -20,15 +20,15 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from collect_node import ProblemError, RunFailed
-from tests.integration.test_postgresql_changes import (
+from tests.plugins.buckets import Place, remote
+from tests.scenarios.mesh import fetch_shards, wait_until
+from tests.support.postgresql_replication import (
     BANK,
     Replication,
     connect,
     generate_transaction,
     start_replication,
 )
-from tests.plugins.buckets import Place, remote
-from tests.scenarios.mesh import fetch_shards, wait_until
 
 __all__ = ["remote"]
 

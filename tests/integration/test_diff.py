@@ -14,14 +14,15 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.diff import DiffResult
-from tests.integration.test_postgresql_changes import (
+from tests.node.diff.routes import list_rows
+from tests.scenarios.mesh import wait_for_end, wait_until
+from tests.support.postgresql_replication import (
     BANK,
     Replication,
     connect,
     generate_transaction,
     start_replication,
 )
-from tests.scenarios.mesh import wait_for_end, wait_until
 
 pytestmark = [pytest.mark.core, pytest.mark.processes, pytest.mark.slow]
 ACTIVE_SLOTS = "SELECT 1 FROM pg_replication_slots WHERE active AND database = current_database()"
@@ -34,10 +35,6 @@ FROM generate_series(1, 12000) AS n"""
 async def task(postgresql_logical: str, tmp_path: Path) -> AsyncIterator[Replication]:
     async with start_replication(postgresql_logical, tmp_path) as replication:
         yield replication
-
-
-def list_rows(result: DiffResult) -> set[tuple[Any, ...]]:
-    return {(at.name, row.kind, *row.key.values(), *row.columns) for at in result.streams for row in at.differences}
 
 
 async def change_sink(task: Replication, script: str) -> None:

@@ -14,9 +14,9 @@ from typing import Any
 import duckdb
 import pytest
 
-from tests.integration.test_type_routes import create_mesh
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end
+from tests.support.typed_tables import create_mesh
 
 pytestmark = pytest.mark.processes
 ROWS = int(os.environ.get("COLLECT_DIFF_ROWS", "30000"))

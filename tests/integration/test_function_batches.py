@@ -12,9 +12,9 @@ import pytest
 from collect_node import AsyncClient, Client, ProblemError
 from node.services.resources.service import ResourceService
 from node.terminal.failures import FAILED, PARTLY
-from tests.node.cli.test_commands import Capture, run_cli
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
+from tests.support.command_line import Capture, run_cli
 
 pytestmark = [pytest.mark.slow, pytest.mark.processes]
 

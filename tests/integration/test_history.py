@@ -19,9 +19,10 @@ from node.services.verify.archives import RepairRow
 from sharding.ids import parse_task_id
 from sharding.slots import digest_to_slot, hash_name
 from state.storage.archive_index import RowSearch
-from tests.integration.test_batches import SPEC, encode_lines, finish, make_failing, start_mesh
+from tests.integration.batches import SPEC, encode_lines, finish, make_failing
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.scenarios import mesh
+from tests.support.node_apps import start_mesh
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]

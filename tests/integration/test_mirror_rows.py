@@ -5,8 +5,6 @@ Each copy is read and changed with its own client.
 
 import contextlib
 import sqlite3
-import uuid
-from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -17,33 +15,17 @@ import pytest
 from deltalake import DeltaTable, write_deltalake
 from deltalake.exceptions import DeltaError
 
-from collect_node import AsyncClient, ProblemError, Unconfirmed
-from tests.integration.test_empty_input import Job, build_target, run_duckdb, run_sqlite
-from tests.node.running import RunningNode, wait_until_ready
+from collect_node import ProblemError, Unconfirmed
+from tests.integration.mirrors import follow_shop, job, mirror_into, node, root
+from tests.integration.repeated_runs import Job, build_target, run_duckdb, run_sqlite
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import wait_until
 
+__all__ = ["job", "node", "root"]
+
+
 pytestmark = pytest.mark.slow
 RETYPE = "ALTER TABLE orders ALTER n TYPE bigint"
-
-
-@pytest.fixture(scope="module")
-def root(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return tmp_path_factory.mktemp("node")
-
-
-@pytest.fixture(scope="module")
-def node(root: Path) -> Iterator[RunningNode]:
-    with contextlib.closing(RunningNode(root, settings={"network.allow": "127.0.0.1"})) as running:
-        running.run(wait_until_ready(running.app))
-        yield running
-
-
-@pytest.fixture
-async def job(node: RunningNode, root: Path) -> AsyncIterator[Job]:
-    async with AsyncClient([node.url]) as client:
-        yield (job := Job(client, root, f"t{uuid.uuid4().hex}"))
-        await client.delete_task(job.name, yes=True)
 
 
 @pytest.fixture
@@ -51,14 +33,6 @@ def shop(postgresql_logical: str) -> ScratchDatabase:
     base = ScratchDatabase(postgresql_logical)
     base.run("CREATE TABLE orders (id int PRIMARY KEY, n int)", "INSERT INTO orders VALUES (1, 1), (2, 2), (3, 3)")
     return base
-
-
-def follow_shop(shop: ScratchDatabase, idle_timeout: float = 0.05) -> dict[str, Any]:
-    return {"plugin": "postgresql-changes", "url": shop.url, "idle_timeout": idle_timeout}
-
-
-def mirror_into(job: Job) -> dict[str, Any]:
-    return {"plugin": "sql", "path": f"{job.name}.db", "table": "{stream}"}
 
 
 def query_mirror(job: Job, statement: str = "SELECT id FROM orders ORDER BY id") -> list[Any]:

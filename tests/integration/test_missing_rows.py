@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from collect_node import Unconfirmed
-from tests.integration.test_empty_input import Job, job, node, root, run_sqlite  # noqa: F401 -- fixtures
+from tests.integration.repeated_runs import Job, job, node, root, run_sqlite  # noqa: F401 -- fixtures
 from tests.plugins.databases import ScratchDatabase
 
 pytestmark = pytest.mark.slow

@@ -24,9 +24,9 @@ from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.testing import make_context
 from plugins.mongodb.mirror import TRANSACTION_WRITES
 from plugins.mongodb.sink import MongoSink
-from tests.integration import test_postgresql_changes as postgresql
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, wait_until
+from tests.support.postgresql_replication import BANK, connect, generate_transaction
 from tests.support.servers import run_mongodb
 from tests.support.waiting import HANG_TIMEOUT
 
@@ -313,7 +313,7 @@ async def test_postgresql_is_mirrored_in_mongodb(task: Replication, postgresql_l
     source, chance = ScratchDatabase(postgresql_logical), random.Random(0)
 
     async def change_source(*scripts: str) -> None:
-        async with postgresql.connect(source) as connection:
+        async with connect(source) as connection:
             for script in scripts:
                 await connection.execute(script)
         await task.run_task(task.build_mongo_sink(on_delete=on_delete), plugin="postgresql-changes", url=source.url)
@@ -324,8 +324,8 @@ async def test_postgresql_is_mirrored_in_mongodb(task: Replication, postgresql_l
                 repr(sorted(row.items())) for row in rows
             )
 
-    await change_source(postgresql.BANK.replace("25000", "500"))
-    await change_source(*(postgresql.generate_transaction(chance) for _ in range(200)))
+    await change_source(BANK.replace("25000", "500"))
+    await change_source(*(generate_transaction(chance) for _ in range(200)))
     await change_source(
         "TRUNCATE notes, visits; INSERT INTO notes VALUES ('x', 1, NULL); INSERT INTO visits VALUES (1)"
     )

@@ -13,9 +13,9 @@ from collect_node.schema.tasks import Task
 from node.cli.session import Endpoint
 from node.cli.tasks.move import _transfer_task
 from node.cli.tasks.show import format_task
-from tests.integration.test_postgresql_changes import Replication, start_replication
 from tests.scenarios.mesh import wait_until
-from tests.scenarios.test_settings import change_settings
+from tests.support.mesh_settings import change_settings
+from tests.support.postgresql_replication import Replication, start_replication
 from tui.view import build_task_row
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

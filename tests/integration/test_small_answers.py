@@ -16,10 +16,10 @@ from aiohttp import web
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Run
-from tests.integration.test_empty_input import Job, run_sqlite
+from tests.integration.repeated_runs import Job, run_sqlite
 from tests.node.running import RunningNode, wait_until_ready
-from tests.plugins.files.test_remote_files import make_file_handler
 from tests.plugins.http_server import FakeApi, respond_with, serve_api
+from tests.support.remote_files import make_file_handler
 
 pytestmark = [pytest.mark.core, pytest.mark.slow]
 EXPIRED = {"code": 401, "message": "Session expired"}

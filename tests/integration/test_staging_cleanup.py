@@ -17,6 +17,7 @@ from node.core.counts import find_submission_end
 from node.services.tasks.cleanup import staging_cleanup
 from node.services.tasks.cleanup.staged_runs import StagedRun
 from node.services.tasks.cleanup.staging_cleanup import ALERT, StagingCleanup
+from tests.integration.batches import archive_everything, encode_lines, finish
 from tests.integration.destinations import (
     DatabaseServerDestination,
     Destination,
@@ -24,11 +25,11 @@ from tests.integration.destinations import (
     MongoDestination,
     SqliteDestination,
 )
-from tests.integration.test_batches import archive_everything, encode_lines, finish, start_mesh
 from tests.node.running import wait_for_task
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import query_sqlite
 from tests.scenarios import mesh
+from tests.support.node_apps import start_mesh
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.core, pytest.mark.processes]

@@ -9,8 +9,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from collect_node import RunFailed
-from tests.integration.test_postgresql_changes import Replication, count_rows, start_replication
 from tests.scenarios.mesh import wait_until
+from tests.support.postgresql_replication import Replication, count_rows, start_replication
 
 pytestmark = [pytest.mark.core, pytest.mark.processes, pytest.mark.slow]
 TABLES = ("checked", "healthy", "locked", "named", "viewed", "widened")

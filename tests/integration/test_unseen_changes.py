@@ -6,8 +6,8 @@ import asyncpg
 import pytest
 
 from collect_node.plugin.faults import WAITING, Fault
-from tests.integration.test_empty_input import Job, run_sqlite
-from tests.integration.test_mirror_rows import follow_shop, job, mirror_into, node, root
+from tests.integration.mirrors import follow_shop, job, mirror_into, node, root
+from tests.integration.repeated_runs import Job, run_sqlite
 from tests.node.running import RunningNode
 from tests.plugins.databases import ScratchDatabase
 from tests.support.servers import LOGICAL_SERVERS

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
@@ -14,10 +14,10 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.client import runs
 from collect_node.schema.tasks import Task
 from node.app import NodeApp
-from node.core.protocol.jobs import Job
 from node.services.tasks.create import dependencies
 from node.services.tasks.queries import waiting
 from plugins.shared.concurrency import wait_for_event
+from tests.integration.batches import hold_back_jobs
 from tests.node.running import get_join_token, make_local_config, wait_until_ready
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
@@ -71,19 +71,6 @@ def _only_events(monkeypatch: pytest.MonkeyPatch) -> None:
 async def request_wait(app: NodeApp, ref: str | None) -> Task:
     async with AsyncClient(app.url, timeout=HANG_TIMEOUT) as client, asyncio.timeout(HANG_TIMEOUT):
         return await client.request("GET", f"/v1/tasks/{ref}/wait", Task, query={"timeout": NEVER})
-
-
-def hold_back_jobs(apps: list[NodeApp], monkeypatch: pytest.MonkeyPatch) -> asyncio.Future[None]:
-    """No node starts a job until the returned future has a result."""
-    gate = asyncio.Future[None]()
-    for app in apps:
-        runner = app.driver._runner
-
-        def submit_later(jobs: list[Job], submit: Callable[[list[Job]], None] = runner.submit_jobs) -> None:
-            gate.add_done_callback(lambda _: submit(jobs))
-
-        monkeypatch.setattr(runner, "submit_jobs", submit_later)
-    return gate
 
 
 @pytest.mark.core

@@ -18,12 +18,12 @@ from tests.interop.applications import JsonApi, serve
 from tests.interop.databases import WORDPRESS_START, Workshop, create_wordpress, run_wordpress
 from tests.interop.downloads import unpack_debian_package
 from tests.interop.mediawiki import MediaWiki
-from tests.plugins.http.test_django import django, shop, test_the_recipe_for_graphql_works
 from tests.plugins.http.warehouse import INSTANT, SINK, Warehouse
+from tests.support.django_api import Shop, check_graphql_recipe, django, shop
 from tests.support.ports import reserve_ports
 from tests.support.servers import find_program
 
-__all__ = ["django", "shop", "test_the_recipe_for_graphql_works"]
+__all__ = ["django", "shop"]
 
 pytestmark = pytest.mark.slow
 
@@ -244,3 +244,7 @@ def test_odata(tmp_path: Path) -> None:
         api.call("POST", "/sql", sql=EDIT_BOOKS)
         api.call("POST", path, ID=5000, title="New")
         assert copy_and_compare() == 1151
+
+
+def test_the_recipe_for_graphql_works(shop: Shop, tmp_path: Path) -> None:
+    check_graphql_recipe(shop, tmp_path)

@@ -8,8 +8,8 @@ import pytest
 
 from tests.interop.downloads import CACHE, fetch_jars, run_program
 from tests.plugins.kafka import events
-from tests.plugins.kafka.test_debezium import _home
-from tests.plugins.kafka.test_events import Feed, feed
+from tests.support.kafka_copies import _home
+from tests.support.kafka_feeds import Feed, feed
 from tests.support.servers import find_program
 from tests.support.waiting import block_until
 

@@ -13,8 +13,8 @@ import pytest
 from tests.docs.blocks import DOCS, read_blocks
 from tests.interop.downloads import install_application
 from tests.node.copy.conftest import COMMAND, read_result, run_copy
-from tests.node.copy.test_follow import wait_for
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.support.following import wait_for
+from tests.support.psql import create_database, run_psql
 from tests.support.servers import ROOT
 
 SHOP = r"""

@@ -14,10 +14,10 @@ from tests.interop.downloads import install_conda_package
 from tests.node.copy.conftest import _home
 from tests.node.migrate.conftest import run_migration
 from tests.node.migrate.structure.moving import connect
-from tests.node.migrate.structure.test_same_mysql import APPLICATION, prepare_move, show_objects
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.sample_data import make_request
 from tests.plugins.shared.tables.stores import ServerStore
+from tests.support.mysql_application import APPLICATION, prepare_move, show_objects
 from tests.support.servers import run_mysql, run_postgresql
 
 __all__ = ["_home"]

@@ -14,9 +14,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.interop.spark import RunSql, run_spark
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.iceberg.equality_deletes import create_table
 from tests.plugins.lakes.all_types import ALL_TYPES, LAKE_TYPES, SAMPLES
+from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.slow
 FORMATS = ["parquet", "delta", "iceberg"]

@@ -5,8 +5,8 @@ from pathlib import Path
 import pymysql
 import pytest
 
-from tests.node.copy.test_omissions import check_json_doubles
 from tests.plugins.databases import ScratchDatabase
+from tests.support.source_databases import check_json_doubles
 
 
 def test_doubles_in_json_arrive_exactly(

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_batch_warnings import open_tenant
-from tests.integration.test_outage_reports import COMMAND, expire_token, open_api
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
-from tests.tui.test_batches import open_shop
+from tests.support.expired_tokens import COMMAND, expire_token, open_api
+from tests.support.live_batches import open_shop
+from tests.support.paged_api_tenant import open_tenant
 
 
 @NEEDS_BROWSER

@@ -7,7 +7,7 @@ import pytest
 
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 from tests.scenarios.mesh import submit_task, wait_for_end, wait_until
-from tests.scenarios.test_unlike_hosts import DISCARD, Firewall, build_mesh, list_alerts
+from tests.support.unlike_hosts import DISCARD, Firewall, build_mesh, list_alerts
 
 pytestmark = [pytest.mark.slow, NEEDS_BROWSER]
 

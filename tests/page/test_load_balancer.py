@@ -9,10 +9,10 @@ from aiohttp import ClientPayloadError, ClientSession, CookieJar
 from yarl import URL
 
 from collect_node import AsyncClient
-from tests.node.api.test_sessions import fetch_status, sign_in
 from tests.node.provider import serve_provider
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
+from tests.support.api_sessions import fetch_status, sign_in
 from tests.support.haproxy import needs_haproxy, run_haproxy
 from tests.support.waiting import HANG_TIMEOUT
 

@@ -13,11 +13,10 @@ from node.services.page.assets import FILES, load_asset, remove_comments
 from tests.node.services.alerts.inbox import configure_alerts, serve_inbox
 from tests.node.services.tenants.conftest import create_tenant
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
-from tests.page.test_page import make_spec
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
+from tests.support.page_tasks import RARE_SCHEDULE, make_spec, run_task, write_csv
 
 SCREENSHOT_VIEWS = {"task-dark", "alerts-light"}
-RARE_SCHEDULE = {"schedule": "0 6 29 2 *", "limits": {"shards": 1}}
 SHOPS = ("shop-north", "shop-south")
 VIEWS = {
     "settings": ("settings", "Shards per node"),
@@ -75,20 +74,6 @@ async def test_an_operator_handles_alerts_failures_and_nodes_in_the_browser(tmp_
         await mesh.nodes[0].kill()
         await tab.wait_for_text("Go on with another node: lisbon")
         assert all("net::ERR_" in complaint for complaint in tab.complaints)
-
-
-def write_csv(file: Path, rows: int) -> None:
-    file.write_text("id,total\n" + "".join(f"{n},9.50\n" for n in range(rows)))
-
-
-async def run_task(client: AsyncClient, name: str) -> None:
-    before = len(await client.list_runs(name))
-    await client.control_task(name, "run")
-
-    async def ended() -> bool:
-        return sum(bool(each.finished_at) for each in await client.list_runs(name)) > before
-
-    await wait_until(ended, f"a run of {name}")
 
 
 async def create_example_tasks(client: AsyncClient, root: Path) -> None:

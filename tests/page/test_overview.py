@@ -1,18 +1,15 @@
 """The overview, the task list, the mesh and /docs, from an empty mesh to a shop with problems and a dead node."""
 
 import re
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
-import asyncpg
 import pytest
 
 from collect_node import AsyncClient
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
-from tests.page.test_mesh import run_task
 from tests.scenarios.mesh import Mesh, NodeSetup, wait_until
+from tests.support.page_tasks import run_task
+from tests.support.postgresql_statements import execute_sql
 
 SHOP = """
 CREATE TABLE customers AS SELECT n AS id, 'customer' || n || '@example.org' AS email FROM generate_series(1, 1840) n;
@@ -29,21 +26,6 @@ DATABASES = ("page_shop", "page_warehouse")
 REGIONS = {"berlin": "eu", "lisbon": "eu", "oslo": "eu", "virginia": "us"}
 SCHEDULES = {"customers": "0 6 * * *", "orders": "every 1h", "products": "30 2 * * 1", "payments": "every 6h"}
 VIEWS = ("", "tasks", "tables", "mesh", "alerts", "settings", "settings/history", "settings/tokens", "settings/audit")
-
-
-@asynccontextmanager
-async def connect_to(url: str) -> AsyncIterator["asyncpg.Connection[Any]"]:
-    connection = await asyncpg.connect(url)
-    try:
-        yield connection
-    finally:
-        await connection.close()
-
-
-async def execute_sql(url: str, *statements: str) -> None:
-    async with connect_to(url) as connection:
-        for statement in statements:
-            await connection.execute(statement)
 
 
 @NEEDS_BROWSER

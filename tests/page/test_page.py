@@ -4,7 +4,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import pytest
 import pytest_asyncio
@@ -17,20 +17,16 @@ from node.services.page.service import SECURITY_HEADERS
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import YEARLY_TASK, create_tenant
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
+from tests.support.hostile_text import XSS_PAYLOAD
+from tests.support.page_tasks import make_spec
 from tests.support.waiting import HANG_TIMEOUT
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser
 
-XSS_PAYLOAD = "<img src=x onerror=document.title='hacked'>"
 HOSTILE_FILE_NAME = f"{XSS_PAYLOAD}.csv"
 
 pytestmark = [pytest.mark.core, pytest.mark.asyncio(loop_scope="module")]
-
-
-def make_spec(name: str, path: str, **more: Any) -> dict[str, Any]:
-    source, sink = {"plugin": "csv", "path": path}, {"plugin": "jsonl", "path": f"out/{name}"}
-    return {"name": name, "source": source, "sink": sink, **more}
 
 
 @pytest.fixture(scope="module")

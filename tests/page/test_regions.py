@@ -15,10 +15,10 @@ import pytest
 from collect_node import AsyncClient
 from tests.node.services.tenants.conftest import change_tenant, create_tenant
 from tests.page.browser import NEEDS_BROWSER, BrowserTab, launch_chromium, new_tab
-from tests.page.test_page import XSS_PAYLOAD
 from tests.scenarios.mesh import Node, fetch_cluster, wait_until
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_regions import RegionMesh, make_slow_spec, write_source
+from tests.support.hostile_text import XSS_PAYLOAD
+from tests.support.regions import RegionMesh, make_slow_spec, write_source
 from tui.pages import MESH_PAGES
 
 REGIONS = {"berlin": "eu", "paris": "eu", "boston": "us", "denver": "us"}

@@ -183,3 +183,20 @@ def mysql(mariadb: str) -> ScratchDatabase:
 @pytest.fixture
 def postgres(postgresql: str) -> ScratchDatabase:
     return ScratchDatabase(postgresql)
+
+
+def list_sessions(base: ScratchDatabase) -> set[int]:
+    statement = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> connection_id()"
+    if base.url.startswith("postgresql"):
+        statement = (
+            "SELECT pid AS id FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() "
+            "AND backend_type = 'client backend'"
+        )
+    return {row["id"] for row in base.fetch_rows(statement)}
+
+
+def kill_sessions(base: ScratchDatabase) -> None:
+    kill = "SELECT pg_terminate_backend({})" if base.url.startswith("postgresql") else "KILL {}"
+    for session in list_sessions(base):
+        with contextlib.suppress(Exception):  # it has ended by itself
+            base.run(kill.format(session))

@@ -9,8 +9,8 @@ from collect_node.plugin import Batch, Checkpoint, RecordError, SinkContext
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.sql.writing.sink import SqlSink
-from tests.plugins.files.test_file_sinks import make_sink as file_sink
-from tests.plugins.sqlite.test_sink import make_sink as sqlite_sink
+from tests.plugins.sqlite.sinks import make_sink as sqlite_sink
+from tests.support.file_sinks import make_sink as file_sink
 
 GOOD = {"id": 1}
 

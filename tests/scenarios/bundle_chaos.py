@@ -16,9 +16,9 @@ import pytest
 
 from tests.bench.load import count_ended_tasks
 from tests.scenarios.bundle_plugins import install
+from tests.scenarios.disks import SEED
 from tests.scenarios.load import check_nodes
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, wait_until
-from tests.scenarios.test_disk import SEED
 
 FINAL_STATES = {"": "succeeded", "slow": "succeeded", "fails": "failed", "refused": "partial", "endless": "cancelled"}
 STORED = {"succeeded": "1", "partial": "0"}

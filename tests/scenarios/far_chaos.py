@@ -17,8 +17,8 @@ from tests.scenarios import ledgers
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Node, submit_task, wait_for_end, wait_for_records, wait_until
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_regions import ROWS, RegionMesh, make_slow_spec, make_unnamed_spec, write_source
 from tests.support.outside_data import needs_flights
+from tests.support.regions import ROWS, RegionMesh, make_slow_spec, make_unnamed_spec, write_source
 from tests.support.repetitions import choose_seed
 
 SECONDS = float(os.environ.get("CHAOS_SECONDS", "60"))

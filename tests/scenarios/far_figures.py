@@ -21,7 +21,7 @@ from typing import Any
 from tests.bench.failover import format_quantiles
 from tests.bench.rates import format_table
 from tests.scenarios.mesh import Node, submit_task, wait_until
-from tests.scenarios.test_regions import RegionMesh, make_slow_spec, make_unnamed_spec, write_source
+from tests.support.regions import RegionMesh, make_slow_spec, make_unnamed_spec, write_source
 
 IDLE = 20.0
 """seconds for which the traffic of an idle mesh is counted"""

@@ -8,13 +8,9 @@ from msgspec.json import encode
 from collect_node.schema.alerts import Silence
 from tests.node.services.alerts.inbox import configure_alerts, serve_inbox, wait_for_alert
 from tests.scenarios.mesh import LAN_SETUP, Mesh
+from tests.support.failing_tasks import FAILING
 
 pytestmark = pytest.mark.processes
-FAILING = {
-    "source": {"plugin": "bench", "records": 1},
-    "sink": {"plugin": "discard"},
-    "expect": {"records": 2},
-}
 
 
 @pytest.mark.campaign

@@ -9,7 +9,7 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from tests.scenarios.mesh import Mesh, Node, fetch_task, submit_task, wait_for_end, wait_until
-from tests.scenarios.test_verify import make_file_task, run_verify, write_rows
+from tests.scenarios.verification import make_file_task, run_verify, write_rows
 
 pytestmark = [pytest.mark.processes]
 

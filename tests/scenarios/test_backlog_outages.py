@@ -24,8 +24,8 @@ from collect_node.schema.connections import ConnectionSpec
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.http_server import serve_api
+from tests.scenarios.locks import wait_until_voting
 from tests.scenarios.mesh import Mesh, NodeSetup, wait_until
-from tests.scenarios.test_locks import wait_until_voting
 from tests.support.ports import reserve_ports
 from tests.support.servers import run_postgresql
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from node.security.keys import compute_boot_floor
+from tests.scenarios.disks import are_disks_equal
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_for_end, wait_until
-from tests.scenarios.test_disk import are_disks_equal
 
 pytestmark = pytest.mark.processes
 

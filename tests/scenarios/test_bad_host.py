@@ -11,10 +11,10 @@ import pytest
 from yarl import URL
 
 from collect_node.schema.tasks import Task
-from tests.node.copy.test_servers import run_psql
 from tests.scenarios.mesh import list_executors, submit_task, wait_until
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks
+from tests.support.psql import run_psql
 from tests.support.servers import run_postgresql
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.slow, pytest.mark.real_start, needs_networks]

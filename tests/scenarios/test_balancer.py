@@ -17,10 +17,16 @@ import aiohttp
 import pytest
 
 from tests.plugins.databases import ScratchDatabase, postgres
+from tests.scenarios.locks import wait_until_voting
 from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, wait_until
-from tests.scenarios.test_locks import wait_until_voting
-from tests.scenarios.test_overload import check_each_row_is_stored_once, open_session
-from tests.scenarios.test_real_tasks import ShopApi, make_task, open_shop, wait_for_ends
+from tests.scenarios.shop_api import (
+    ShopApi,
+    check_each_row_is_stored_once,
+    make_task,
+    open_session,
+    open_shop,
+    wait_for_ends,
+)
 from tests.support.haproxy import needs_haproxy, run_haproxy
 
 __all__ = ["postgres"]

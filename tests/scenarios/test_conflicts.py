@@ -6,7 +6,7 @@ import pytest
 
 from tests.scenarios.opposing_changes import OpposingChanges
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_regions import RegionMesh
+from tests.support.regions import RegionMesh
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, pytest.mark.core, needs_networks]
 

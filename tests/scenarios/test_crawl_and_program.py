@@ -10,9 +10,9 @@ import pytest
 from aiohttp import web
 
 from collect_node import ProblemError
-from tests.plugins.bridges.test_bridges import has_ended
 from tests.plugins.http_server import serve_api
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end, wait_for_records, wait_until
+from tests.support.processes import has_ended
 
 pytestmark = pytest.mark.processes
 

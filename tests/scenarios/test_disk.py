@@ -12,12 +12,9 @@ import pytest
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.tasks import Task
-from tests.scenarios import ledgers
+from tests.scenarios.disks import SEED, are_disks_equal
 from tests.scenarios.mesh import Mesh, fetch_cluster, fetch_task, submit_task, wait_until
 from tests.scenarios.rights import mount_tmpfs, needs_mounts
-from tests.support.repetitions import choose_seed
-
-SEED = choose_seed()
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]
 
@@ -145,11 +142,6 @@ async def test_damaged_records_are_fetched_again_for_good(tmp_path: Path) -> Non
             return all([(await fetch_task(broken, ref)).id == ref for ref in ids])
 
         await wait_until(all_there, "it has every task itself")
-
-
-async def are_disks_equal(mesh: Mesh) -> bool:
-    first, *others = [ledgers.read_contents(node.data) for node in mesh.nodes]
-    return all(other == first for other in others)
 
 
 async def _kill_others(mesh: Mesh, name: str) -> None:

@@ -1,15 +1,13 @@
 """Emptying a node, and forgetting one that is gone: the others have everything before it may stop."""
 
-import asyncio
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from collect_node.schema.cluster import Node as Seen
 from tests.scenarios import flights
+from tests.scenarios.commands import run_collect
 from tests.scenarios.mesh import (
     Mesh,
     Node,
@@ -26,13 +24,6 @@ from tests.support.outside_data import needs_flights
 pytestmark = pytest.mark.processes
 
 SPEC = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
-COLLECT = Path(sys.executable).with_name("collect")
-
-
-async def run_collect(node: Node, *words: str) -> "subprocess.CompletedProcess[str]":
-    """The command line, as a user has it."""
-    command = [str(COLLECT), *words, "--url", node.url]
-    return await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=120, check=False)
 
 
 async def fetch_member(by: Node, node: Node) -> Seen | None:

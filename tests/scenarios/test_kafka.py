@@ -23,9 +23,9 @@ from collect_node.schema.tasks import TERMINAL
 from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.plugins.kafka.consumers import decode_values, read_messages
 from tests.scenarios.mesh import Mesh, Node, list_executors, set_rate, wait_until
-from tests.scenarios.test_replication import keep_running
 from tests.support.ports import reserve_ports
 from tests.support.repetitions import choose_seed
+from tests.support.restarts import keep_running
 from tests.support.servers import KAFKA_LISTENERS, run_kafka
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

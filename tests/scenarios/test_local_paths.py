@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from collect_node import ProblemError
+from tests.scenarios.commands import run_collect
 from tests.scenarios.mesh import Mesh, Node, fetch_task, submit_task, wait_for_end, wait_until
-from tests.scenarios.test_drain import run_collect
 
 pytestmark = [pytest.mark.processes, pytest.mark.core]
 

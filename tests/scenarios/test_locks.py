@@ -4,26 +4,17 @@ import asyncio
 import signal
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from collect_node import ProblemError
 from collect_node.schema.cluster import Lock
 from node.cli.node_flags import parse_flags, run_setup
-from node.core.protocol.leases import ElectorateState, VoterRecord
 from node.mesh.membership.founding import FOUNDER_FILE
-from node.runtime.promises import _load_records
+from tests.scenarios.locks import TTL, hold_lock, wait_until_voting
 from tests.scenarios.mesh import Mesh, Node, wait_until
 from tests.support.waiting import NEVER
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]
-
-TTL = 3.0
-
-
-async def hold_lock(node: Node, name: str, holder: str, token: int | None = None, ttl: float = TTL) -> Lock:
-    async with node.open_client() as client:
-        return await client.acquire_lock(name, ttl=ttl, holder=holder, token=token)
 
 
 async def wait_for_lock(node: Node, name: str, holder: str, ttl: float = TTL) -> Lock:
@@ -33,33 +24,6 @@ async def wait_for_lock(node: Node, name: str, holder: str, ttl: float = TTL) ->
         return await hold_lock(node, name, holder, ttl=ttl)
 
     return await wait_until(get, f"node {node.name} gets lock {name}")
-
-
-async def wait_until_voting(*nodes: Node) -> None:
-    """Wait until all of them vote. A node answers requests for locks earlier, so this reads its file of promises."""
-    for node in nodes:
-
-        async def is_voting(node: Node = node) -> bool:
-            state = read_electorates(node)
-            if state is None or not state.settled or len(state.maps) > 1:
-                return False
-            return {member for member, _, _ in state.maps[0]} >= {other.id for other in nodes}
-
-        async def is_answering(node: Node = node) -> bool:
-            async with node.open_client() as client:
-                await client.get_lock("any")
-            return True
-
-        await wait_until(is_voting, f"node {node.name} votes")
-        await wait_until(is_answering, f"node {node.name} deals with locks")
-
-
-def read_electorates(node: Node) -> ElectorateState | None:
-    path = node.data / "leases.log"
-    payloads: list[bytes] = []
-    _load_records(path, path.read_bytes(), payloads.append)
-    records = [msgspec.msgpack.Decoder(VoterRecord).decode(payload) for payload in payloads]
-    return next((record for record in reversed(records) if isinstance(record, ElectorateState)), None)
 
 
 async def list_concerns(node: Node) -> list[str]:

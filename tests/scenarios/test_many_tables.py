@@ -12,10 +12,9 @@ from typing import Any
 import pytest
 
 from plugins.sql.database import MAX_GROUP_TABLES
-from tests.plugins.databases import ScratchDatabase, connect_session
-from tests.plugins.sql.test_pool import kill_sessions
+from tests.plugins.databases import ScratchDatabase, connect_session, kill_sessions
 from tests.scenarios.mesh import Mesh, Node, submit_task, wait_for_end, wait_until
-from tests.scenarios.test_small_tasks import HOLD, kill_workers
+from tests.scenarios.worker_kills import HOLD, kill_workers
 from tests.support.repetitions import choose_seed
 
 ROUNDS = int(os.environ.get("CHAOS_ROUNDS", "3"))

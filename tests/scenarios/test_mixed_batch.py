@@ -21,9 +21,9 @@ from collect_node.schema.connections import ConnectionSpec
 from tests.plugins.buckets import Files
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.http_server import serve_api
+from tests.scenarios.locks import wait_until_voting
 from tests.scenarios.mesh import LAN_SETUP, Mesh, fetch_cluster, wait_until
-from tests.scenarios.test_locks import wait_until_voting
-from tests.scenarios.test_small_tasks import kill_workers
+from tests.scenarios.worker_kills import kill_workers
 
 TASKS = int(os.environ.get("MIXED_TASKS", "1500"))
 PATIENCE = 300 + TASKS / 20

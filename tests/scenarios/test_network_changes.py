@@ -13,15 +13,11 @@ from node.security.roster import ROSTER_FILE, Roster
 from tests.scenarios.mesh import BANNER, Node, fetch_task, submit_task, wait_until
 from tests.scenarios.net import DROP, NetMesh
 from tests.scenarios.rights import needs_networks
+from tests.scenarios.yearly_task import YEARLY_TASK
 from tests.support import waiting
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
 
-YEARLY_TASK = {
-    "schedule": "0 3 1 6 *",
-    "source": {"plugin": "http", "url": "https://example.org/"},
-    "sink": {"plugin": "discard"},
-}
 ADD_NAT_INTERFACE = (
     "ip link add nat0 type veth peer name nat1; ip link set nat0 up; ip link set nat1 up; "
     "ip address add 10.0.2.15/24 dev nat0; ip route add default via 10.0.2.2"

@@ -7,7 +7,6 @@ large mesh, at least 5. STRESS_CLIENTS: the clients that overload one node.
 import asyncio
 import contextlib
 import itertools
-import math
 import os
 import random
 import signal
@@ -27,9 +26,17 @@ from node.runtime.calls import run_concurrently
 from node.runtime.health import GIVES_UP_SLOTS_MESSAGE
 from tests.node.services.tenants.conftest import SMALL_TASK
 from tests.plugins.databases import ScratchDatabase, postgres
+from tests.scenarios.locks import wait_until_voting
 from tests.scenarios.mesh import LAN_SETUP, Mesh, Node, fetch_cluster, wait_until
-from tests.scenarios.test_locks import wait_until_voting
-from tests.scenarios.test_real_tasks import ShopApi, make_task, open_shop, submit_tasks, wait_for_ends
+from tests.scenarios.shop_api import (
+    ShopApi,
+    check_each_row_is_stored_once,
+    make_task,
+    open_session,
+    open_shop,
+    submit_tasks,
+    wait_for_ends,
+)
 
 __all__ = ["postgres"]
 
@@ -63,11 +70,6 @@ def count_log_lines(mesh: Mesh, text: str) -> int:
 
 def count_step_backs(mesh: Mesh) -> int:
     return count_log_lines(mesh, GIVES_UP_SLOTS_MESSAGE) + count_log_lines(mesh, "the main loop hangs")
-
-
-def check_each_row_is_stored_once(database: ScratchDatabase, count: int) -> None:
-    expected = [{"id": number, "text": f"item {number}"} for number in range(count)]
-    assert database.fetch_rows("SELECT * FROM items ORDER BY id") == expected
 
 
 async def test_three_nodes_on_a_busy_host_never_pause(postgres: ScratchDatabase, tmp_path: Path) -> None:
@@ -125,13 +127,6 @@ async def test_three_starved_nodes_keep_their_slots_and_throttle_submits(tmp_pat
             assert await wait_for_ends(client, 600) == {"succeeded": 600}
             assert count_step_backs(mesh) == 0
     assert refusals
-
-
-def open_session(url: str, client: AsyncClient, *, timeout: float) -> aiohttp.ClientSession:
-    """Open a session with the token of `client`. It uses a new connection for each request."""
-    connector = aiohttp.TCPConnector(limit=0, force_close=True)
-    limit = aiohttp.ClientTimeout(timeout, ceil_threshold=math.inf)
-    return aiohttp.ClientSession(url, connector=connector, headers=client._headers, timeout=limit)
 
 
 async def fetch_status(http: aiohttp.ClientSession, method: str, path: str, **options: Any) -> tuple[int | None, int]:

@@ -10,8 +10,8 @@ from collect_node import ProblemError
 from collect_node.schema.tasks import TERMINAL
 from node.core.quorum.quorum import LeaseConfig
 from tests.scenarios import flights
+from tests.scenarios.locks import wait_until_voting
 from tests.scenarios.mesh import Mesh, Node, fetch_task, submit_task, wait_for_end, wait_for_records, wait_until
-from tests.scenarios.test_locks import wait_until_voting
 from tests.support.outside_data import needs_flights
 
 pytestmark = [pytest.mark.processes, needs_flights]

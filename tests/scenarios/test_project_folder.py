@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from tests.node.copy.test_servers import run_psql
 from tests.scenarios.mesh import COMMAND, Mesh, Node, NodeSetup, wait_until
+from tests.support.psql import run_psql
 from tests.support.servers import run_postgresql
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -28,7 +28,7 @@ from tests.scenarios.backlog import count_peak, wait_for_limits
 from tests.scenarios.mesh import Node, submit_task, wait_until
 from tests.scenarios.opposing_changes import EXPECTED, OpposingChanges
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_regions import RegionMesh
+from tests.support.regions import RegionMesh
 from tests.support.servers import run_postgresql
 
 CUT_SECONDS = float(os.environ.get("REGION_CUT_SECONDS", "180"))

@@ -13,7 +13,7 @@ import pytest
 from collect_node.schema.tasks import Task
 from tests.scenarios.mesh import Node, fetch_cluster, submit_task, wait_for_end, wait_until
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_regions import REGIONS, ROWS, RegionMesh, make_slow_spec, make_unnamed_spec, write_source
+from tests.support.regions import REGIONS, ROWS, RegionMesh, make_slow_spec, make_unnamed_spec, write_source
 
 DELAY, LOSS = 0.06, 0.01
 TRIES = 5

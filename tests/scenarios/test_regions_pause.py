@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from collect_node import ProblemError
+from tests.scenarios.locks import wait_until_voting
 from tests.scenarios.mesh import fetch_shards, fetch_task, submit_task, wait_for_end, wait_for_records, wait_until
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_locks import wait_until_voting
-from tests.scenarios.test_regions import ROWS, RegionMesh, make_slow_spec, write_source
+from tests.support.regions import ROWS, RegionMesh, make_slow_spec, write_source
 
 REGIONS = {"e1": "eu", "e2": "eu", "e3": "eu", "u1": "us", "a1": "ap"}
 

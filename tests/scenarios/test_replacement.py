@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.scenarios.locks import hold_lock, wait_until_voting
 from tests.scenarios.mesh import Node, fetch_cluster, fetch_task, submit_task, wait_until
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_locks import hold_lock, wait_until_voting
-from tests.scenarios.test_network_changes import YEARLY_TASK
+from tests.scenarios.yearly_task import YEARLY_TASK
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
 

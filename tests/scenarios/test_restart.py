@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from tests.scenarios import flights
+from tests.scenarios.disks import SEED
 from tests.scenarios.mesh import Mesh, submit_task, wait_for_end, wait_for_records
-from tests.scenarios.test_disk import SEED
 from tests.support.outside_data import needs_flights
 
 pytestmark = [pytest.mark.core, pytest.mark.processes, needs_flights]

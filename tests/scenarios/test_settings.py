@@ -2,22 +2,17 @@
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 import pytest
-from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.cluster import SettingList, SettingRevision
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.net import NetMesh
 from tests.scenarios.rights import needs_networks
+from tests.support.mesh_settings import change_settings
 
 pytestmark = [pytest.mark.processes, pytest.mark.root, needs_networks]
-
-
-async def change_settings(client: AsyncClient, changes: dict[str, Any]) -> None:
-    await client.request("PATCH", "/v1/config", SettingRevision, body=encode({"changes": changes}))
 
 
 @pytest.mark.campaign

@@ -2,7 +2,6 @@
 
 import sys
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -10,32 +9,10 @@ import pytest
 from collect_node import ProblemError
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import wait_until
-from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
+from tests.scenarios.sites import SiteNode, run_sql, start_site_mesh
+from tests.scenarios.tills import add_sale, build_task, wait_for_copy
 
 pytestmark = pytest.mark.slow
-
-
-def build_task(name: str, source: dict[str, Any] | None = None, **more: Any) -> dict[str, Any]:
-    return {
-        "name": name,
-        "sites": {},
-        "source": {"plugin": "sql", "connection": "till", **(source or {"table": "sales"})},
-        "sink": {"plugin": "sqlite", "path": "warehouse.db", "table": name},
-        **more,
-    }
-
-
-def add_sale(site: SiteNode, number: int) -> None:
-    run_sql(site.root / "till.db", "CREATE TABLE IF NOT EXISTS sales (id INTEGER PRIMARY KEY, card TEXT)")
-    run_sql(site.root / "till.db", "INSERT INTO sales VALUES (?, ?)", number, f"card-of-customer-{number}")
-
-
-async def wait_for_copy(mesh: SiteMesh, site: SiteNode, table: str, columns: str = "id, card") -> None:
-    async def is_equal() -> bool:
-        copy = run_sql(mesh.main.root / "warehouse.db", f"SELECT * FROM {table} ORDER BY id")
-        return copy == run_sql(site.root / "till.db", f"SELECT {columns}, ? FROM sales ORDER BY id", site.name)
-
-    await wait_until(is_equal, f"the table {table} equals the source")
 
 
 async def wait_for_runs(site: SiteNode, task: str, count: int) -> None:

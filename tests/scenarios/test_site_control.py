@@ -19,7 +19,7 @@ from node.cli.app import run_command
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import fetch_cluster, wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
-from tests.scenarios.test_site_agent import add_sale, build_task, wait_for_copy
+from tests.scenarios.tills import add_sale, build_task, wait_for_copy
 from tests.support.ports import reserve_ports
 from tests.support.servers import find_program, run_server
 

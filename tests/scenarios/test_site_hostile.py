@@ -30,9 +30,9 @@ from node.sites.protocol.site_tokens import build_site_headers
 from plugins.shared.encoding.batches import encode_batch
 from tests.node.sites.main.caller import SiteCaller, join_site
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.shared.encoding.test_encoding import pack_table
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import SiteMesh, SiteNode, run_sql, start_site_mesh
+from tests.support.packed_tables import pack_table
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 PASSWORD, PRIVATE = "password-of-the-warehouse", "sold-by-the-honest-site"

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.cli.tasks.test_markers import HIDE, INCREMENTAL, MARKERS, create_members, list_leaks
 from tests.scenarios.mesh import wait_until
 from tests.scenarios.sites import SiteNode, run_sql, start_site_mesh
-from tests.scenarios.test_site_agent import add_sale, build_task
+from tests.scenarios.tills import add_sale, build_task
+from tests.support.planted_values import HIDE, INCREMENTAL, MARKERS, create_members, list_leaks
 
 pytestmark = [pytest.mark.slow, pytest.mark.campaign]
 HASH = {"plugin": "fields", "mask": {"card": "hash"}, "mask_key": {"secret": "MASK"}}

@@ -4,33 +4,27 @@ SMALL_TASKS and SMALL_KILLS make the random test longer, and SCENARIO_SEED chang
 """
 
 import asyncio
-import contextlib
 import dataclasses
 import os
 import random
-import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import msgspec
-import psutil
 import pytest
 from aiohttp import web
 
 from node.execution.host.plugin_host import Cadence
-from tests.plugins.databases import ScratchDatabase, connect_session, postgres
+from tests.plugins.databases import ScratchDatabase, connect_session, kill_sessions, postgres
 from tests.plugins.http_server import serve_api
-from tests.plugins.sql.test_pool import kill_sessions
-from tests.plugins.sql.writing.test_group_commit import TABLE, TRIGGERS
 from tests.scenarios.mesh import Mesh, Node, fetch_cluster, fetch_shards, submit_task, wait_for_end, wait_until
+from tests.scenarios.worker_kills import HOLD, kill_workers
+from tests.support.group_commits import TABLE, TRIGGERS
 
 __all__ = ["postgres"]
 
 TASKS = int(os.environ.get("SMALL_TASKS", "300"))
 KILLS = int(os.environ.get("SMALL_KILLS", "2"))
-HOLD = """
-CREATE FUNCTION hold() RETURNS trigger AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NULL; END'
-LANGUAGE plpgsql"""
 HOLD_COMMITS = """
 CREATE CONSTRAINT TRIGGER hold AFTER INSERT OR UPDATE ON _collect._collect_identities DEFERRABLE INITIALLY DEFERRED
 FOR EACH ROW EXECUTE FUNCTION hold()"""
@@ -41,12 +35,6 @@ pytestmark = pytest.mark.processes
 async def answer_item(request: web.Request) -> web.Response:
     number = int(request.path[1:])
     return web.json_response({"id": number, "n": number * number, "note": f"item {number}"})
-
-
-def kill_workers(node: Node) -> None:
-    for worker in psutil.Process(node.pid).children():
-        with contextlib.suppress(psutil.NoSuchProcess):
-            worker.send_signal(signal.SIGKILL)
 
 
 @pytest.fixture

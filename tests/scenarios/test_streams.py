@@ -17,7 +17,7 @@ from tests.plugins.databases import ScratchDatabase, postgres
 from tests.plugins.sample_data import read_sqlite_table
 from tests.scenarios import flights
 from tests.scenarios.mesh import Mesh, Node, submit_task, wait_for_end
-from tests.scenarios.test_systems import _run_mesh, _run_with_kill
+from tests.scenarios.node_kills import _run_mesh, _run_with_kill
 from tests.support.outside_data import needs_flights
 from tests.support.servers import open_bucket
 

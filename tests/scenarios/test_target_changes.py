@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from tests.node.targets.test_following import Tenants, tenants
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.mesh import Mesh, Node, fetch_shards, list_executors, submit_task, wait_for_end, wait_until
+from tests.support.tenant_databases import Tenants, tenants
 
 __all__ = ["tenants"]
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -12,12 +12,12 @@ import pytest
 
 from collect_node.schema.alerts import AlertStatus
 from collect_node.schema.cluster import Cluster, MeshOverview
+from tests.scenarios.commands import run_collect
+from tests.scenarios.locks import wait_until_voting
 from tests.scenarios.mesh import Mesh, Node, NodeSetup, fetch_cluster, fetch_task, submit_task, wait_until
 from tests.scenarios.net import DROP, NetMesh
 from tests.scenarios.rights import needs_networks
-from tests.scenarios.test_drain import run_collect
-from tests.scenarios.test_locks import wait_until_voting
-from tests.scenarios.test_regions import RegionMesh
+from tests.support.regions import RegionMesh
 
 pytestmark = pytest.mark.processes
 

@@ -1,16 +1,14 @@
 """`collect cluster verify` on real nodes: it passes healthy state, finds damage, and repairs it."""
 
 import asyncio
-import json
 import random
 import signal
-import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.scenarios import flights
+from tests.scenarios.disks import SEED
 from tests.scenarios.mesh import (
     LAN_SETUP,
     Mesh,
@@ -22,39 +20,12 @@ from tests.scenarios.mesh import (
     wait_for_end,
     wait_until,
 )
-from tests.scenarios.test_disk import SEED
+from tests.scenarios.verification import SCHEDULED_SPEC, make_file_task, run_verify, write_rows
 from tests.support.outside_data import needs_flights
-from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]
 
-SCHEDULED_SPEC = {"source": {"plugin": "bench"}, "sink": {"plugin": "discard"}, "schedule": "0 0 1 1 *"}
 SHORT = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}
-ROWS = 1000
-
-
-async def run_verify(node: Node, *flags: str) -> tuple[int, list[dict[str, Any]], dict[str, int]]:
-    """The exit code, the findings and the summary."""
-    collect = str(Path(sys.executable).with_name("collect"))
-    process = await asyncio.create_subprocess_exec(
-        collect, "cluster", "verify", "-o", "json", "--url", node.url, *flags,
-        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    out, err = await asyncio.wait_for(process.communicate(), HANG_TIMEOUT)
-    assert process.returncode is not None
-    assert out, err.decode()
-    answer = json.loads(out)
-    print(process.returncode, json.dumps(answer, indent=1))
-    return process.returncode, answer["findings"], answer["summary"]
-
-
-def make_file_task(sink: str) -> dict[str, Any]:
-    return {"source": {"plugin": "csv", "path": "rows.csv"}, "sink": {"plugin": "jsonl", "path": sink}}
-
-
-def write_rows(root: Path) -> None:
-    root.mkdir(parents=True, exist_ok=True)
-    (root / "rows.csv").write_text("id,value\n" + "".join(f"{n},v{n}\n" for n in range(ROWS)))
 
 
 def flip_bytes(path: Path, places: list[int]) -> None:

@@ -10,6 +10,7 @@ import pytest
 from gossip.versions import PROTOCOL
 from node.files import FORMAT, OLDEST_FORMAT
 from tests.scenarios import flights
+from tests.scenarios.disks import SEED
 from tests.scenarios.mesh import (
     Mesh,
     Node,
@@ -21,8 +22,7 @@ from tests.scenarios.mesh import (
     wait_for_records,
     wait_until,
 )
-from tests.scenarios.test_disk import SEED
-from tests.scenarios.test_verify import SCHEDULED_SPEC
+from tests.scenarios.verification import SCHEDULED_SPEC
 from tests.scenarios.versions import build_later_version, restart_as
 from tests.support.outside_data import needs_flights
 

@@ -9,22 +9,7 @@ from state import snapshot
 from state.envelope import Writer
 from state.facts import CommandFact, RunFact, SubmitPart
 from state.ledger import Ledger
-from tests.state.test_ledger import AUTHORS, SUBMISSIONS, RandomWriters, describe_ledger
-
-
-class CompactingWriters(RandomWriters):
-    """Now and then a replica is compacted, or replaced by one that was read from its snapshot."""
-
-    def write_random_facts(self) -> None:
-        super().write_random_facts()
-        author = self.rng.choice(AUTHORS)
-        if self.rng.random() < 0.3:
-            self.ledgers[author].compact()
-
-    def catch_up(self) -> None:
-        for writer in self.ledgers.values():
-            for other in AUTHORS:
-                self.send_missing(writer, other)
+from tests.support.ledger_writers import AUTHORS, SUBMISSIONS, CompactingWriters, RandomWriters, describe_ledger
 
 
 def copy_via_snapshot(world: RandomWriters, of: Ledger, archived: list[str] | None = None) -> Ledger:

@@ -9,8 +9,7 @@ from state.entries import RunFacts, TaskFacts
 from state.envelope import Writer
 from state.facts import EndedShard, FinishedShards, PrunedRunsSummary, RunFact, RunPlan, SubmitPart
 from state.ledger import Ledger
-from tests.state.test_compaction import CompactingWriters
-from tests.state.test_ledger import AUTHORS, FactOf
+from tests.support.ledger_writers import AUTHORS, CompactingWriters, FactOf
 
 RUNS = [f"2026010{day}" for day in range(1, 8)]
 A, B = AUTHORS[:2]

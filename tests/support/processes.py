@@ -1,4 +1,4 @@
-"""Finds a child of the test process, among those that other tests have started."""
+"""Finds a child of the test process among those of other tests, and tells whether a process has ended."""
 
 import psutil
 
@@ -12,3 +12,10 @@ def find_child(text: str) -> psutil.Process:
         if process.info["ppid"] == parent and text in " ".join(process.info["cmdline"] or ())
     )
     return child
+
+
+def has_ended(process: psutil.Process) -> bool:
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True

@@ -18,7 +18,7 @@ import pytest
 from collect_node import AsyncClient
 from tests.docs.blocks import DEPLOY_README, read_commands
 from tests.scenarios.mesh import wait_until
-from tests.test_deploy import DEPLOY
+from tests.support.deploy_examples import DEPLOY
 
 URLS = {"a": "http://127.0.0.1:8700", "b": "http://127.0.0.1:8710", "c": "http://127.0.0.1:8720"}
 TASK = {"source": {"plugin": "bench", "records": 10}, "sink": {"plugin": "discard"}}

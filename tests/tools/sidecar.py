@@ -15,7 +15,7 @@ import yaml
 from tests.scenarios.load import Load
 from tests.scenarios.mesh import Node
 from tests.scenarios.net import NetMesh
-from tests.test_deploy import DEPLOY
+from tests.support.deploy_examples import DEPLOY
 
 API, USER = 8704, 1337
 CONFIG = f"""

@@ -11,8 +11,8 @@ from rich.console import Console
 from rich.terminal_theme import MONOKAI
 
 from collect_node import AsyncClient
-from tests.page.test_overview import execute_sql
 from tests.scenarios.mesh import LAN_SETUP, Mesh, wait_until
+from tests.support.postgresql_statements import execute_sql
 from tui import watcher
 from tui.frame import render_frame
 from tui.view import HISTORY_LENGTH, Snapshot, UiState

@@ -1,27 +1,19 @@
 """Batches, rate keys and causes of failures in the live view: on the screen, under the keys, and on a real node."""
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
-from aiohttp import web
-from aiohttp.test_utils import RawTestServer
-from msgspec.json import encode
 from msgspec.structs import replace
 
-from collect_node import AsyncClient
 from collect_node.schema.batches import BatchFailure, BatchRejection, BatchStatus, BatchWarning
 from collect_node.schema.cluster import ResourceUse
-from tests.node.running import RunningNode, wait_until_ready
-from tests.node.services.tenants.conftest import create_tenant
 from tests.scenarios.mesh import wait_until
+from tests.support.live_batches import open_shop
+from tests.support.live_view import render_lines, render_small, type_keys
 from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task
-from tests.tui.test_frame import render_lines
-from tests.tui.test_keys import type_keys
 from tui.keys import handle_key
-from tui.view import Snapshot, TaskBatchCommand, TaskBatchRef, UiState, build_task_rows
+from tui.view import TaskBatchCommand, TaskBatchRef, UiState, build_task_rows
 from tui.watcher import MeshWatcher
 
 IMPORT = TaskBatchRef("default", "import")
@@ -55,10 +47,6 @@ SNAPSHOT = make_snapshot(
     rate_keys=(make_rate_key("shop"),),
     tasks=(make_task("a", "failed", name=None, label="shop.example/items/7", batch="import", reason="HTTP 404"),),
 )
-
-
-def render_small(snapshot: Snapshot, ui: UiState) -> str:
-    return "\n".join(" ".join(line.split()) for line in render_lines(snapshot, ui, width=80, height=24))
 
 
 def test_a_small_screen_shows_batches_rate_keys_causes_and_what_a_task_fetches() -> None:
@@ -127,43 +115,6 @@ def test_esc_retraces_the_way_from_a_batch_to_a_task() -> None:
     assert type_keys(on_cause, "enter", "esc", state=snapshot) == on_cause
     back = type_keys(on_cause, "esc", "esc", state=snapshot)
     assert (back.screen, back.cursor, back.task_scope) == ("batches", 1, (None, None))
-
-
-class Shop(NamedTuple):
-    """A node on which the tenant of `client` has two batches. `broken`: the paths of the API that fail."""
-
-    url: str
-    owner: AsyncClient
-    client: AsyncClient
-    broken: set[str]
-
-
-@asynccontextmanager
-async def open_shop(folder: Path) -> AsyncIterator[Shop]:
-    """The batch "items" has ended with failures of two causes. The batch "slow" waits for its rate key."""
-    broken = {"/gone/1", "/gone/2", "/text"}
-
-    async def answer(request: web.BaseRequest) -> web.Response:
-        if request.path not in broken:
-            return web.json_response([{"id": 1}])
-        return web.Response(text="{", content_type="application/json", status=200 if request.path == "/text" else 404)
-
-    def encode_task(path: str, **more: object) -> bytes:
-        source = {"plugin": "http", "url": str(api.make_url(path))}
-        return encode({"source": source, "sink": {"plugin": "discard"}, "retry": {"attempts": 1}, **more})
-
-    with closing(RunningNode(folder, settings={"network.allow": "127.0.0.0/8"})) as node:
-        await wait_until_ready(node.app)
-        async with (
-            RawTestServer(answer) as api,
-            AsyncClient([node.url]) as owner,
-            AsyncClient([node.url], await create_tenant(owner, "sales", networks=["127.0.0.0/8"])) as client,
-        ):
-            await client.submit_bulk(b"\n".join(map(encode_task, ["/good", *sorted(broken)])), batch="items")
-            await client.wait_for_batch("items")
-            limits = {"rate_key": "shop", "rate": 0.01}
-            await client.submit_bulk(b"\n".join(encode_task(f"/{n}", limits=limits) for n in range(40)), batch="slow")
-            yield Shop(node.url, owner, client, broken)
 
 
 async def press(watcher: MeshWatcher, ui: UiState, *keys: str) -> UiState:

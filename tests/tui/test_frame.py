@@ -1,27 +1,12 @@
 """Every view fits the terminal, shows its data, and does not interpret markup or escape codes in that data."""
 
-import io
-from collections.abc import Sequence
-
 import pytest
-from rich.console import Console
 
 from collect_node.schema.tasks import Forecast, ForecastRange, RecordCounts, Run, StreamDetail, TaskEndpoint
+from tests.support.live_view import render_lines
 from tests.tui.shapes import make_cluster, make_node, make_shard, make_snapshot, make_task
-from tui.frame import render_frame
 from tui.keys import handle_key
 from tui.view import ControlCommand, Snapshot, Tab, TextPage, UiState
-
-
-def render_lines(
-    state: Snapshot, looking: UiState, *, height: int = 40, width: int = 140, several: Sequence[Tab] = ()
-) -> list[str]:
-    console = Console(file=io.StringIO(), width=width, height=height, force_terminal=False)
-    console.print(render_frame(state, looking, 101.0, height, several))
-    text = console.file
-    assert isinstance(text, io.StringIO)
-    return text.getvalue().splitlines()
-
 
 LARGE_SNAPSHOT = make_snapshot(
     cluster=make_cluster(nodes=[make_node(f"n{i:02d}") for i in range(30)], warnings=["w1", "w2", "w3", "w4"]),

@@ -3,19 +3,11 @@
 import msgspec
 import pytest
 
+from tests.support.live_view import SNAPSHOT, type_keys
 from tests.tui.shapes import make_shard, make_snapshot, make_task
 from tui.app import parse_keys
 from tui.keys import Quit, handle_key
 from tui.view import ControlCommand, Snapshot, TextPage, UiState
-
-SNAPSHOT = make_snapshot()
-
-
-def type_keys(looking: UiState, *names: str, state: Snapshot = SNAPSHOT) -> UiState:
-    for name in names:
-        looking, wish = handle_key(looking, name, state)
-        assert wish is None
-    return looking
 
 
 def test_arrows_stay_inside_the_list() -> None:

@@ -4,8 +4,8 @@ import pytest
 
 from collect_node.region_status import format_conflict
 from collect_node.schema.cluster import Conflict, ConflictChange, Region
+from tests.support.live_view import render_lines
 from tests.tui.shapes import make_cluster, make_node, make_snapshot
-from tests.tui.test_frame import render_lines
 from tui import view
 from tui.view import Snapshot, UiState
 

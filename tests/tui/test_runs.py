@@ -16,8 +16,8 @@ from collect_node.schema.tasks import AvoidedHost, RecentRun, TaskEndpoint
 from plugins.shared.concurrency import cancel_and_wait
 from tests.node.running import RunningNode, wait_until_ready
 from tests.scenarios.mesh import wait_until
+from tests.support.live_view import render_lines
 from tests.tui.shapes import make_cluster, make_node, make_snapshot, make_task
-from tests.tui.test_frame import render_lines
 from tui.view import Snapshot, Tab, TextPage, UiState
 from tui.watcher import MeshWatcher
 

@@ -12,27 +12,11 @@ from node.api import sessions
 from node.api.sessions import HEADER
 from node.clock import read_boottime
 from tests.node.running import RunningNode
-
-PATH = "/v1/cluster"
+from tests.support.api_sessions import PATH, fetch_status, sign_in
 
 
 def make_browser_session(node: RunningNode) -> ClientSession:
     return ClientSession(node.url, cookie_jar=CookieJar(unsafe=True))
-
-
-async def fetch_status(http: ClientSession, headers: dict[str, str], method: str = "GET", path: str = PATH) -> int:
-    async with http.request(method, path, headers=headers) as response:
-        return response.status
-
-
-async def sign_in(http: ClientSession, authorization: str) -> dict[str, str]:
-    """Open a session, and return the header that must be sent with its cookie."""
-    async with http.post("/v1/sessions", headers={"Authorization": authorization}) as response:
-        assert response.status == 201
-        cookie = response.headers["Set-Cookie"]
-        assert "HttpOnly" in cookie
-        assert "SameSite=Strict" in cookie
-        return {HEADER: (await response.json())["key"]}
 
 
 async def test_a_session_needs_the_cookie_and_the_key(node: RunningNode) -> None:

@@ -3,7 +3,6 @@
 import logging
 import shutil
 import ssl
-import subprocess
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
@@ -13,27 +12,9 @@ import pytest
 from collect_node import AsyncClient, Unreachable
 from node.api.certificate import Certificate, TlsError, load_tls
 from tests.node.api.conftest import serve_routes
+from tests.node.certificates import CertificateFiles, issue_certificate
 
 needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="makes its certificates with openssl")
-
-
-class CertificateFiles(NamedTuple):
-    cert: Path
-    key: Path
-
-
-def issue_certificate(folder: Path) -> CertificateFiles:
-    """A new key and its own certificate for localhost, in new files."""
-    folder.mkdir()
-    pair = CertificateFiles(folder / "cert.pem", folder / "key.pem")
-    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=a"
-    names = ["-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
-    subprocess.run(
-        [*command.split(), *names, "-keyout", str(pair.key), "-out", str(pair.cert)],
-        check=True,
-        capture_output=True,
-    )
-    return pair
 
 
 async def gets_hello(client: AsyncClient) -> bool:

@@ -19,8 +19,8 @@ from node.cli.session import call_mesh
 from node.cli.tasks.batches import SteadyCounts
 from node.problems import build_refusal
 from node.services.tasks.create.bulk_routes import BulkSubmit
-from tests.node.cli.test_commands import Capture, run_cli, write_file
 from tests.node.running import RunningNode
+from tests.support.command_line import Capture, run_cli, write_file
 
 GOOD = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}
 

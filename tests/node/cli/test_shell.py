@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.cli.test_commands import YEARLY, Capture, run_cli, write_task
 from tests.node.running import RunningNode
+from tests.support.command_line import YEARLY, Capture, run_cli, write_task
 from tests.support.ports import reserve_ports
 
 pytestmark = pytest.mark.slow

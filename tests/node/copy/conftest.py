@@ -17,6 +17,8 @@ __all__ = ["_short_pauses", "mesh", "node"]
 
 COMMAND = [str(Path(sys.executable).with_name("collect")), "copy"]
 REAL_HOME = Path.home()
+ONE_BY_ONE = ("--set", "limits.timeout=1h")
+"""Only shards apply a time limit, so each table gets one."""
 
 
 @pytest.fixture(autouse=True)

@@ -11,8 +11,8 @@ from urllib.parse import parse_qsl, urlsplit
 import pytest
 
 from tests.node.copy.conftest import read_result
-from tests.node.copy.test_cursor_times import query_sqlite
-from tests.node.copy.test_handover import _enter_root, collect, shared_node
+from tests.node.copy.sqlite_files import query_sqlite
+from tests.support.handover import _enter_root, collect, shared_node
 
 __all__ = ["_enter_root", "shared_node"]
 pytestmark = pytest.mark.slow

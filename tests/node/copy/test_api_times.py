@@ -14,7 +14,7 @@ import pytest
 from collect_node.plugin import Record
 from node.spec.toml import format_task_file
 from tests.node.copy.conftest import read_result, run_copy
-from tests.node.copy.test_cursor_times import Api, api
+from tests.node.copy.timed_api import Api, api
 from tests.plugins.shared.tables.stores import STORES
 
 __all__ = ["api"]

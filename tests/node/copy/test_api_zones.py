@@ -14,7 +14,7 @@ import pytest
 
 from node.spec.toml import format_task_file
 from tests.node.copy.conftest import read_result
-from tests.node.copy.test_cursor_times import read_ids
+from tests.node.copy.timed_api import read_ids
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 OFFSET = "%Y-%m-%dT%H:%M:%S%z"

@@ -17,8 +17,7 @@ import pytest
 
 from plugins.sql.reading.small_tables import SHARD_KEY
 from plugins.sql.writing.state import MARKS_RUN
-from tests.node.copy.conftest import read_result
-from tests.node.copy.test_many_tables import ONE_BY_ONE
+from tests.node.copy.conftest import ONE_BY_ONE, read_result
 from tests.plugins.databases import ScratchDatabase, Session, connect_session, name_state_table
 from tests.support.repetitions import list_seeds
 

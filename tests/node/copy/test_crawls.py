@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import read_result
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.web.shop import serve_shop
+from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.slow
 

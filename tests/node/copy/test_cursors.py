@@ -1,67 +1,35 @@
 """An incremental copy takes its cursor from its sink, so it needs no state folder."""
 
-import contextlib
-import json
 import os
 import re
 import shutil
-import sqlite3
 import subprocess
 import threading
-import tomllib
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any
 
 import pyarrow.parquet as pq
 import pytest
 
-from collect_node.schema.copy import CopyResult
 from tests.node.copy.conftest import COMMAND, locate_state, read_error, read_result
-from tests.node.copy.test_follow import wait_for
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.support.following import wait_for
+from tests.support.incremental_copies import (
+    APPEND,
+    COPY,
+    GATE,
+    ORDERS,
+    add_row,
+    copy_in_container,
+    expect_rows,
+    hide_fields,
+    read_ids,
+    run_sql,
+)
+from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.slow
 
-COPY = ("shop.db", "dwh.db", "--incremental", "version")
-ORDERS = (*COPY, "--table", "orders")
-APPEND = (*ORDERS, "--write-mode", "append")
 HASH = 'mask = { email = "hash", version = "hash" }, mask_key = { secret = "KEY" }'
-GATE = """import os, pathlib, time
-def wait(row):
-    if os.environ.get("GATE") and not os.path.exists(os.environ["GATE"] + "/open"):
-        pathlib.Path(os.environ["GATE"], "waiting").touch()
-        while not os.path.exists(os.environ["GATE"] + "/open"):
-            time.sleep(0.05)
-    return row
-"""
-
-
-def run_sql(file: str, statement: str) -> list[Any]:
-    with contextlib.closing(sqlite3.connect(file)) as db, db:
-        return [row[0] for row in db.execute(statement)]
-
-
-def add_row(key: int, table: str = "orders", version: int = 0) -> None:
-    run_sql("shop.db", f"CREATE TABLE IF NOT EXISTS {table} (id INTEGER PRIMARY KEY, version INTEGER, email TEXT)")
-    run_sql("shop.db", f"INSERT INTO {table} (id, version, email) VALUES ({key}, {7654300 + (version or key)}, 'a@b')")
-
-
-def read_ids(table: str = "orders") -> list[int]:
-    return run_sql("dwh.db", f"SELECT id FROM {table} ORDER BY id")
-
-
-def copy_in_container(*arguments: str) -> CopyResult:
-    shutil.rmtree(locate_state(), ignore_errors=True)
-    return read_result(*arguments)
-
-
-def expect_rows(result: CopyResult, rows: int) -> None:
-    assert (result.rows, result.warnings) == (rows, [])
-
-
-def hide_fields(options: str) -> tuple[str, str]:
-    return "--set", "transform=" + json.dumps(tomllib.loads(f'steps = [{{ plugin = "fields", {options} }}]')["steps"])
 
 
 @pytest.fixture(autouse=True)

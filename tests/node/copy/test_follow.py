@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import re
 import shlex
 import shutil
@@ -11,7 +10,6 @@ import sqlite3
 import subprocess
 import tomllib
 import uuid
-from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pyarrow as pa
@@ -21,52 +19,12 @@ from deltalake import DeltaTable, write_deltalake
 
 import collect_node
 from tests.node.copy.conftest import COMMAND, run_copy
-from tests.node.copy.test_servers import ORDERS, ROWS, create_database, run_psql
 from tests.plugins.databases import ScratchDatabase, query_file
-from tests.plugins.duckdb.test_duckdb import open_as_analyst
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.lakes.formats import FORMATS
-from tests.support.waiting import block_until
-
-LEFT = """
-    SELECT slot_name FROM pg_replication_slots WHERE database = current_database()
-    UNION ALL SELECT pubname FROM pg_publication
-"""
-SHOP = f"{ORDERS}; CREATE TABLE tags (id int PRIMARY KEY); INSERT INTO tags VALUES (1)"
-CHANGES = """
-    DELETE FROM orders WHERE random() < 0.1; UPDATE orders SET total = total + 1 WHERE random() < 0.1;
-    INSERT INTO orders SELECT max(id) + 1, 1, 'new' FROM orders; INSERT INTO tags SELECT max(id) + 1 FROM tags
-"""
-LOG, OUTPUT = Path("follow.log"), Path("follow.out")
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    block_until(condition, LOG.read_text, every=0.1)
-
-
-@contextlib.contextmanager
-def follow_source(
-    *arguments: str, code: int = 0, stop: int = signal.SIGINT, ready: str = "Following changes"
-) -> Iterator[None]:
-    """Run the block once the tables are loaded. Then press Ctrl-C, which a terminal sends to the whole group."""
-    with LOG.open("w") as log, OUTPUT.open("w") as output:
-        command = [*COMMAND, *arguments, "--follow"]
-        child = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=log, start_new_session=True)
-    try:
-        wait_for(lambda: ready in LOG.read_text() or child.poll() is not None)
-        assert child.poll() is None, LOG.read_text()
-        yield
-        os.killpg(child.pid, stop if code >= 0 else -code)
-        assert child.wait(120) == code, LOG.read_text()
-    finally:
-        if child.poll() is None:
-            os.killpg(child.pid, signal.SIGKILL)
-            child.wait()
-    assert "Traceback" not in LOG.read_text()
-
-
-def is_equal(source: str, sink: str) -> bool:
-    return run_psql(source, ROWS.format("orders")) == run_psql(sink, ROWS.format("orders"))
+from tests.support.duckdb_locks import open_as_analyst
+from tests.support.following import CHANGES, LEFT, LOG, OUTPUT, SHOP, follow_source, is_equal, wait_for
+from tests.support.psql import ROWS, create_database, run_psql
 
 
 def test_a_mirror_follows_until_ctrl_c_and_leaves_nothing(postgresql_logical: str) -> None:

@@ -1,7 +1,6 @@
 """`collect copy --follow` continues from its sink, in a container that has no state folder."""
 
 import contextlib
-import shutil
 import signal
 import sqlite3
 import uuid
@@ -12,16 +11,14 @@ from typing import Any
 import pymongo
 import pytest
 
-from tests.node.copy.conftest import run_copy
-from tests.node.copy.test_follow import LEFT, LOG, follow_source, wait_for
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.files.parquet_runs import query_duckdb
 from tests.plugins.lakes.formats import FORMATS
 from tests.plugins.shared.tables.stores import ClickHouseStore
+from tests.support.following import LEFT, LOG, catch_up, follow_source, wait_for
+from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.slow
-ONCE = ("--follow", "--set", "source.idle_timeout=0.1")
 
 
 @pytest.fixture
@@ -34,21 +31,9 @@ def shop(postgresql_logical: str) -> Iterator[str]:
     run_psql(url, f"SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE {own}")
 
 
-def forget_state() -> None:
-    shutil.rmtree(Path.home(), ignore_errors=True)
-
-
 def query_mirror(statement: str) -> list[Any]:
     with contextlib.closing(sqlite3.connect("m.db", isolation_level=None, timeout=60)) as db:
         return sorted(row[0] for row in db.execute(statement))
-
-
-def catch_up(*arguments: str, is_fresh: bool = True) -> str:
-    if is_fresh:
-        forget_state()
-    done = run_copy(*arguments, *ONCE)
-    assert done.returncode == 0, done.stderr
-    return done.stderr
 
 
 @pytest.mark.core

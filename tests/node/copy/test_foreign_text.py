@@ -11,7 +11,7 @@ import pytest
 
 from node.terminal.output import format_pairs, format_table
 from tests.node.copy.conftest import read_result, run_copy
-from tests.node.copy.test_cursor_times import query_sqlite
+from tests.node.copy.sqlite_files import query_sqlite
 
 NAMES = [os.fsdecode(name.encode("gbk")) for name in ("订单.csv", "客户.csv")]
 

@@ -1,7 +1,5 @@
 """`--transform` and `--limit`, and the functions that `collect_node.copy` takes."""
 
-import sqlite3
-from contextlib import closing
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -17,11 +15,7 @@ from node.copy.job import prepare_jobs
 from node.terminal.failures import UsageError
 from plugins.registry import Registry
 from tests.node.copy.conftest import read_result
-
-
-def query(file: str, statement: str) -> list[Any]:
-    with closing(sqlite3.connect(file)) as db, db:
-        return db.execute(statement).fetchall()
+from tests.node.copy.sqlite_files import query
 
 
 @pytest.fixture(autouse=True)

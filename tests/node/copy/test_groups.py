@@ -11,11 +11,10 @@ import duckdb
 import pytest
 
 from node.execution.jobs.small_streams import CODE_SECONDS
-from tests.node.copy.conftest import COMMAND, locate_state, read_result
-from tests.node.copy.test_many_tables import ONE_BY_ONE
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.node.copy.conftest import COMMAND, ONE_BY_ONE, locate_state, read_result
 from tests.plugins.databases import Session, connect_session, name_state_table, open_session, query_sqlite
-from tests.plugins.sql.writing.test_small_tables import sink
+from tests.support.psql import create_database, run_psql
+from tests.support.sink_sessions import sink
 from tests.support.waiting import block_until
 
 __all__ = ["sink"]

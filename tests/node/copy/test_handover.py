@@ -5,9 +5,7 @@ import re
 import shlex
 import shutil
 import sqlite3
-import subprocess
 import tomllib
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,35 +16,18 @@ import pyarrow.parquet as pq
 import pytest
 
 from collect_node import Client
-from tests.node.copy.conftest import COMMAND, locate_state, read_result, run_copy
-from tests.node.copy.test_follow import CHANGES, LEFT, SHOP, follow_source, is_equal, wait_for
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.node.copy.conftest import locate_state, read_result, run_copy
 from tests.node.execution.pipeline.real_jobs import query_sqlite
-from tests.node.running import RunningNode, wait_until_ready
+from tests.node.running import RunningNode
 from tests.plugins.lakes.formats import FORMATS
+from tests.support.following import CHANGES, LEFT, SHOP, follow_source, is_equal, wait_for
+from tests.support.handover import _enter_root, collect, shared_node
+from tests.support.psql import create_database, run_psql
+
+__all__ = ["_enter_root", "shared_node"]
+
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def shared_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    root = tmp_path_factory.mktemp("handover")
-    with contextlib.closing(RunningNode(root, settings={"network.allow": "127.0.0.1/32"})) as node:
-        node.run(wait_until_ready(node.app))
-        yield node
-
-
-@pytest.fixture(autouse=True)
-def _enter_root(_home: None, shared_node: RunningNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(shared_node.root)
-    monkeypatch.setenv("COLLECT_URL", shared_node.url)
-    monkeypatch.setenv("COLLECT_TOKEN", (shared_node.app.config.node.data_dir / "api.token").read_text().strip())
-
-
-def collect(*arguments: str, code: int = 0) -> str:
-    done = subprocess.run([COMMAND[0], *arguments], capture_output=True, text=True, check=False, timeout=200)
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
 
 
 def follow_steps(*arguments: str) -> str:

@@ -8,7 +8,7 @@ import pytest
 
 from node.execution.pipeline.provenance import DELETED_KEY_DAYS
 from tests.node.copy.conftest import read_error
-from tests.node.copy.test_deletes import (
+from tests.node.copy.nightly_copies import (
     CURSOR,
     DELETE,
     FULL,
@@ -21,8 +21,8 @@ from tests.node.copy.test_deletes import (
     read_numbers,
     run_night,
 )
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.shared.tables.stores import LakeStore
+from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.slow
 ALL = list(range(1, 101))

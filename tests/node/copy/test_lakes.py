@@ -14,10 +14,10 @@ from deltalake import DeltaTable
 from collect_node import Client
 from node.cli.tasks.show import format_task
 from tests.node.copy.conftest import COMMAND, run_copy
-from tests.node.copy.test_follow import LOG, follow_source, wait_for
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.lakes.formats import FORMATS, read_delta
+from tests.support.following import LOG, follow_source, wait_for
+from tests.support.psql import create_database, run_psql
 
 SHOP = """
     CREATE TABLE notes (id int PRIMARY KEY, n numeric, body text, at timestamptz DEFAULT now(), tag uuid, extra jsonb);

@@ -12,7 +12,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.node.copy.conftest import read_result, run_copy
-from tests.node.copy.test_one_result import LIST, find_retry_options, write_list
+from tests.node.copy.url_lists import LIST, find_retry_options, write_list
 from tests.node.targets.sites import Sites, sites
 
 __all__ = ["sites"]

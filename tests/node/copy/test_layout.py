@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import read_result, run_copy
-from tests.plugins.files.test_layout import FOOTER, TITLE, make_table, parse_table
+from tests.support.bank_statements import FOOTER, TITLE, make_table, parse_table
 
 pytestmark = pytest.mark.slow
 

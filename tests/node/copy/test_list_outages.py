@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import read_result, run_copy
-from tests.node.copy.test_one_result import CRAWL, DEAD_HOST, select_rows, write_list
+from tests.node.copy.url_lists import CRAWL, DEAD_HOST, select_rows, write_list
 from tests.node.targets.sites import Sites, sites
 from tests.plugins.databases import query_sqlite
 

@@ -1,8 +1,6 @@
 """Without a terminal, a copy or a repair that would destroy data changes nothing."""
 
-import contextlib
 import shutil
-import sqlite3
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -13,14 +11,10 @@ from redis import Redis
 
 from plugins.files.writing.commits import OWNER_FILE
 from tests.node.copy.conftest import COMMAND, locate_state, read_error, read_result, read_tree, run_copy
+from tests.node.copy.sqlite_files import run_sql
 
 pytestmark = [pytest.mark.core, pytest.mark.slow]
 ROWS = "SELECT id, name FROM t ORDER BY id"
-
-
-def run_sql(file: str, statement: str) -> list[Any]:
-    with contextlib.closing(sqlite3.connect(file, isolation_level=None)) as db:
-        return db.execute(statement).fetchall()
 
 
 def repair_copy(*arguments: str) -> tuple[int, str]:

@@ -3,9 +3,8 @@
 import pytest
 
 from tests.node.copy.conftest import run_copy
-from tests.node.copy.test_follow import LOG, follow_source
-from tests.node.copy.test_outages import FAST_RETRIES
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.support.following import FAST_RETRIES, LOG, follow_source
+from tests.support.psql import create_database, run_psql
 from tests.support.waiting import block_until
 
 TAGS = "CREATE TABLE tags (name text PRIMARY KEY); INSERT INTO tags VALUES ('a')"

@@ -9,13 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.copy.conftest import COMMAND, read_error, read_result, run_copy
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.node.copy.conftest import COMMAND, ONE_BY_ONE, read_error, read_result, run_copy
+from tests.support.psql import create_database, run_psql
 
 MAX_STATEMENTS = 10
 """For one more small table, in the source and the sink together."""
-ONE_BY_ONE = ("--set", "limits.timeout=1h")
-"""Only shards apply a time limit, so each table gets one."""
 KINDS = """
     CREATE SCHEMA sales;
     CREATE DOMAIN amount AS numeric(9, 2);

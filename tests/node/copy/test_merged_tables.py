@@ -1,8 +1,6 @@
 """Tables that are merged into one do not overwrite each other's rows."""
 
-import contextlib
 import json
-import sqlite3
 from pathlib import Path
 from typing import Any
 
@@ -11,15 +9,11 @@ import openpyxl
 import pytest
 
 from tests.node.copy.conftest import read_error, read_result, run_copy
+from tests.node.copy.sqlite_files import run_sql
 
 pytestmark = pytest.mark.costly
 MERGE = ("logs.db", "dwh.db", "--set", "sink.table=log", "--set", "combine_streams=true")
 SHARED = "log_0 and log_1 have rows with the same key (id)"
-
-
-def run_sql(file: str, statement: str) -> list[Any]:
-    with contextlib.closing(sqlite3.connect(file, isolation_level=None)) as db:
-        return db.execute(statement).fetchall()
 
 
 def create_logs(*ids: list[int]) -> None:

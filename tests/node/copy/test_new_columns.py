@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from plugins.sql.reading.new_columns import MAX_SEARCHED_ROWS
-from tests.node.copy.test_silent_gaps import copy_afresh, select_warnings
+from tests.node.copy.copy_warnings import copy_afresh, select_warnings
 from tests.plugins.databases import open_session, query_sqlite
 
 pytestmark = pytest.mark.slow

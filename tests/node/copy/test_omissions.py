@@ -1,26 +1,23 @@
 """A copy ends by naming what it lacks, and nothing else."""
 
 import contextlib
-import json
-import random
 import sqlite3
-import struct
 from pathlib import Path
 from typing import Any
 
-import duckdb
 import pytest
 
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.sql.database import Database
 from plugins.sql.reading.source import SqlSource
 from tests.node.copy.conftest import read_error, read_result, run_copy
-from tests.node.copy.test_follow import LOG, follow_source, wait_for
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.shared.tables.stores import STORES
-from tests.plugins.sqlalchemy.test_sqlalchemy import URL
-from tests.plugins.sqlalchemy.test_sqlalchemy import Database as FirebirdDatabase
+from tests.support.following import LOG, follow_source, wait_for
+from tests.support.psql import create_database, run_psql
+from tests.support.source_databases import check_json_doubles, create_shop
+from tests.support.sqlalchemy_databases import URL
+from tests.support.sqlalchemy_databases import Database as FirebirdDatabase
 
 SHOP = [
     "CREATE TABLE towns (id bigint, part bigint, PRIMARY KEY (part, id))",
@@ -49,20 +46,6 @@ TYPED = """
     CREATE TRIGGER touch BEFORE UPDATE ON sales.users FOR EACH ROW EXECUTE FUNCTION touch();
     CREATE MATERIALIZED VIEW sales.totals AS SELECT 1 AS one
 """
-
-
-def create_shop(system: str, request: pytest.FixtureRequest, statements: list[str]) -> str:
-    if system == "sqlite":
-        with contextlib.closing(sqlite3.connect("source.db")) as file:
-            file.executescript(";".join(statements))
-        return "source.db"
-    if system == "duckdb":
-        with duckdb.connect("source.duckdb") as db:
-            db.execute(";".join(statements))
-        return "source.duckdb"
-    shop = ScratchDatabase(request.getfixturevalue(system))
-    shop.run(*statements)
-    return shop.url
 
 
 SYSTEMS = [
@@ -272,20 +255,3 @@ def test_a_column_without_a_name_stops_its_table_until_it_is_renamed(request: py
 @pytest.mark.core
 def test_doubles_in_json_reach_mysql_exactly(postgresql: str, mysql8: str) -> None:
     check_json_doubles(postgresql, ScratchDatabase(mysql8))
-
-
-def check_json_doubles(postgresql: str, copy: ScratchDatabase, *options: str) -> None:
-    generator = random.Random(2)
-    extreme = [struct.unpack("d", generator.randbytes(8))[0] for _ in range(2000)]
-    doubles = [value for value in extreme if abs(value) < float("inf")] + [5e-324, 1e23, 1.5e300, -0.0]
-    doubles += [generator.uniform(-100, 100) for _ in range(2000)]
-    documents = [{"n": doubles[start::40], f'"{doubles[start]}': f"\\{doubles[start]}"} for start in range(40)]
-    shop = create_database(postgresql, "CREATE TABLE marks (id int PRIMARY KEY, scores json)")
-    for number, document in enumerate(documents):
-        run_psql(shop, f"INSERT INTO marks VALUES ({number}, '{json.dumps(document)}')")
-    run_psql(shop, "INSERT INTO marks VALUES (99, '[0.12345678901234567890]')")
-    (warning,) = read_result(shop, copy.url, *options, code=3).warnings
-    assert warning.startswith("marks: 1 rejected: ")
-    assert "MySQL would round the number 0.1234" in warning
-    rows = copy.fetch_rows("SELECT CAST(scores AS CHAR) AS scores FROM marks ORDER BY id")
-    assert [json.loads(row["scores"]) for row in rows] == documents

@@ -10,20 +10,18 @@ import shlex
 import sqlite3
 import subprocess
 import tomllib
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-import duckdb
 import pymongo
 import pytest
 
-from collect_node.schema.copy import CopyResult
 from node.copy.arguments import DraftTask, add_download_login
 from node.copy.files import locate_state_folder
 from plugins.registry import Registry
 from tests.node.copy.conftest import COMMAND, read_error, read_result, read_tree, run_copy
+from tests.node.copy.url_lists import CRAWL, DEAD_HOST, LIST, find_retry_options, select_rows, write_list
 from tests.node.targets.sites import Sites, build_image, build_product, sites
 from tests.plugins.buckets import Files, bucket
 from tests.plugins.databases import query_sqlite
@@ -31,23 +29,6 @@ from tests.support.waiting import block_until
 
 __all__ = ["bucket", "sites"]
 pytestmark = pytest.mark.slow
-
-LIST = ("--targets", "list.txt", "--set", "retry.attempts=1")
-CRAWL = ("--source-format", "crawl", "--set", "source.delay=0")
-DEAD_HOST = "http://127.0.0.4:9"
-
-
-def write_list(lines: Iterable[str], name: str = "list.txt") -> None:
-    Path(name).write_text("".join(f"{line}\n" for line in lines))
-
-
-def select_rows(columns: str, table: str) -> list[Any]:
-    return duckdb.execute(f"SELECT {columns} FROM '{table}' ORDER BY ALL").fetchall()
-
-
-def find_retry_options(result: CopyResult) -> list[str]:
-    (note,) = (text for text in result.notes if "failed targets" in text)
-    return shlex.split(note.partition("repeat the command with ")[2])
 
 
 @pytest.mark.parametrize("sink", [pytest.param("out.parquet", marks=pytest.mark.core), "out.csv", "-", "mongodb"])

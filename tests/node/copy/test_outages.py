@@ -16,13 +16,11 @@ from node.spec.edits import apply_spec_changes
 from node.spec.effective import decode_spec
 from state.merge import DEFAULT_DESIRED
 from tests.node.copy.conftest import read_result
-from tests.node.copy.test_follow import LOG, follow_source, wait_for
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.node.core.harness import make_spec
 from tests.node.execution.pipeline.real_jobs import RealTask
+from tests.support.following import FAST_RETRIES, LOG, follow_source, wait_for
+from tests.support.psql import create_database, run_psql
 from tests.support.relay import Relay
-
-FAST_RETRIES = ("--set", "retry.max_delay=10ms")
 
 
 def interrupt_server(relay: Relay, loop: asyncio.AbstractEventLoop) -> None:

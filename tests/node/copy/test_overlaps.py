@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_result
-from tests.node.copy.test_cursors import GATE, add_row, read_ids
-from tests.node.copy.test_follow import wait_for
+from tests.support.following import wait_for
+from tests.support.incremental_copies import GATE, add_row, read_ids
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import read_error, read_result
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.support.psql import create_database, run_psql, set_defaults
 
 ROWS = 12_000
 TEXTS = r"""ARRAY['', ' ', E'\\N', E'\\.', E'\\', E'\\\\n', E'a\tb\r\n', E'\b\f\x0b\x01', E'\uFEFF',
@@ -69,10 +69,6 @@ def select_rows(url: str, columns: str, where: str = "true") -> list[str]:
 
 def count_passed_rows(url: str) -> int:
     return int(run_psql(url, "SELECT count(*) FROM t WHERE array_lower(bounds, 1) = 2")[0])
-
-
-def set_defaults(url: str, *settings: str) -> None:
-    run_psql(url, "; ".join(f"ALTER DATABASE {url.rpartition('/')[2]} SET {setting}" for setting in settings))
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_result
-from tests.node.copy.test_files import select_rows, write_sales
+from tests.node.copy.sales_files import select_rows, write_sales
 from tests.plugins.buckets import Place, SftpFolder, remote
 from tests.support.servers import AZURE_KEY
 

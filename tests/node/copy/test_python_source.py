@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_error, read_result, run_copy
-from tests.node.copy.test_functions import query
+from tests.node.copy.sqlite_files import query
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.slow

@@ -14,9 +14,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from tests.node.copy.conftest import COMMAND, locate_state, read_error, read_result, read_tree, run_copy
-from tests.node.copy.test_losses import run_sql
-from tests.node.copy.test_omissions import create_shop
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.node.copy.sqlite_files import run_sql
+from tests.support.psql import create_database, run_psql
+from tests.support.source_databases import create_shop
 from tests.support.waiting import HANG_TIMEOUT
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,8 @@ import duckdb
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_error, read_result, run_copy
-from tests.node.copy.test_cursors import (
+from tests.support.following import wait_for
+from tests.support.incremental_copies import (
     APPEND,
     GATE,
     add_row,
@@ -20,7 +21,6 @@ from tests.node.copy.test_cursors import (
     read_ids,
     run_sql,
 )
-from tests.node.copy.test_follow import wait_for
 
 pytestmark = pytest.mark.slow
 FAILS = ("--set", "expect.records=1000")

@@ -15,23 +15,13 @@ from aiohttp import web
 from pymongo import MongoClient
 
 from tests.node.copy.conftest import COMMAND, locate_state, read_error, read_result
-from tests.node.copy.test_losses import run_sql
+from tests.node.copy.recurring_copies import CURSOR, create_table, read_ids
+from tests.node.copy.sqlite_files import run_sql
 from tests.plugins.http_server import FakeApi
 
 pytestmark = pytest.mark.slow
-CURSOR = ("--incremental", "at")
 KEY = ("--key", "id")
 SAME_NAME = ("--set", "name=shop")
-
-
-def create_table(file: str, *ids: int, name: str = "t") -> None:
-    run_sql(file, f"CREATE TABLE {name} (id integer PRIMARY KEY, at integer)")
-    for key in ids:
-        run_sql(file, f"INSERT INTO {name} VALUES ({key}, {key})")
-
-
-def read_ids(table: str = "t") -> list[int]:
-    return [key for (key,) in run_sql("copy.db", f"SELECT id FROM {table} ORDER BY id")]
 
 
 def dismiss_warning(warning: str) -> tuple[str, str]:

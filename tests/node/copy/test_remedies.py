@@ -9,8 +9,8 @@ import duckdb
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_result, run_copy
-from tests.node.copy.test_follow import LOG, follow_source, wait_for
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.support.following import LOG, follow_source, wait_for
+from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from plugins.shared.tables.names import DEFAULT_SCHEMAS, qualify_name, split_name
 from tests.node.copy.conftest import COMMAND, read_error, read_result
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.costly
 

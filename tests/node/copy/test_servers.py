@@ -14,24 +14,7 @@ import pytest
 from redis import Redis
 
 from tests.node.copy.conftest import COMMAND, locate_state, read_error, read_result, read_tree, run_copy
-from tests.support.servers import POSTGRESQL, find_program
-
-ORDERS = """
-    CREATE TABLE orders (id int PRIMARY KEY, total numeric(12, 2), note text);
-    INSERT INTO orders SELECT n, (random() * 1e6)::numeric(12, 2), md5(n::text) FROM generate_series(1, 3000) n
-"""
-ROWS = "SELECT id || '|' || total || '|' || note FROM {} ORDER BY id"
-
-
-def run_psql(url: str, statement: str) -> list[str]:
-    command = [find_program("psql", *map(str, POSTGRESQL)), "-XqAt", "-v", "ON_ERROR_STOP=1", url, "-c", statement]
-    return subprocess.run(command, check=True, capture_output=True, text=True).stdout.splitlines()
-
-
-def create_database(server: str, statements: str = "") -> str:
-    run_psql(f"{server}/postgres", f"CREATE DATABASE {(name := f'shop{uuid.uuid4().hex[:8]}')}")
-    run_psql(f"{server}/{name}", statements)
-    return f"{server}/{name}"
+from tests.support.psql import ORDERS, ROWS, create_database, run_psql
 
 
 def select_files(pattern: str) -> list[str]:

@@ -8,7 +8,7 @@ import duckdb
 import pytest
 
 from tests.node.copy.conftest import read_error, read_result, run_copy
-from tests.node.copy.test_merged_tables import run_sql
+from tests.node.copy.sqlite_files import run_sql
 
 pytestmark = pytest.mark.costly
 MERGE = ("--table", "order_*", "--sink-table", "orders")

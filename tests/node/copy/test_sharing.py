@@ -12,8 +12,8 @@ import pytest
 
 import collect_node
 from tests.node.copy.conftest import read_error, read_result
-from tests.node.copy.test_follow import LOG, follow_source, wait_for
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.support.following import LOG, follow_source, wait_for
+from tests.support.psql import create_database, run_psql
 
 pytestmark = pytest.mark.slow
 SINKS = {

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import shutil
 import threading
 from collections.abc import Iterator
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
@@ -15,7 +14,7 @@ import pytest
 from collect_node import Client
 from node.spec.toml import format_task_file
 from plugins.sql.writing.state import POSITIONS
-from tests.node.copy.conftest import locate_state, read_result
+from tests.node.copy.copy_warnings import NO_COLUMN, copy_afresh, copy_at_home, select_warnings
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import query_sqlite
 from tests.plugins.shared.tables.stores import STORES
@@ -23,7 +22,6 @@ from tests.plugins.shared.tables.stores import STORES
 pytestmark = pytest.mark.slow
 
 NO_KEY = "the copy has no key"
-NO_COLUMN = "null in every row have no column yet: "
 REJECTED = "earlier calls have rejected "
 ORDERS = ("shop.db", "dwh.db", "--table", "orders", "--incremental", "version")
 
@@ -39,21 +37,6 @@ def url(_home: None) -> Iterator[str]:
 
 def serve_rows(*rows: dict[str, Any]) -> None:
     Path("items").write_text(json.dumps(rows))
-
-
-def copy_afresh(*arguments: str, code: int = 0) -> list[str]:
-    """Copy without a state folder, and return the warnings, and the notes on null fields."""
-    shutil.rmtree(locate_state(), ignore_errors=True)
-    return copy_at_home(*arguments, code=code)
-
-
-def copy_at_home(*arguments: str, code: int = 0) -> list[str]:
-    result = read_result(*arguments, code=code)
-    return result.warnings + [text for text in result.notes if NO_COLUMN in text]
-
-
-def select_warnings(warnings: list[str], part: str) -> list[str]:
-    return [text.partition(part)[2].partition(";")[0] for text in warnings if part in text]
 
 
 # ---- no key

@@ -17,10 +17,10 @@ from redis import Redis
 from node.core.protocol.jobs import TaskPast
 from node.execution.host.plugin_calls import RaiseAlert
 from tests.node.copy.conftest import read_error, read_result
-from tests.node.copy.test_cursors import add_row, read_ids, run_sql
-from tests.node.copy.test_files import SLOWLY, run_until_rows
-from tests.node.copy.test_servers import create_database
+from tests.node.copy.sales_files import SLOWLY, run_until_rows
 from tests.node.execution.pipeline.real_jobs import RealTask
+from tests.support.incremental_copies import add_row, read_ids, run_sql
+from tests.support.psql import create_database
 
 pytestmark = pytest.mark.slow
 VIEW = ("shop.db", "dwh.db", "--table", "sales", "--set", "limits.batch_records=500")

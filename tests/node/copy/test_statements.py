@@ -8,7 +8,6 @@ import contextlib
 import itertools
 import sqlite3
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,9 +15,13 @@ import duckdb
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_result
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.node.copy.statement_counts import COUNTED, server
 from tests.plugins.databases import ScratchDatabase, connect_session
-from tests.support.servers import run_mariadb, run_postgresql
+from tests.support.psql import create_database, run_psql
+from tests.support.servers import run_mariadb
+
+__all__ = ["server"]
+
 
 pytestmark = pytest.mark.slow
 
@@ -46,16 +49,6 @@ MAX_MYSQL_SINK_STATEMENTS = 4.9
 NAMES = [f"t{number}" for number in range(40)]
 TABLES = "".join(f"CREATE TABLE {name} (id int PRIMARY KEY, version int);" for name in NAMES)
 ROWS = "".join(f"INSERT INTO {name} SELECT n, n FROM generate_series(1, 9) n;" for name in NAMES)
-COUNTED = "FROM pg_stat_statements WHERE query <> 'SELECT $1'"
-"""That statement keeps a snapshot alive each second, so a busy host sends more of them."""
-
-
-@pytest.fixture(scope="module")
-def server() -> Iterator[str]:
-    flags = ("-c", "shared_preload_libraries=pg_stat_statements", "-c", "autovacuum=off")
-    with tempfile.TemporaryDirectory() as folder, run_postgresql(Path(folder), *flags) as url:
-        run_psql(f"{url}/postgres", "CREATE EXTENSION pg_stat_statements")
-        yield url
 
 
 @contextlib.contextmanager

@@ -25,7 +25,7 @@ from plugins.sql.reading.small_tables import MAX_TABLE_BYTES
 from plugins.sql.writing.sink import MAX_ROWS_PER_COMMIT
 from plugins.sql.writing.writer import MIN_PLAIN_INSERT_ROWS
 from tests.node.copy.conftest import read_result
-from tests.node.copy.test_statements import COUNTED, server
+from tests.node.copy.statement_counts import COUNTED, server
 from tests.plugins.databases import ScratchDatabase, connect_session
 from tests.support.servers import run_mariadb
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import locate_state, read_result
-from tests.node.copy.test_targets import SHOPS, add_row, read_rows
+from tests.node.copy.shop_targets import SHOPS, add_row, read_rows
 from tests.plugins.databases import query_sqlite
 
 pytestmark = pytest.mark.slow

@@ -4,33 +4,18 @@ import shutil
 import subprocess
 import tomllib
 from pathlib import Path
-from typing import Any
 
-import duckdb
 import pytest
 
 from collect_node import copy
 from tests.node.copy.conftest import COMMAND, locate_state, read_error, read_result, run_copy
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.node.copy.shop_targets import SHOPS, add_row, read_rows
 from tests.plugins.databases import query_sqlite
+from tests.support.psql import create_database, run_psql
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.slow
-SHOPS = "shops/{target.id}.db"
 LIST = ("--table", "t", "--targets", "list.csv")
-
-
-def add_row(shop: str, number: int) -> None:
-    Path("shops").mkdir(exist_ok=True)
-    table = "CREATE TABLE IF NOT EXISTS t (id INTEGER PRIMARY KEY)"
-    query_sqlite(Path(f"shops/{shop}.db"), f"{table}; INSERT INTO t VALUES ({number})")
-
-
-def read_rows(sink: str = "all.db") -> list[Any]:
-    query = "SELECT _target || id FROM {} ORDER BY 1"
-    if sink == "lake/":
-        return [row for (row,) in duckdb.execute(query.format("'lake/t/*/*.parquet'")).fetchall()]
-    return [row for (row,) in query_sqlite(Path(sink), query.format("t"))]
 
 
 @pytest.fixture(autouse=True)

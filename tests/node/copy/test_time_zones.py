@@ -5,22 +5,20 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.node.copy.conftest import COMMAND, read_error, read_result, run_copy
-from tests.node.copy.test_follow_anywhere import catch_up
-from tests.node.copy.test_pass_through import set_defaults
-from tests.node.copy.test_servers import create_database, run_psql
+from tests.node.time_zones import BERLIN, SHANGHAI, berlin_mysql, create_zoned_database, read_values
 from tests.plugins.databases import ScratchDatabase, query_sqlite
-from tests.support.servers import run_mariadb, run_mysql
+from tests.support.following import catch_up
+from tests.support.psql import create_database, run_psql, set_defaults
+
+__all__ = ["berlin_mysql"]
+
 
 pytestmark = pytest.mark.slow
-BERLIN = "Europe/Berlin"
-SHANGHAI = "Asia/Shanghai"
 FIRST = 1_729_893_600
 """2024-10-25 22:00 UTC. Berlin repeats an hour 26 hours later."""
 ORDERS = f"""
@@ -34,31 +32,10 @@ LOCAL_TIMES = "SELECT id, at::timestamp FROM orders ORDER BY id"
 INCREMENTAL = ("--table", "orders", "--incremental", "at", "--key", "id")
 
 
-def create_zoned_database(server: str, zone: str, statements: str = "") -> str:
-    url = create_database(server, statements)
-    set_defaults(url, f"TimeZone = '{zone}'")
-    return url
-
-
 def run_diff(*arguments: str) -> int:
     done = subprocess.run([COMMAND[0], "diff", *arguments], capture_output=True, text=True, check=False)
     sys.stderr.write(done.stdout + done.stderr)
     return done.returncode
-
-
-def read_values(db: ScratchDatabase, statement: str) -> list[tuple[Any, ...]]:
-    return [tuple(row.values()) for row in db.fetch_rows(statement)]
-
-
-@pytest.fixture(scope="module", params=[run_mariadb, run_mysql], ids=["mariadb", "mysql"])
-def berlin_mysql(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A server as it is usually installed: it has the zone of its host, and no time zone tables."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("TZ", BERLIN)
-        server = request.param(tmp_path_factory.mktemp("berlin"))
-        url = server.__enter__()
-    yield url
-    server.__exit__(None, None, None)
 
 
 def create_mysql_orders(server: str, last: int) -> ScratchDatabase:

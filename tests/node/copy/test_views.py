@@ -8,7 +8,7 @@ import pymongo
 import pytest
 
 from tests.node.copy.conftest import read_error, read_result
-from tests.node.copy.test_omissions import create_shop
+from tests.support.source_databases import create_shop
 
 pytestmark = pytest.mark.slow
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import run_copy
-from tests.node.copy.test_cursor_times import query_sqlite
+from tests.node.copy.sqlite_files import query_sqlite
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 

@@ -11,8 +11,8 @@ from deltalake import write_deltalake
 
 from collect_node import copy
 from tests.node.copy.conftest import locate_state, read_error, read_result, read_tree, run_copy
-from tests.node.copy.test_losses import run_sql
-from tests.node.copy.test_recurring import CURSOR, create_table, read_ids
+from tests.node.copy.recurring_copies import CURSOR, create_table, read_ids
+from tests.node.copy.sqlite_files import run_sql
 from tests.plugins.lakes.formats import FORMATS
 
 pytestmark = pytest.mark.slow

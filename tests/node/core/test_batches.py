@@ -18,7 +18,7 @@ from node.runtime.task_batch_index import TaskBatchIndex
 from sharding.ids import parse_task_id
 from state.commands import Cancel
 from tests.node.core.harness import CoreHarness, advance_all, make_member, make_spec
-from tests.node.core.scheduling.test_cancels import lease_to_remote_executor
+from tests.node.core.scheduling.remote_executor import lease_to_remote_executor
 from tests.support.memory_archive import MemoryArchive
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 
 from collect_node.plugin import (
     Batch,
@@ -24,6 +25,7 @@ from collect_node.plugin.base import read_source
 from collect_node.plugin.copies import ALL_ROWS, CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID, FolderRoots, make_context
 from collect_node.plugin.values import to_json_value
+from collect_node.schema.diff import DiffResult
 from node.row_comparison.comparison import compare_batches
 from node.row_comparison.repair import repair_rows
 from node.row_comparison.results import ComparisonResult, RowDifference
@@ -37,6 +39,7 @@ from plugins.mongodb.sink import MongoSink
 from plugins.mongodb.source import MongoSource
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.writing.sink import SqlSink
+from tests.support.typed_tables import open_system
 
 PLUGINS: dict[str, tuple[type[Source[Any]], type[Sink[Any]]]] = {
     "sql": (SqlSource, SqlSink),
@@ -47,6 +50,7 @@ PLUGINS: dict[str, tuple[type[Source[Any]], type[Sink[Any]]]] = {
     "delta": (DeltaSource, DeltaSink),
     "iceberg": (IcebergSource, IcebergSink),
 }
+DATABASES = ("postgresql", "mysql", "sqlite", "mongodb")
 
 
 class Route:
@@ -137,3 +141,13 @@ def list_keys(result: ComparisonResult) -> list[list[Any]]:
 
 def summarize(result: ComparisonResult) -> set[tuple[Any, ...]]:
     return {(row.kind, *row.key.values(), *row.columns) for row in result.differences}
+
+
+def list_rows(result: DiffResult) -> set[tuple[Any, ...]]:
+    return {(at.name, row.kind, *row.key.values(), *row.columns) for at in result.streams for row in at.differences}
+
+
+def open_sink(request: pytest.FixtureRequest, system: str, path: Path) -> dict[str, Any]:
+    if system in DATABASES:
+        return open_system(request, system, path).plugin
+    return {"plugin": system, "path": path.name, "partition": ["flag"]}

@@ -14,11 +14,10 @@ from collect_node.plugin import Batch, Permanent
 from collect_node.plugin.copies import CopyContext, RowSelection
 from collect_node.plugin.testing import TASK_ID
 from node.row_comparison.repair import repair_rows
-from tests.integration.test_type_routes import open_system
-from tests.node.diff.routes import Route, summarize
-from tests.node.diff.test_routes import DATABASES
+from tests.node.diff.routes import DATABASES, Route, summarize
 from tests.plugins.buckets import PLACES, open_place
 from tests.plugins.databases import ScratchDatabase, base, name_state_table
+from tests.support.typed_tables import open_system
 
 __all__ = ["base"]
 SOURCE = {"plugin": "sql", "path": "source.db", "table": "t"}

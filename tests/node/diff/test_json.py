@@ -7,10 +7,9 @@ from typing import Any
 
 import pytest
 
-from tests.integration.test_type_routes import Mongo
-from tests.node.diff.routes import Route
-from tests.node.diff.test_routes import DATABASES, open_sink
+from tests.node.diff.routes import DATABASES, Route, open_sink
 from tests.plugins.databases import ScratchDatabase
+from tests.support.typed_tables import Mongo
 
 LAKES = ("delta", "iceberg")
 SINKS = (*DATABASES, "parquet", "jsonl", *LAKES)

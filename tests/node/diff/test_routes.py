@@ -17,12 +17,11 @@ import pytest
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.copies import RowSelection
-from tests.integration.test_type_routes import Rows, System, generate_rows, open_system, to_sql_value
-from tests.node.diff.routes import Route, list_keys, summarize
+from tests.node.diff.routes import DATABASES, Route, list_keys, open_sink, summarize
 from tests.plugins.databases import open_session
 from tests.plugins.key_types import KEY_TYPES, SETUP
+from tests.support.typed_tables import Rows, System, generate_rows, open_system, to_sql_value
 
-DATABASES = ("postgresql", "mysql", "sqlite", "mongodb")
 SYSTEMS = (*DATABASES, "parquet", "csv", "jsonl")
 BASE = {
     "big": 2**62,
@@ -73,12 +72,6 @@ def load_source(request: pytest.FixtureRequest, system: str, path: Path, rows: R
     source = TextFile(path.with_suffix(f".{system}")) if is_text else open_system(request, system, path)
     source.load(rows)
     return source.plugin
-
-
-def open_sink(request: pytest.FixtureRequest, system: str, path: Path) -> dict[str, Any]:
-    if system in DATABASES:
-        return open_system(request, system, path).plugin
-    return {"plugin": system, "path": path.name, "partition": ["flag"]}
 
 
 @pytest.mark.usefixtures("postgresql", "mysql8", "mongodb")

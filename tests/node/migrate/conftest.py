@@ -19,8 +19,8 @@ import msgspec
 from node.migrate.databases.record import MigrationReport
 from tests.node.cli.conftest import _short_pauses, mesh, node
 from tests.node.copy.conftest import COMMAND, _home, locate_state
-from tests.node.copy.test_servers import run_psql
 from tests.plugins.databases import connect_session
+from tests.support.psql import run_psql
 from tests.support.servers import POSTGRESQL, find_program
 from tests.support.waiting import block_until
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.node.copy.conftest import COMMAND
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.node.migrate.conftest import (
     READY,
     SHOP,
@@ -22,8 +21,9 @@ from tests.node.migrate.conftest import (
     run_migration,
     start_migration,
 )
-from tests.node.migrate.test_verdicts import FORUM, FORUM_QUERIES, FORUM_ROWS, FORUM_WRITES
+from tests.node.migrate.forum import FORUM, FORUM_QUERIES, FORUM_ROWS, FORUM_WRITES
 from tests.plugins.databases import ScratchDatabase
+from tests.support.psql import create_database, run_psql
 from tests.support.waiting import block_until
 
 KILLS = [(step, follows) for step in STEPS for follows in (False, True) if follows or step != "stage"]

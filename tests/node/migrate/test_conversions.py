@@ -5,9 +5,9 @@ import sqlite3
 
 import pytest
 
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.node.migrate.conftest import create_sink, list_problems, read_report, run_application, start_migration
 from tests.plugins.databases import ScratchDatabase
+from tests.support.psql import create_database, run_psql
 
 FORMS = [
     ("BLOB", "CAST('Größe' AS BLOB)", "varchar(5)", "'Größe'", "conversion"),

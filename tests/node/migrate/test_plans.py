@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from node.cli.app import run_command
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.node.migrate.conftest import (
     SHOP,
     Gate,
@@ -20,6 +19,7 @@ from tests.node.migrate.conftest import (
     start_migration,
 )
 from tests.plugins.databases import ScratchDatabase
+from tests.support.psql import create_database, run_psql
 
 OLD_CLUB = """
     CREATE TABLE Roles (Id INTEGER PRIMARY KEY, Name TEXT, Head INTEGER);

@@ -12,10 +12,10 @@ import pytest
 from yarl import URL
 
 from tests.node.copy.conftest import COMMAND
-from tests.node.copy.test_servers import run_psql
-from tests.node.copy.test_time_zones import BERLIN, SHANGHAI, berlin_mysql, create_zoned_database, read_values
 from tests.node.migrate.conftest import list_problems, read_report, run_migration, start_migration
+from tests.node.time_zones import BERLIN, SHANGHAI, berlin_mysql, create_zoned_database, read_values
 from tests.plugins.databases import ScratchDatabase
+from tests.support.psql import run_psql
 from tests.support.servers import ROOT
 
 __all__ = ["berlin_mysql"]

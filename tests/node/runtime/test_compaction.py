@@ -11,7 +11,7 @@ from node.problems import Refused
 from node.runtime.compaction import PARTITION_RETENTION, CompactionPolicy, Compactor
 from tests.node.core.harness import CoreHarness, make_member, make_spec
 from tests.node.runtime.alone import LoneNode
-from tests.state.storage.test_archive import make_row
+from tests.support.archive_rows import make_row
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from state.commands import COMMAND_TYPES
 from state.storage.archive import ArchiveRow, compress_facts
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host
-from tests.node.services.tasks.test_read import get_task_state, harness, list_task_ids
+from tests.node.services.tasks.reading import get_task_state, harness, list_task_ids
 from tests.node.services.turns import count_loop_turns
 from tests.sim.index import compare_index
 

@@ -17,8 +17,8 @@ from collect_node.plugin import CollectError
 from collect_node.schema.backup import ImportRequest
 from collect_node.schema.code import MAX_CODE_BYTES, CodeBundle
 from node.services.code import CodeService
-from tests.node.cli.test_commands import Capture, run_cli
 from tests.node.running import RunningNode, wait_until_ready
+from tests.support.command_line import Capture, run_cli
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from node.spec.problems import InvalidSpec
-from tests.node.spec.test_steps import LOAD, check_task
+from tests.node.spec.steps import LOAD, check_task
 
 HIDING = {"plugin": "sql", "url": "postgresql://me@db/shop", "table": "t", "allow_hidden_rows": True}
 

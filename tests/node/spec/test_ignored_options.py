@@ -5,29 +5,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from node.spec.check import SpecChecker
-from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from node.spec.shapes import ShapeChecker
-from plugins.registry import Registry
 from plugins.shared.options.decoding import decode_options
+from tests.support.spec_checker import CSV, REGISTRY, make_checker, make_task
 
-REGISTRY = Registry.from_entry_points()
 SECRET = {"secret": "KEY"}
-CSV = {"plugin": "csv", "path": "x.csv"}
 HTTP = {"plugin": "http", "url": "https://example.org/"}
 SQLITE = {"plugin": "sql", "path": "x.db", "table": "t"}
 REDIS = {"plugin": "redis", "url": "redis://example.org"}
 DAILY = {"mode": "incremental", "incremental": {"field": "day"}}
 SINCE = {"params": {"from": "{since}"}}
-
-
-def make_checker() -> SpecChecker:
-    return SpecChecker(REGISTRY, SpecContext(roots={"default": True}, nodes=frozenset(), secrets=frozenset({"KEY"})))
-
-
-def make_task(changes: dict[str, Any]) -> dict[str, Any]:
-    return {"source": CSV, "sink": {"plugin": "discard"}, **changes}
 
 
 def with_source(table: dict[str, Any], /, **options: Any) -> dict[str, Any]:

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from node.spec.problems import InvalidSpec
-from tests.node.spec.test_steps import check_task
+from tests.node.spec.steps import check_task
 from tests.scenarios.new_features import NEW_FEATURES, PLAIN_TASK, NewFeature
 
 KEYED = {"rate": 5, "rate_key": "shop"}

@@ -11,7 +11,7 @@ from node.spec.plugins import list_first_files
 from node.spec.problems import InvalidSpec
 from plugins.files.formats.jsonl import JsonlSink
 from tests.node.fake_plugins import make_spec_context, registry
-from tests.node.spec.test_check import check_task, collect_errors
+from tests.node.spec.checking import check_task, collect_errors
 
 
 def test_a_recursive_pattern_is_left_to_the_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

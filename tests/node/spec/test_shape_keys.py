@@ -9,7 +9,7 @@ from collect_node.schema.spec import TaskSpec
 from node.spec.check import SpecChecker
 from node.spec.shape_keys import SHAPE_OPTIONS, derive_shapes
 from node.spec.shapes import ShapeChecker
-from tests.node.spec.test_shapes import CONTEXT, HTTP, REGISTRY, make_line
+from tests.node.spec.batch_lines import CONTEXT, HTTP, REGISTRY, make_line
 
 
 def derive_shape(source: dict[str, Any], **more: Any) -> bytes:

@@ -7,40 +7,19 @@ import random
 from collections import Counter
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from collect_node.plugin.nesting import MAX_DOCUMENT_DEPTH, MAX_TASK_DEPTH
 from collect_node.schema.access import TenantPolicy
-from collect_node.schema.connections import ConnectionInfo
 from node.spec.check import CheckedSpec, SpecChecker
 from node.spec.model import SpecContext
 from node.spec.problems import InvalidSpec
 from node.spec.shape_keys import derive_shapes
 from node.spec.shapes import MAX_SHAPES, ShapeCache, ShapeChecker, pick_samples
-from plugins.registry import Registry
+from tests.node.spec.batch_lines import CONNECTIONS, CONTEXT, HTTP, REGISTRY, make_line
 
-REGISTRY = Registry.from_entry_points()
-CONNECTIONS = {
-    f"{name}@{tenant}": ConnectionInfo(name=name, tenant=tenant, url=url.format(tenant), plugin=plugin, fingerprint="1")
-    for tenant in ("default", "acme", "other")
-    for name, url, plugin in (
-        ("api", "https://{}.example.org/v1/", "http"),
-        ("db", "postgresql://me@db.example.org/{}", "sql"),
-    )
-}
-CONTEXT = SpecContext(
-    roots={"default": True},
-    secrets=frozenset({"known", "bound", "acme.key"}),
-    bindings=[("bound", ("example.org",))],
-    programs=frozenset({"clean:rows#1"}),
-    nodes=frozenset("a"),
-    voters=3,
-    connections=CONNECTIONS,
-)
 BENCH = {"plugin": "bench", "records": 1}
-HTTP = {"plugin": "http", "url": "https://example.org/items/1"}
 API = {"connection": "api", "url": "items/1"}
 BOUND = HTTP | {"headers": {"X-Key": {"secret": "bound"}}}
 DATABASE = {"connection": "db", "table": "items", "key": ["id"]}
@@ -51,10 +30,6 @@ REAL = {
 }
 PYTHON = {"plugin": "python", "function": "clean:rows"}
 FUNCTION = {"transform": [{"plugin": "python", "function": "clean:rows"}]}
-
-
-def make_line(source: Any, rest: Any = (), **more: Any) -> bytes:
-    return msgspec.json.encode({"source": source, "sink": {"plugin": "discard"}} | dict(rest) | more)
 
 
 @dataclasses.dataclass

@@ -6,23 +6,13 @@ from typing import Any
 import pytest
 
 from collect_node.schema.connections import ConnectionInfo
-from node.spec.check import CheckedSpec, SpecChecker
+from node.spec.check import SpecChecker
 from node.spec.problems import InvalidSpec
-from plugins.registry import Registry
 from tests.node.fake_plugins import make_spec_context
+from tests.node.spec.steps import LOAD, REGISTRY, check_task
 
-REGISTRY = Registry.from_entry_points()
-DWH = ConnectionInfo(name="dwh", tenant="default", url="postgresql://me@db/dwh", plugin="sql", allow_sql=True)
 STEPS = {"steps": [{"connection": "dwh", "sql": "ANALYZE"}]}
-LOAD = {"name": "load", "source": {"plugin": "bench"}, "sink": {"connection": "dwh", "table": "t"}}
 MANUAL = LOAD | {"schedule": "manual"}
-
-
-def check_task(task: dict[str, Any], **context: Any) -> CheckedSpec:
-    proxy = ConnectionInfo(name="office", url="socks5://127.0.0.1:9", plugin="http", proxy=True)
-    connections = {"dwh@default": DWH, "office@default": proxy}
-    checker = SpecChecker(REGISTRY, make_spec_context(connections=connections, **context))
-    return checker.check_line(json.dumps(task).encode())
 
 
 def test_only_the_steps_are_stored_and_their_address_cannot_be_forged() -> None:

@@ -33,6 +33,7 @@ from plugins.bridges.lines import ExecSink, ExecSource
 from plugins.bridges.singer import TapSource, TargetSink
 from plugins.bridges.step import ProgramStep
 from plugins.shared.options.decoding import OptionErrors, decode_options
+from tests.support.processes import has_ended
 from tests.support.waiting import HANG_TIMEOUT, wait_until
 
 PROGRAM = (sys.executable, "-IS", str(Path(__file__).with_name("program.py")))
@@ -181,13 +182,6 @@ async def test_a_line_may_come_in_many_parts(bridge: Bridge, monkeypatch: pytest
     monkeypatch.setattr("plugins.bridges.process.MAX_LINE_BYTES", 200_000)
     with pytest.raises(Permanent, match="prints a line of more than"):
         await read_batches(await bridge.make_plugin(ExecSource, script))
-
-
-def has_ended(process: psutil.Process) -> bool:
-    try:
-        return process.status() == psutil.STATUS_ZOMBIE
-    except psutil.NoSuchProcess:
-        return True
 
 
 async def test_what_cannot_run_names_the_remedy(bridge: Bridge) -> None:

@@ -5,7 +5,6 @@ import contextlib
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -27,21 +26,11 @@ from plugins.sql.writing.writer import MIN_PLAIN_INSERT_ROWS
 from tests.node.diff.routes import Route, summarize
 from tests.plugins.databases import query_file
 from tests.plugins.generated_types import TYPES, generate_values
-from tests.plugins.sql.writing.test_sink_types import Loader, to_columns
-from tests.plugins.sql.writing.test_tables import Warehouse
+from tests.plugins.sql.writing.loader import Loader, to_columns
+from tests.plugins.sql.writing.warehouse import Warehouse
+from tests.support.duckdb_locks import open_as_analyst
 
 pytestmark = [pytest.mark.core, pytest.mark.slow]
-HOLDER = "import duckdb, sys; db = duckdb.connect(sys.argv[1], read_only=True); print(flush=True); sys.stdin.read()"
-
-
-@contextlib.contextmanager
-def open_as_analyst(file: Path) -> Iterator[int]:
-    """Hold the file in another process, and yield its id."""
-    command = [sys.executable, "-c", HOLDER, str(file)]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        assert process.stdout is not None
-        assert process.stdout.readline()
-        yield process.pid
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from collect_node.plugin import Batch, Checkpoint, CollectContext, RecordsRefuse
 from collect_node.plugin.testing import FolderRoots, make_context
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.formats.parquet_source import ParquetSource
-from tests.plugins.files.test_file_sinks import R1
 from tests.plugins.sample_data import make_request
+from tests.support.file_sinks import R1
 
 
 def make_batch(records: Any, schema: Schema | None = None) -> Batch:

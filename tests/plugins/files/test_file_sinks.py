@@ -13,7 +13,6 @@ import pytest
 from msgspec.structs import replace
 
 from collect_node.plugin import (
-    Batch,
     Checkpoint,
     Permanent,
     PositionMoved,
@@ -23,48 +22,14 @@ from collect_node.plugin import (
     SinkContext,
 )
 from collect_node.plugin.copies import ALL_ROWS, CopyContext
-from collect_node.plugin.testing import FolderRoots, count_records, make_context, make_records
+from collect_node.plugin.testing import FolderRoots, count_records, make_context
 from plugins.files.formats.csv import CsvSink
 from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.stores.store import FolderStore
 from plugins.files.writing.commits import format_position, to_file_name
 from plugins.files.writing.log import read_log
 from tests.plugins.sample_data import read_manifest, read_published_csv, read_published_jsonl
-
-R1, R2, R3 = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"
-ROWS = make_records(30)
-
-
-async def make_sink(base: Path, kind: Any = JsonlSink, **options: Any) -> Any:
-    sink = kind()
-    chosen = kind.Options(**{"path": "out", **options})
-    await sink.initialize(make_context(chosen, roots=FolderRoots(base)))
-    return sink
-
-
-async def open_sink(base: Path, run: str = R1, **context: Any) -> Any:
-    sink = await make_sink(base)
-    await sink.open(SinkContext(**{"task": "t", "run": run, "shard": "0", **context}))
-    return sink
-
-
-def make_batch(rows: list[dict[str, Any]], start: Any, end: Any) -> Batch:
-    return Batch(stream="", records=rows, start=start, end=end)
-
-
-async def write_run(
-    base: Path, run: str, rows: list[dict[str, Any]], *, replaces: bool = False, **context: Any
-) -> None:
-    sink = await open_sink(base, run, mode="replace" if replaces else "append", **context)
-    await sink.write(make_batch(rows, None, len(rows)))
-    await sink.commit(None, Checkpoint(len(rows)))
-    await sink.shutdown()
-    await publish_run(base, run, replaces=replaces, generation=context.get("generation", 0))
-
-
-async def publish_run(base: Path, run: str, **summary: Any) -> None:
-    sink = await make_sink(base)
-    await sink.publish(RunSummary(**{"task": "t", "run": run, "shards": ("0",), **summary}))
+from tests.support.file_sinks import R1, R2, R3, ROWS, make_batch, make_sink, open_sink, publish_run, write_run
 
 
 class Crash(BaseException):

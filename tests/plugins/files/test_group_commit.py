@@ -35,9 +35,9 @@ from plugins.registry import Registry
 from state.facts import FIRST_RUN
 from tests.node.execution.conftest import job
 from tests.plugins.buckets import PLACES, Place, open_place
-from tests.plugins.files.test_file_sinks import make_batch, make_sink
-from tests.plugins.files.test_tidy_folders import CHANGES, DATABASE, READERS, READS, Task, crash_during, watch_store
-from tests.plugins.sql.writing.test_group_commit import PagesSource, count_stored
+from tests.plugins.files.folder_tasks import CHANGES, DATABASE, READERS, READS, Task, crash_during, watch_store
+from tests.support.file_sinks import make_batch, make_sink
+from tests.support.group_commits import PagesSource, count_stored
 
 pytestmark = pytest.mark.costly
 

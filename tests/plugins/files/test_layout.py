@@ -1,8 +1,6 @@
 """Files that were made for people: titles, totals, headers of several rows, and documents that wrap their rows."""
 
-import csv
 import gzip
-import io
 import json
 import re
 import tomllib
@@ -22,20 +20,10 @@ from plugins.files.formats.excel import ExcelSource
 from plugins.files.formats.json import JsonSource
 from plugins.shared.options.decoding import decode_options
 from tests.plugins.sample_data import make_request
+from tests.support.bank_statements import FOOTER, HEADER, TITLE, make_table, parse_table
 
-HEADER = "day,payee,kind,amount,balance\n"
-TITLE = "Statement\nAccount: 12, checking\n\n"
-FOOTER = "\nTotal,,,9.50\nPrinted by the bank\n"
 UNITS = ",,,EUR,2002=100\n"
 FOOTNOTES = '\n\nFootnotes:\n1,"A "basket", of goods"\n2,"Revised"\n'
-
-
-def make_table(rows: int, line: str = "2024-01-02,商店 {},card,1.50,7\n") -> str:
-    return HEADER + "".join(map(line.format, range(rows)))
-
-
-def parse_table(text: str) -> list[Any]:
-    return list(csv.DictReader(io.StringIO(text)))
 
 
 @dataclass

@@ -23,8 +23,8 @@ from plugins.files.formats.csv import CsvSink, CsvSource
 from plugins.files.formats.jsonl import JsonlSource
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.files.formats.text import LinesSource
+from tests.plugins.files.folder_tasks import Task
 from tests.plugins.files.parquet_runs import query_duckdb
-from tests.plugins.files.test_tidy_folders import Task
 from tests.plugins.sample_data import make_request
 
 LONG_AGO = 1_700_000_000

@@ -15,9 +15,9 @@ from collect_node.plugin.types import build_schema
 from plugins.files.formats.parquet_sink import ParquetSink
 from plugins.files.formats.parquet_source import ParquetSource
 from plugins.files.writing import parts
-from tests.plugins.files.test_file_results import write_runs
-from tests.plugins.files.test_file_sinks import R1, make_batch, make_sink
+from tests.plugins.files.published_runs import write_runs
 from tests.plugins.sample_data import collect_run, make_request
+from tests.support.file_sinks import R1, make_batch, make_sink
 
 pa = pytest.importorskip("pyarrow")
 import pyarrow.parquet as pq  # noqa: E402 -- it may be missing

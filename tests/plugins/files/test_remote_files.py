@@ -4,7 +4,7 @@ import gzip
 import random
 import tarfile
 import zipfile
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Callable
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -25,17 +25,15 @@ from plugins.files.formats.xml import XmlSource
 from plugins.files.stores import ranged
 from plugins.files.stores.bucket import S3
 from plugins.shared.options.decoding import OptionErrors, decode_options
-from tests.contracts import test_sources as contract
-from tests.contracts.test_sources import encode_csv, requests
 from tests.plugins.buckets import Files, Place, bucket, remote
-from tests.plugins.files.test_file_results import write_runs as write
+from tests.plugins.files.published_runs import write_runs as write
 from tests.plugins.http_server import FakeApi, serve_api
 from tests.plugins.sample_data import make_request, read_published_jsonl
+from tests.support import source_requests as contract
+from tests.support.remote_files import CSV, ROWS, collect_records, make_file_handler
+from tests.support.source_requests import encode_csv, requests
 
 __all__ = ["bucket", "remote"]
-
-ROWS = [{"id": str(number), "town": f"Köln {number}"} for number in range(3000)]
-CSV = "".join(["id,town\n", *(f"{row['id']},{row['town']}\n" for row in ROWS)]).encode()
 
 
 # ---- reading in blocks
@@ -67,21 +65,6 @@ def test_a_remote_file_reads_like_a_local_one(monkeypatch: pytest.MonkeyPatch) -
 
 
 # ---- buckets
-
-
-async def collect_records(kind: Any, web_of: FakeApi | None = None, request: Any = None, **options: Any) -> list[Any]:
-    source, request = kind(), request or make_request()
-    http_of = web_of.pool.get_session if web_of is not None else None
-    await source.initialize(make_context(kind.Options(**options), http=http_of))
-    try:
-        return [
-            record
-            for plan in await source.plan(request)
-            async for batch in source.collect(CollectContext(request=request, shard=plan))
-            for record in batch.records
-        ]
-    finally:
-        await source.shutdown()
 
 
 @pytest.mark.campaign("*azurite*")
@@ -214,23 +197,6 @@ def test_a_file_counts_as_created_if_only_the_answer_was_lost(remote: Place) -> 
 
 
 # ---- URLs
-
-
-def make_file_handler(
-    data: bytes, *, parts: bool = True, **headers: str
-) -> Callable[[web.Request], Awaitable[web.Response]]:
-    """Serves a file. `parts`: the server can send parts of it."""
-
-    async def answer(request: web.Request) -> web.Response:
-        asked = request.http_range
-        if not parts or asked.start is None:
-            return web.Response(body=data, headers=headers)
-        part = data[asked]
-        first = asked.start
-        place = f"bytes {first}-{first + len(part) - 1}/{len(data)}"
-        return web.Response(status=206, body=part, headers={**headers, "Content-Range": place})
-
-    return answer
 
 
 @pytest.fixture

@@ -19,11 +19,11 @@ from plugins.files.formats.csv import CsvSource
 from plugins.files.stores import uploads
 from plugins.files.stores.clouds import Azure
 from tests.plugins.buckets import Container, SftpFolder
-from tests.plugins.files.test_file_sinks import make_batch
-from tests.plugins.files.test_remote_files import CSV, ROWS, collect_records
-from tests.plugins.files.test_tidy_folders import Task, make_rows
+from tests.plugins.files.folder_tasks import Task, make_rows
 from tests.plugins.sample_data import make_request
+from tests.support.file_sinks import make_batch
 from tests.support.processes import find_child
+from tests.support.remote_files import CSV, ROWS, collect_records
 from tests.support.servers import AZURE_KEY, run_sshd, sign_for_azure
 
 

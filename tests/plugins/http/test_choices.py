@@ -4,7 +4,6 @@ import itertools
 import json
 import random
 import re
-import tomllib
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -12,10 +11,10 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from collect_node.plugin import Batch, CollectContext, CollectRequest, Permanent, ShardPlan
+from collect_node.plugin import CollectContext, CollectRequest, Permanent, ShardPlan
+from tests.plugins.http.results import Rows, list_rows, parse_advice
 from tests.plugins.http_server import FakeApi, respond_with, serve_api
 
-Rows = list[dict[str, Any]]
 ROWS = [{"id": 1}, {"id": 2}]
 
 
@@ -120,15 +119,6 @@ class Server:
         beside = self.paging.describe(self.name_position(end) if end < self.count else None, self.count)
         document = ENVELOPES[self.envelope](self.rows[start:end], {} if self.paging.in_headers else beside)
         return web.json_response(document, headers=beside if self.paging.in_headers else {})
-
-
-def list_rows(batches: list[Batch]) -> list[Any]:
-    return [record for batch in batches for record in batch.records]
-
-
-def parse_advice(message: str) -> dict[str, Any]:
-    settings = re.findall(r'(?:; set|all, set| and) (\S+ = "(?:[^"\\]|\\.)*")', message)
-    return tomllib.loads("\n".join(settings))
 
 
 @pytest.mark.costly

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from collect_node.plugin import Permanent
+from tests.plugins.http.results import collect_complaints
 from tests.plugins.http_server import ITEMS, FakeApi, respond_with, serve_api
 
 IDS = [item["id"] for item in ITEMS]
@@ -30,15 +30,6 @@ def serve_pages(api: FakeApi, build_page: Callable[[int], Any]) -> None:
         return web.Response(status=404) if document is None else web.json_response(document)
 
     api.handler = answer
-
-
-async def collect_complaints(api: FakeApi, **options: Any) -> str:
-    """Return the error or the warnings of a run."""
-    try:
-        await api.collect_batches(**options)
-    except Permanent as error:
-        return f"error: {error}"
-    return "".join(f"warning: {warning}" for warning in api.warnings)
 
 
 # ---- one page

@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 
 from plugins.http.source import HttpSource
-from tests.plugins.test_text_decoding import Reader, reader
+from tests.plugins.text_reader import Reader, reader
 
 __all__ = ["reader"]
 

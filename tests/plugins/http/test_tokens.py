@@ -10,8 +10,7 @@ import pytest
 from aiohttp import web
 
 from collect_node.plugin import Permanent
-from tests.plugins.http.test_choices import Rows, list_rows, parse_advice
-from tests.plugins.http.test_envelopes import collect_complaints
+from tests.plugins.http.results import Rows, collect_complaints, list_rows, parse_advice
 from tests.plugins.http_server import FakeApi, respond_with, serve_api
 
 SIZE = 4

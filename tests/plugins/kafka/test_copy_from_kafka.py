@@ -15,15 +15,13 @@ from collect_node import AsyncClient
 from node.cli.tasks.show import format_task
 from tests.docs.tasks import TASKS
 from tests.node.copy.conftest import _home, read_result, run_copy
-from tests.node.copy.test_follow import LOG, follow_source, wait_for
-from tests.node.copy.test_outages import FAST_RETRIES
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.node.migrate.conftest import dump_database
 from tests.plugins.databases import query_file
 from tests.plugins.files.parquet_runs import query_duckdb
-from tests.plugins.kafka.test_source import make_rows
-from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic
+from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic, make_rows
 from tests.scenarios.mesh import Mesh, wait_until
+from tests.support.following import FAST_RETRIES, LOG, follow_source, wait_for
+from tests.support.psql import create_database, run_psql
 from tests.support.relay import Relay
 
 __all__ = ["_home"]

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import sqlite3
-import subprocess
 import tomllib
 import uuid
 from collections.abc import Iterator
@@ -16,17 +15,19 @@ import pytest
 
 from tests.docs.tasks import TASKS
 from tests.node.copy.conftest import run_copy
-from tests.node.copy.test_follow import LOG, follow_source, wait_for
-from tests.node.copy.test_servers import create_database, run_psql
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.kafka import events
 from tests.plugins.kafka.events import Message
 from tests.plugins.kafka.registry import ImitatedRegistry, encode_avro, run_registry
 from tests.plugins.kafka.topics import ScratchTopic
 from tests.plugins.lakes.formats import FORMATS
+from tests.support.following import LOG, follow_source, wait_for
+from tests.support.kafka_copies import ONCE, RECORDED, WORKLOAD, _home, copy, drop_slots
+from tests.support.psql import create_database, run_psql
 
-WORKLOAD, RECORDED = events.load_recording()
-ONCE = ("--follow", "--keep-slot", "--set", "source.idle_timeout=0.1")
+__all__ = ["_home"]
+
+
 ODD_VALUES = """
     CREATE TABLE odd (id int PRIMARY KEY, amount numeric NOT NULL, span interval, grid int[], clock timetz, bits varbit,
         ratios float8[], "a ""b" text);
@@ -34,12 +35,6 @@ ODD_VALUES = """
     INSERT INTO odd SELECT id, 'NaN', '1 year 1 month', '{{1},{2}}', '10:00+02', '0010', array_fill(0.5, '{400}'), 'x'
     FROM generate_series(1, 3) AS id
 """
-
-
-@pytest.fixture(autouse=True)
-def _home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
-    monkeypatch.chdir(tmp_path)
 
 
 @pytest.fixture
@@ -54,12 +49,6 @@ def shop(postgresql: str) -> str:
     return create_database(postgresql, ";".join([*WORKLOAD.setup, *WORKLOAD.changes]))
 
 
-def copy(*arguments: str, code: int = 0) -> str:
-    done: subprocess.CompletedProcess[str] = run_copy(*arguments)
-    assert done.returncode == code, done.stderr
-    return done.stdout + done.stderr
-
-
 def read_rows(database: str, table: str) -> list[str]:
     return run_psql(database, f'SELECT own::text FROM "{table}" AS own ORDER BY 1')
 
@@ -69,13 +58,6 @@ def read_types(database: str, table: str) -> list[str]:
         f"""FROM pg_attribute WHERE attrelid = '"{table}"'::regclass AND attnum > 0 AND atttypid > 0 ORDER BY attnum"""
     )
     return run_psql(database, f"SELECT format_type(atttypid, atttypmod) {columns}")
-
-
-def drop_slots(database: str) -> None:
-    run_psql(
-        database,
-        "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE database = current_database()",
-    )
 
 
 def edit_payload(message: Message, **changes: Any) -> Message:

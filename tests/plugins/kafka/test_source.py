@@ -17,7 +17,7 @@ from collect_node.plugin.testing import check_source, make_context
 from plugins.kafka import offsets, reader
 from plugins.kafka.decoding import MessageDecoder, infer_schema
 from plugins.kafka.source import KafkaSource
-from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic
+from tests.plugins.kafka.topics import TIMEOUT, ScratchTopic, make_rows
 
 pytestmark = pytest.mark.core
 
@@ -68,10 +68,6 @@ class Runs:
             await source.acknowledge(shard.end)
         finally:
             await source.shutdown()
-
-
-def make_rows(first: int, end: int) -> list[dict[str, int]]:
-    return [{"id": number} for number in range(first, end)]
 
 
 async def test_the_source_meets_the_contract(kafka: str) -> None:

@@ -83,3 +83,7 @@ class ScratchTopic:
             except KafkaException:
                 return False
         return len(offsets) == self.partitions
+
+
+def make_rows(first: int, end: int) -> list[dict[str, int]]:
+    return [{"id": number} for number in range(first, end)]

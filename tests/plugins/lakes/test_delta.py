@@ -3,13 +3,9 @@
 import datetime as dt
 import json
 import shutil
-import struct
-import uuid
-import zlib
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import msgspec
 import pyarrow as pa
@@ -24,6 +20,7 @@ from plugins.delta import table as delta_table
 from plugins.delta.plugin import DeltaSource, DeltaSourceOptions
 from plugins.files.stores.bucket import build_storage_options
 from tests.plugins.buckets import Container, Files
+from tests.plugins.lakes.delta_tables import write_deletion_vector, write_table_by_hand
 from tests.plugins.lakes.formats import FORMATS, Lake
 
 
@@ -119,40 +116,6 @@ async def test_deletion_vectors_and_column_mapping_are_read(lake: Lake) -> None:
     assert await read_table(lake) == [{"id": at} for at in range(40) if at not in (3, 4, 7, 11, 18, 29)]
     with pytest.raises(Permanent, match="column mapping"):
         await lake.load([{"id": 50}])
-
-
-def write_table_by_hand(
-    folder: Path, files: dict[str, tuple[pa.Table, dict[str, Any]]], fields: list[dict[str, Any]], mode: str = "none"
-) -> None:
-    """`files`: the rows of each file, and further keys of its action. The last of `fields` is the partition column."""
-    features = ["deletionVectors"] + ["columnMapping"] * (mode != "none")
-    protocol = {"minReaderVersion": 3, "minWriterVersion": 7, "readerFeatures": features, "writerFeatures": features}
-    schema = {"type": "struct", "fields": [{"nullable": True, "metadata": {}, **field} for field in fields]}
-    metadata = {
-        "id": str(uuid.UUID(int=1)),
-        "format": {"provider": "parquet", "options": {}},
-        "schemaString": json.dumps(schema),
-        "partitionColumns": [fields[-1]["name"]],
-        "configuration": {"delta.columnMapping.mode": mode},
-    }
-    actions: list[dict[str, Any]] = [{"protocol": protocol}, {"metaData": metadata}]
-    for name, (rows, keys) in files.items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        pq.write_table(rows, folder / name)
-        action = {"path": quote(name), "size": (folder / name).stat().st_size, "stats": f'{{"numRecords":{len(rows)}}}'}
-        actions.append({"add": {**action, "modificationTime": 1, "dataChange": True, **keys}})
-    (folder / "_delta_log").mkdir(parents=True)
-    (folder / f"_delta_log/{0:020d}.json").write_text("".join(json.dumps(action) + "\n" for action in actions))
-
-
-def write_deletion_vector(folder: Path, row: int) -> dict[str, Any]:
-    """Write a vector that deletes one row, and return its descriptor."""
-    bitmap = struct.pack("<IQIIIHHIH", 1681511377, 1, 0, 12346, 1, 0, 0, 16, row)
-    folder.mkdir(exist_ok=True)
-    content = b"\1" + struct.pack(">I", len(bitmap)) + bitmap + struct.pack(">I", zlib.crc32(bitmap))
-    (folder / f"deletion_vector_{uuid.UUID(int=row)}.bin").write_bytes(content)
-    vector = {"storageType": "u", "pathOrInlineDv": f"{row:020d}", "offset": 1}
-    return {**vector, "sizeInBytes": len(bitmap), "cardinality": 1}
 
 
 def map_column(name: str, number: int, kind: Any = "long") -> dict[str, Any]:

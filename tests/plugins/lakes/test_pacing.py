@@ -17,7 +17,7 @@ from plugins.lakes import pacing
 from plugins.lakes import sink as lake_sink
 from plugins.lakes.sink import LakeSink
 from tests.plugins.lakes.formats import FORMATS, Lake
-from tests.plugins.lakes.test_tables import Mirror
+from tests.plugins.lakes.mirrors import Mirror
 
 pytestmark = pytest.mark.costly
 

@@ -18,7 +18,6 @@ from pyiceberg.catalog.sql import SqlCatalog
 
 from collect_node.plugin import (
     Batch,
-    Checkpoint,
     Columns,
     Field,
     Permanent,
@@ -32,7 +31,6 @@ from collect_node.plugin import (
 )
 from collect_node.plugin.arrow import from_arrow_schema, from_arrow_type, list_json_values
 from collect_node.plugin.base import read_source
-from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.copies import CopyContext, Repair, RowSelection, digest_rows
 from collect_node.plugin.testing import (
     TASK_ID,
@@ -45,13 +43,12 @@ from collect_node.plugin.testing import (
     make_records,
 )
 from collect_node.plugin.values import convert_value, to_json_value
-from plugins.changes.batches import build_record_schema
 from plugins.lakes import merging
-from plugins.lakes.sink import LakeSink
 from plugins.lakes.state import TaskFolder
 from tests.plugins.generated_types import TYPES, generate_values
 from tests.plugins.lakes.all_types import LAKE_TYPES
 from tests.plugins.lakes.formats import FORMATS, Lake
+from tests.plugins.lakes.mirrors import Mirror
 
 UPSERT: dict[str, Any] = {"mode": "upsert", "key": ["id"]}
 
@@ -329,42 +326,6 @@ async def test_a_repair_rewrites_rows_unless_they_have_changed(lake: Lake) -> No
     assert [await sink.repair_copy(copy, repair) for _ in range(2)] == [True, False]
     assert lake.read_rows() == [{"id": 1, "v": 9}, {"id": 3, "v": 3}]
     assert await sink.verify_published(TASK_ID, accept=False) == ""
-
-
-class Mirror:
-    """Sends changes to the tables `keyed` and `plain`, of which only the first has a key."""
-
-    def __init__(self, lake: Lake, on_delete: str, **options: Any) -> None:
-        self._lake, self._options = lake, {"on_delete": on_delete, "compact_files": 4, **options}
-        self.position: int | None = None
-
-    async def create_sink(self) -> LakeSink[Any]:
-        async def create_sink(name: str) -> LakeSink[Any]:
-            return await self._lake.create_sink(name, **self._options)
-
-        sink = await self._lake.kind.sink.create_change_sink(create_sink, is_shared=False)
-        assert sink is not None
-        return sink
-
-    async def open(self) -> LakeSink[Any]:
-        sink = await self.create_sink()
-        context = SinkContext(task=TASK_ID, run="run", shard="0", mode="upsert", changes=True)
-        self.sink, self.position = sink, (await sink.open(context)).position
-        return sink
-
-    async def write(self, table: str, *records: Record, **step: Any) -> None:
-        key = ("id",) if table == "keyed" else ()
-        schema = build_schema(key, id="int64", v="text", _change="text", _changed_at="timestamp")
-        if "action" in step:
-            schema = build_record_schema(Schema(), mirrors=True)
-        await self.sink.write(Batch(table, [*records], None, None, schema=schema, change=ChangeStep(**step)))
-
-    async def commit(self) -> None:
-        await self.sink.commit(self.position, Checkpoint(to := (self.position or 0) + 1))
-        self.position = to
-
-    def read_live(self, table: str) -> list[tuple[int, str]]:
-        return sorted((at["id"], at["v"]) for at in self._lake.read_rows(table) if at.get("_change") != "delete")
 
 
 @pytest.mark.slow

@@ -31,8 +31,8 @@ from plugins.registry import Registry
 from plugins.shared.network.pools import close_pools
 from state.facts import FIRST_RUN
 from tests.node.execution.conftest import job
-from tests.plugins.sql.writing.test_group_commit import PagesSource, count_stored
-from tests.plugins.sql.writing.test_members import name_task
+from tests.plugins.sql.writing.batch_tasks import name_task
+from tests.support.group_commits import PagesSource, count_stored
 from tests.support.servers import run_mongodb
 
 pytestmark = [

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_postgresql_changes import count_rows, start_replication
+from tests.support.postgresql_replication import count_rows, start_replication
 from tests.support.servers import LOGICAL_SERVERS
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -1,18 +1,15 @@
 """Our publication never makes the application's statements fail. The server judges that, in each version."""
 
-import contextlib
 import re
-from collections.abc import AsyncIterator
 
 import asyncpg
 import pytest
-from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
 from collect_node.plugin.changes import ChangeContext
-from collect_node.plugin.testing import make_context
 from plugins.postgresql.changes import PostgresqlChanges
 from tests.plugins.databases import ScratchDatabase
+from tests.plugins.postgresql.sources import open_source
 from tests.support.servers import LOGICAL_SERVERS
 
 pytestmark = [pytest.mark.core, pytest.mark.slow, pytest.mark.parametrize("server", LOGICAL_SERVERS)]
@@ -46,20 +43,6 @@ TABLES = {
 }
 """The rest of `CREATE TABLE t`, and the versions that must refuse it."""
 OWNER = "owner"
-
-
-@contextlib.asynccontextmanager
-async def open_source(base: ScratchDatabase, alerts: list[str], **options: str) -> AsyncIterator[PostgresqlChanges]:
-    async def note_alert(text: str, **_: object) -> None:
-        alerts.append(text)
-
-    source = PostgresqlChanges()
-    context = make_context(PostgresqlChanges.Options(url=base.url, table="t", **options))
-    await source.initialize(replace(context, alert=note_alert))
-    try:
-        yield source
-    finally:
-        await source.shutdown()
 
 
 async def publish_table(source: PostgresqlChanges) -> str:

@@ -14,10 +14,10 @@ from collect_node import RunFailed
 from collect_node.plugin import CollectContext, CollectRequest, Permanent, Retryable, ShardPlan
 from collect_node.plugin.changes import ChangeContext, ChangePosition, TableState
 from plugins.postgresql.visibility import LoadSnapshot, TransactionSnapshot, wait_for_primary
-from tests.integration.test_postgresql_changes import Replication, connect, start_replication
 from tests.plugins.databases import ScratchDatabase
-from tests.plugins.postgresql.test_publications import open_source
+from tests.plugins.postgresql.sources import open_source
 from tests.scenarios.mesh import wait_until
+from tests.support.postgresql_replication import Replication, connect, start_replication
 from tests.support.servers import run_postgresql18
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]

@@ -21,7 +21,7 @@ from plugins.sql.url import ConnectionSettings, parse_database_url
 from plugins.sql.writing.sink import SqlSink
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.shared.tables.stores import ServerStore
-from tests.plugins.test_deadlines import DEADLINE, FOR_EVER, Relay, run_plugin
+from tests.support.plugin_runs import DEADLINE, FOR_EVER, Relay, run_plugin
 from tests.support.ports import reserve_ports
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")

@@ -25,7 +25,7 @@ from plugins.sql.database import Database
 from plugins.sql.reading.source import SqlSource
 from plugins.sql.server import STALL_TIMEOUT
 from plugins.sql.writing.sink import SqlSink
-from tests.plugins.databases import ScratchDatabase, base, shared
+from tests.plugins.databases import ScratchDatabase, base, kill_sessions, list_sessions, shared
 from tests.plugins.sample_data import make_request
 
 __all__ = ["base", "shared"]
@@ -35,23 +35,6 @@ def build_context(
     base: ScratchDatabase, shared: dict[Any, Any], plugin: Any = SqlSink, **options: Any
 ) -> PluginContext:
     return replace(make_context(plugin.Options(url=base.url, **options)), shared=shared)
-
-
-def list_sessions(base: ScratchDatabase) -> set[int]:
-    statement = "SELECT id FROM information_schema.processlist WHERE db = DATABASE() AND id <> connection_id()"
-    if base.url.startswith("postgresql"):
-        statement = (
-            "SELECT pid AS id FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() "
-            "AND backend_type = 'client backend'"
-        )
-    return {row["id"] for row in base.fetch_rows(statement)}
-
-
-def kill_sessions(base: ScratchDatabase) -> None:
-    kill = "SELECT pg_terminate_backend({})" if base.url.startswith("postgresql") else "KILL {}"
-    for session in list_sessions(base):
-        with contextlib.suppress(Exception):  # it has ended by itself
-            base.run(kill.format(session))
 
 
 async def read_session(db: Database) -> int:

@@ -8,12 +8,11 @@ import random
 import socket
 import sqlite3
 import uuid
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-import firebird.driver as firebird  # type: ignore[import-untyped]  # it has no marker
 import msgspec
 import pytest
 import sqlalchemy as sa
@@ -26,11 +25,8 @@ from collect_node.plugin import (
     CollectRequest,
     JsonText,
     Permanent,
-    Record,
     RecordsRefused,
     Retryable,
-    RunSummary,
-    Schema,
     ShardPlan,
     Since,
     SinkContext,
@@ -52,57 +48,13 @@ from plugins.sqlalchemy.reading import select_after
 from plugins.sqlalchemy.sink import SqlAlchemySink
 from plugins.sqlalchemy.source import SqlAlchemySource
 from plugins.sqlalchemy.state import SinkTableState, define_tables
-from tests.node.spec.test_ignored_options import make_checker, make_task
+from tests.support.spec_checker import make_checker, make_task
+from tests.support.sqlalchemy_databases import URL, Database
 
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.filterwarnings("ignore:Cursor disposed:ResourceWarning"),  # SQLAlchemy leaves some to the driver
 ]
-UNTYPED = Schema()
-URL = "firebird+firebird://sysdba@/shop.fdb"
-
-
-class Database:
-    def __init__(self, folder: Path) -> None:
-        self.roots, self.runs = FolderRoots(folder), 0
-        self.connection = firebird.create_database(str(folder / "shop.fdb"), user="sysdba", charset="UTF8")
-
-    def execute(self, statement: str, *values: Any) -> list[Record]:
-        with self.connection.cursor() as cursor:
-            cursor.execute(statement, values)
-            names = [column[0].lower() for column in cursor.description or ()]
-            rows = [dict(zip(names, row, strict=True)) for row in cursor] if names else []
-        self.connection.commit()
-        return rows
-
-    def read_table(self, name: str = "t") -> list[Record]:
-        exists = self.execute("SELECT 1 FROM rdb$relations WHERE rdb$relation_name = ?", name.upper())
-        return self.execute(f"SELECT * FROM {name} ORDER BY 1") if exists else []
-
-    async def create_sink(self, **options: Any) -> SqlAlchemySink:
-        given = SqlAlchemySink.Options(**{"url": URL, "table": "t"} | options)
-        await (sink := SqlAlchemySink()).initialize(make_context(given, roots=self.roots))
-        return sink
-
-    async def load(self, rows: Sequence[Record], schema: Schema = UNTYPED, **context: Any) -> list[Record]:
-        """Write and publish a run. Returns the records that its commit has refused."""
-        self.runs, refused = self.runs + 1, []
-        sink = await self.create_sink(on_delete=context.pop("on_delete", None))
-        shard = SinkContext(task="a", run=f"{self.runs:04d}", shard="0", **context)
-        try:
-            await sink.open(shard)
-            await sink.write(Batch("", rows, None, 1, schema=schema))
-            try:
-                await sink.commit(None, Checkpoint(1))
-            except RecordsRefused as error:
-                refused = [at.record for at in error.errors]
-                await sink.commit(None, Checkpoint(1))
-            await sink.publish(
-                RunSummary(task="a", run=shard.run, generation=shard.generation, shards=["0"], replaces=shard.replaces)
-            )
-        finally:
-            await sink.shutdown()
-        return refused
 
 
 @pytest.fixture

@@ -20,21 +20,15 @@ from collect_node.plugin import (
     SinkContext,
     parse_type,
 )
-from collect_node.plugin.testing import FolderRoots, make_context, make_records
+from collect_node.plugin.testing import make_records
 from plugins.shared.options.decoding import OptionErrors, decode_options
 from plugins.sql.writing.sink import SqlSink
 from plugins.sqlite.dialect import Sqlite
 from tests.plugins.sample_data import read_sqlite_table
+from tests.plugins.sqlite.sinks import make_sink
 
 R1, R2, R3 = "2026-01-01T00:00:00Z", "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"
 ROWS = make_records(10)
-
-
-async def make_sink(base: Path, table: str = "rows") -> SqlSink:
-    sink = SqlSink()
-    options = SqlSink.Options(path="out/x.db", table=table)
-    await sink.initialize(make_context(options, roots=FolderRoots(base)))
-    return sink
 
 
 async def open_sink(base: Path, run: str = R1, table: str = "rows", **context: Any) -> SqlSink:

@@ -1,26 +1,17 @@
 """The transform `schema`: what becomes of fields that are new."""
 
-import asyncio
 from typing import Any
 
-import msgspec
 import pytest
 
 from collect_node.plugin import Batch, Dropped, Permanent, Rejected
-from collect_node.plugin.testing import make_context
 from plugins.shared.options.decoding import OptionErrors, decode_options
-from plugins.transforms.schema import MAX_NEW_FIELDS, SchemaOptions, SchemaTransform
+from plugins.transforms.schema import MAX_NEW_FIELDS, SchemaOptions
+from tests.plugins.transforms.schema_transform import make_transform
 
 OLD = {"id": 1, "town": "Ulm"}
 NEW = {"id": 2, "town": "Bonn", "size": 3}
 KNOWN = {"towns": ["id", "town"]}
-
-
-def make_transform(known: dict[str, list[str]], **options: Any) -> SchemaTransform:
-    transform = SchemaTransform()
-    context = make_context(decode_options(SchemaOptions, options))
-    asyncio.run(transform.initialize(msgspec.structs.replace(context, known_fields=known)))
-    return transform
 
 
 def make_batch(*records: dict[str, Any], stream: str = "towns") -> Batch:

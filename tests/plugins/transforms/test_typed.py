@@ -24,7 +24,7 @@ from node.execution.host.records import protect_verbatim_fields
 from plugins.transforms.fields import FieldsOptions, FieldsTransform
 from plugins.transforms.operations import LAYOUT_WORDS
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
-from tests.plugins.transforms.test_schema import make_transform
+from tests.plugins.transforms.schema_transform import make_transform
 
 WORDS = (
     *("integer", "number", "boolean", "date", "timestamp", "json", "text", "int8", "uint64", "float32", "float64"),

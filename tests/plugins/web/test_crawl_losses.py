@@ -8,7 +8,7 @@ import pytest
 from collect_node.plugin import CollectError, Permanent
 from plugins.web.crawl import CrawlSource
 from plugins.web.page import extract_html_page
-from tests.plugins.web.test_web import Site, make_links, site
+from tests.plugins.web.site import Site, make_links, site
 
 __all__ = ["site"]
 

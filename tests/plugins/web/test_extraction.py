@@ -14,7 +14,7 @@ from plugins.web.feed import FeedSource
 from plugins.web.options import CrawlOptions
 from plugins.web.page import extract_html_page
 from plugins.web.selectors import FieldConverter, FieldSelector
-from tests.plugins.web.test_web import Site, site
+from tests.plugins.web.site import Site, site
 
 __all__ = ["site"]
 

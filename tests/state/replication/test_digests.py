@@ -8,7 +8,7 @@ from gossip.identity import NodeId
 from node.core.protocol import messages
 from state.replication.antientropy import FAR_INTERVAL, STRAY_ACTIVE_TIME, STRAY_INTERVAL
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
-from tests.state.replication.test_replicator import are_equal, list_sent
+from tests.state.replication.inspection import are_equal, list_sent
 
 
 def make_quiet_mesh(names: str, routine_digests: int = 0) -> list[CoreHarness]:

@@ -5,7 +5,7 @@ from gossip.member import MemberState
 from node.core.protocol import messages
 from state.replication.lag import CATCH_UP_TIMEOUT, REPORT_TTL, SETTLE_TIME, STALL_THRESHOLD, CatchUpTracker
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
-from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
+from tests.support.takeovers import find_steward, make_mesh
 
 A, B = NodeId("a"), NodeId("b")
 

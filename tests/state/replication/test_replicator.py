@@ -21,6 +21,7 @@ from state.replication.replicator import (
     AckLatency,
 )
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
+from tests.state.replication.inspection import are_equal, list_sent
 
 
 def make_mesh(*names: str) -> list[CoreHarness]:
@@ -38,17 +39,6 @@ def write_task(harness: CoreHarness, key: str = "k") -> int:
     before = harness.core.replicator._last_write_id
     harness.submit(make_spec(), key=key)
     return before + 1
-
-
-def are_equal(*harnesses: CoreHarness) -> bool:
-    hashes = [
-        {s: ledger.hash_content() for s, ledger in d.core.replicator.ledgers.items() if ledger.heads} for d in harnesses
-    ]
-    return all(harness_hashes == hashes[0] for harness_hashes in hashes)
-
-
-def list_sent(harness: CoreHarness, kind: type[messages.ReplicaMessage]) -> list[messages.ReplicaMessage]:
-    return [message for _, message in harness.outbox if isinstance(message, kind)]
 
 
 def test_the_write_of_a_lone_node_settles_with_its_own_disk() -> None:

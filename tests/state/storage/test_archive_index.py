@@ -16,7 +16,7 @@ from state.snapshot import VERSION, Snapshot
 from state.storage.archive import Archive, ArchiveRow
 from state.storage.archive_index import ALL_SLOTS, RowSearch
 from state.storage.check import salvage_archive
-from tests.state.storage.test_archive import make_row
+from tests.support.archive_rows import make_row
 from tests.support.memory_archive import MemoryArchive
 
 STATES = ["succeeded", "failed", "partial", "cancelled"]

@@ -11,7 +11,7 @@ import pytest
 from state.snapshot import VERSION, Snapshot, encode_snapshot
 from state.storage.archive import Archive, CorruptData
 from state.storage.check import SNAPSHOT_NAME, audit_archive
-from tests.state.storage.test_archive import make_row
+from tests.support.archive_rows import make_row
 
 START = (-1, "")
 

@@ -9,7 +9,7 @@ from state.snapshot import VERSION, Snapshot, encode_snapshot
 from state.storage.archive import Archive
 from state.storage.check import salvage_archive
 from state.storage.log import UnreadableStorage
-from tests.state.storage.test_archive import make_row
+from tests.support.archive_rows import make_row
 
 
 @pytest.fixture

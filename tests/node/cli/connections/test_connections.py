@@ -2,9 +2,6 @@
 
 import asyncio
 import json
-import os
-import subprocess
-import sys
 import tomllib
 from contextlib import closing
 from pathlib import Path
@@ -12,24 +9,13 @@ from pathlib import Path
 import pyarrow.parquet as pq
 import pytest
 
-from node.terminal.failures import FAILED, OK, USAGE
+from node.terminal.failures import FAILED, USAGE
+from tests.node.cli.connections.commands import collect
 from tests.node.running import RunningNode, wait_until_ready
-from tests.node.services.secrets.test_connections import PASSWORD, create_shop
+from tests.support.connections import PASSWORD, create_shop
 
 pytestmark = pytest.mark.slow
 TASK = '[source]\nconnection = "shop"\ntable = "orders"\n[sink]\nplugin = "discard"\n'
-
-
-def collect(*argv: str, stdin: str = "", code: int = OK) -> str:
-    folders = {
-        "XDG_CONFIG_HOME": str(Path("config").absolute()),
-        "XDG_STATE_HOME": os.environ.get("XDG_STATE_HOME", ""),
-    }
-    command = [str(Path(sys.executable).with_name("collect")), *argv]
-    done = subprocess.run(command, input=stdin, capture_output=True, text=True, env=os.environ | folders, check=False)
-    assert done.returncode == code, done.stderr
-    assert PASSWORD not in done.stdout + done.stderr
-    return done.stdout or done.stderr
 
 
 def test_a_local_connection_is_used_and_sent_to_the_mesh(mesh: RunningNode, postgresql: str) -> None:

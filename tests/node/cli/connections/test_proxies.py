@@ -19,12 +19,12 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.schema.connections import ConnectionSpec
 from collect_node.schema.tasks import Task
 from node.terminal.failures import FAILED
-from tests.node.api.test_tls import issue_certificate
-from tests.node.cli.connections.test_connections import collect
+from tests.node.certificates import issue_certificate
+from tests.node.cli.connections.commands import collect
 from tests.node.running import RunningNode
-from tests.node.services.secrets.test_connections import DISCARD, describe, node, owner, run_once
 from tests.node.services.tenants.conftest import create_tenant
 from tests.scenarios.mesh import wait_until
+from tests.support.connections import DISCARD, describe, node, owner, run_once
 from tests.support.ports import reserve_ports
 from tests.support.servers import PROXY_EXIT, PROXY_PASSWORD, find_program, run_proxy
 

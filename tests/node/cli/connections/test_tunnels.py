@@ -10,7 +10,7 @@ import pytest
 
 from collect_node.schema.connections import SshTunnel
 from node.terminal.failures import FAILED
-from tests.node.cli.connections.test_connections import collect
+from tests.node.cli.connections.commands import collect
 from tests.node.running import RunningNode
 from tests.plugins.databases import ScratchDatabase
 

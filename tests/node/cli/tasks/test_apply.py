@@ -14,8 +14,8 @@ from collect_node.client.errors import InvalidInput
 from collect_node.client.task_files import parse_task_file
 from collect_node.client.variables import escape_variables, fill_variables
 from node.spec.toml import format_task_file
-from tests.node.cli.test_commands import YEARLY, Capture, make_spec, run_cli, show_task
 from tests.node.running import RunningNode
+from tests.support.command_line import YEARLY, Capture, make_spec, run_cli, show_task
 
 
 def write_tasks(folder: str, **tasks: dict[str, Any]) -> None:

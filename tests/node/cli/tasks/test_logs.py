@@ -8,8 +8,8 @@ import pytest
 
 from collect_node.schema.tasks import LogEntry
 from node.cli.tasks.logs import LogPrinter
-from tests.node.cli.test_commands import Capture, make_copy_spec, run_cli, write_spec, write_task
 from tests.node.running import RunningNode, get_join_token, wait_until_ready
+from tests.support.command_line import Capture, make_copy_spec, run_cli, write_spec, write_task
 
 PROGRAM = """
 echo "starting with $(cat "$COLLECT_CONFIG_FILE")" >&2

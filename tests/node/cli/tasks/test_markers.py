@@ -1,7 +1,6 @@
 """Plants markers as a masked key, a dropped cursor and a credential, and searches sinks, logs and the API for them."""
 
 import json
-import re
 import urllib.request
 from pathlib import Path
 from typing import Any
@@ -11,35 +10,17 @@ import pytest
 import structlog.testing
 
 from node.terminal.failures import FAILED
-from tests.node.cli.tasks.test_names import Origin, for_kinds, node, origin, query_sqlite, store_key
 from tests.node.copy.conftest import read_result
 from tests.node.running import RunningNode
+from tests.support.masked_sources import Origin, for_kinds, node, origin, query_sqlite, store_key
+from tests.support.planted_values import CURSOR, HIDE, INCREMENTAL, MARKERS, add_member, create_members, list_leaks
 
 pytestmark = pytest.mark.costly
 
 __all__ = ["node", "origin"]
 
-CURSOR = 7391846205
-MARKERS = re.compile(f"planted|{CURSOR}")
-HIDE = {"plugin": "fields", "mask": {"email": "redact"}, "drop": ["serial"]}
-INCREMENTAL: dict[str, Any] = {"mode": "incremental", "incremental": {"field": "serial"}}
 TASK_ROUTES = ("", "/runs", "/shards", "/coverage", "/log", "/errors", "/dead-letters", "/why", "/report", "/streams")
 MESH_ROUTES = ("tasks", "streams", "failures", "alerts", "audit", "overview", "secrets")
-
-
-def create_members(file: Path, table: str) -> None:
-    query_sqlite(file, f"CREATE TABLE {table} (email text PRIMARY KEY, serial integer, id integer) WITHOUT ROWID")
-    add_member(file, table, 1)
-
-
-def add_member(file: Path, table: str, number: int) -> None:
-    query_sqlite(file, f"INSERT INTO {table} VALUES ('planted-{number}', {CURSOR}{number}, {number})")
-
-
-def list_leaks(folder: Path) -> list[Path]:
-    files = [file for file in folder.rglob("*") if file.is_file()]
-    assert files
-    return [file for file in files if MARKERS.search(f"{file} {file.read_bytes().decode('latin-1')}")]
 
 
 def check_answers(mesh: RunningNode, origin: Origin) -> None:

@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 
 from node.terminal.failures import FAILED, OK, PARTLY
-from tests.node.cli.tasks.test_names import (
+from tests.node.copy.conftest import COMMAND
+from tests.node.running import RunningNode
+from tests.support.masked_sources import (
     SECRET,
     Origin,
     build_hash_mask,
@@ -24,8 +26,6 @@ from tests.node.cli.tasks.test_names import (
     origin,
     store_key,
 )
-from tests.node.copy.conftest import COMMAND
-from tests.node.running import RunningNode
 
 pytestmark = pytest.mark.costly
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.node.cli.test_commands import Capture, run_cli
 from tests.node.running import RunningNode, wait_until_ready
+from tests.support.command_line import Capture, run_cli
 
 WARNING = "no node may reach the source"
 

@@ -12,10 +12,10 @@ import pytest
 from collect_node import AsyncClient, Client, Unconfirmed
 from node.cli.tasks.renames import has_fixed_table
 from node.services.tasks.queries.listing import TaskLists
-from tests.node.cli.test_commands import YEARLY, Capture, make_spec, run_cli, show_task
 from tests.node.running import RunningNode
 from tests.plugins.databases import query_sqlite
 from tests.plugins.sample_data import read_published_jsonl
+from tests.support.command_line import YEARLY, Capture, make_spec, run_cli, show_task
 
 pytestmark = pytest.mark.costly
 

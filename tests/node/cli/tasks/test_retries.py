@@ -7,8 +7,7 @@ import pytest
 
 from collect_node.schema.tasks import TERMINAL
 from node.terminal.failures import FAILED, PARTLY
-from tests.node.cli.tasks.test_streams import SHOP, Shop, shop
-from tests.node.cli.tasks.test_targets import Chain, chain
+from tests.node.cli.tasks.shops import SHOP, Chain, Shop, chain, shop
 from tests.support.waiting import block_until
 
 __all__ = ["chain", "shop"]

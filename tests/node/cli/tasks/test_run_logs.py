@@ -12,8 +12,8 @@ from node.cli.app import run_command
 from node.execution.host.notices import OUTPUT_NOT_KEPT
 from node.runtime.task_log_file import FILE_NAME
 from plugins.transforms.function_output import BACKGROUND_NOT_KEPT
-from tests.node.cli.test_commands import Capture, run_cli, write_task
 from tests.node.running import RunningNode, wait_until_ready
+from tests.support.command_line import Capture, run_cli, write_task
 from tests.support.waiting import block_until
 
 pytestmark = pytest.mark.slow

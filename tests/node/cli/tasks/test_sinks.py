@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.node.cli.test_commands import Capture, run_cli
 from tests.node.running import RunningNode
+from tests.support.command_line import Capture, run_cli
 
 pytestmark = pytest.mark.costly
 

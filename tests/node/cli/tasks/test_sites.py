@@ -17,11 +17,11 @@ from node.terminal.failures import FAILED, OK, USAGE
 from node.terminal.output import COLOURS
 from tests.node.running import RunningNode
 from tests.node.sites.main.caller import SiteCaller, build_task, join_site
+from tests.support.hostile_text import HOSTILE
 
 pytestmark = pytest.mark.costly
 
 Collect = Callable[..., str]
-HOSTILE = "\x1b[2J[bold red]<img src=x onerror=alert(1)>"
 
 
 @pytest.fixture

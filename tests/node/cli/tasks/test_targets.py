@@ -4,14 +4,13 @@ import json
 import time
 from datetime import datetime
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from collect_node import AsyncClient
 from node.services.tasks.control.target_routes import TIMEOUTS
-from node.terminal.failures import FAILED, OK, PARTLY, USAGE
-from tests.node.cli.tasks.test_streams import INCREMENTAL, SHOP, TO_FOLDER, TO_TABLES, Shop
+from node.terminal.failures import FAILED, PARTLY, USAGE
+from tests.node.cli.tasks.shops import INCREMENTAL, SHOP, TO_FOLDER, TO_TABLES, Chain, chain
 from tests.node.running import RunningNode, module_node
 from tests.node.services.alerts.inbox import configure_alerts
 from tests.scenarios.mesh import wait_until
@@ -20,53 +19,8 @@ from tui.keys import handle_key
 from tui.view import UiState, build_task_row
 from tui.watcher import MeshWatcher
 
-__all__ = ["module_node"]
+__all__ = ["chain", "module_node"]
 pytestmark = pytest.mark.slow
-
-
-class Chain(Shop):
-    """The shops `acme` and `birch`, and a list in a file."""
-
-    def list_shops(self, *ids: str) -> None:
-        (self.folder / "list.csv").write_text("\n".join(["id", *ids, ""]))
-
-    def start(self, text: str, code: int = OK, source: str = 'table = "orders"') -> None:
-        head = f"""name = "NAME"
-            schedule = "every 365d"
-            retry.attempts = 1
-            targets.source = {{plugin = "csv", path = "NAME/list.csv"}}
-            source = {{plugin = "sql", path = "NAME/{{target.id}}.db", {source}}}
-        """
-        Path("task.toml").write_text((head + text).replace("NAME", self.name))
-        assert "targets" not in self.collect("submit task.toml")
-        assert "the first run has not ended" in self.collect("show NAME --targets")
-        self.collect("run NAME --wait", code)
-
-    def read_targets(self) -> dict[str, Any]:
-        return {target["id"]: target for target in json.loads(self.collect("show NAME --targets -o json"))}
-
-    def read_orders(self) -> list[tuple[str, int]]:
-        if (self.folder / "copy.db").exists():
-            rows = self.select("orders")
-        else:
-            files = (self.folder / "out").rglob("*.jsonl")
-            visible = [file for file in files if file.is_file() and not file.parent.name.startswith(".")]
-            rows = [json.loads(line) for file in visible for line in file.read_text().splitlines()]
-        return sorted((row["_target"], row["id"]) for row in rows if "total" in row)
-
-    def dump_sink(self) -> str:
-        if (self.folder / "copy.db").exists():
-            return str([self.select(row["name"]) for row in self.select("sqlite_master") if row["type"] == "table"])
-        return "".join(f"{file} {file.read_text()}" for file in (self.folder / "out").rglob("*") if file.is_file())
-
-
-@pytest.fixture
-def chain(mesh: RunningNode, capsys: pytest.CaptureFixture[str]) -> Chain:
-    chain = Chain(mesh.root, capsys)
-    for name in ("acme", "birch"):
-        chain.execute(SHOP, f"{name}.db")
-    chain.list_shops("acme", "birch")
-    return chain
 
 
 async def wait_for_causes(node: RunningNode, chain: Chain, *causes: str) -> None:

@@ -8,7 +8,8 @@ import pytest
 
 from collect_node import Client, RunResult
 from node.cli.app import run_command
-from tests.node.cli.test_commands import (
+from tests.node.running import RunningNode
+from tests.support.command_line import (
     SLOW,
     YEARLY,
     Capture,
@@ -18,7 +19,6 @@ from tests.node.cli.test_commands import (
     write_spec,
     write_task,
 )
-from tests.node.running import RunningNode
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 

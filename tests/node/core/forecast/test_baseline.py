@@ -1,34 +1,31 @@
 """Detection rate and false alarms of anomaly detection, on real and synthetic volumes. `pytest -s` prints them."""
 
 import datetime as dt
-import pickle
 import random
 import zipfile
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from statistics import mean
-from typing import Any, NamedTuple
+from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from pyarrow import csv
 
-from node.core.forecast.past_runs import RUN_METRICS
 from node.core.forecast.prediction import MovingAverage
 from tests.scenarios import flights
+from tests.support.anomaly_scores import (
+    MIN_DETECTION_PERCENT,
+    Series,
+    make_volume_baseline,
+    score_detection,
+)
 from tests.support.outside_data import needs_flights
 
 DAYS = [dt.date(2013, 1, 1) + dt.timedelta(day) for day in range(365)]
 HOLIDAYS = [(5, 24, 27), (7, 3, 7), (8, 30, 31), (9, 1, 3), (11, 27, 30), (12, 1, 1), (12, 20, 31)]
 """Month, first and last day. Volumes really fell then, so an alarm is not false."""
-MIN_DETECTION_PERCENT = {0: 100, 0.5: 100, 0.7: 99, 0.8: 41, 1.3: 97, 2: 100}
-"""A day's volume times this -> the percentage that must be found."""
-
-
-Series = list[tuple[dt.date, int]]
-
-make_volume_baseline = RUN_METRICS["records"].create_baseline
 
 
 @pytest.fixture(scope="module")
@@ -44,34 +41,6 @@ def count_daily_flights(table: Any) -> list[Series]:
         for row in table.group_by([field, "month", "day"]).aggregate([([], "count_all")]).to_pylist():
             counts[f"{field} {row[field]}"][row["month"], row["day"]] = row["count_all"]
     return [[(day, each[day.month, day.day]) for day in DAYS] for each in counts.values() if each.total() > 365 * 20]
-
-
-class DetectionScore(NamedTuple):
-    """`detected`: as `MIN_DETECTION_PERCENT`. `false_alarms`: per month. `inside`: share of values in the band."""
-
-    days: int
-    detected: dict[float, float]
-    false_alarms: float
-    inside: float
-
-
-def score_detection(series: Iterable[Series], holidays: set[dt.date]) -> DetectionScore:
-    false, inside, detections = [], [], defaultdict(list)
-    for values in series:
-        baseline = make_volume_baseline()
-        for number, (day, value) in enumerate(values):
-            season, learned = (6, day.weekday()), number >= 42
-            if learned and (band := baseline.predict_band(season)):
-                inside.append(band.low <= value <= band.high)
-            before = pickle.dumps(baseline)
-            alarm = baseline.check_and_record_value(season, value) is not None
-            if learned and day not in holidays:
-                false.append(alarm)
-                for factor in MIN_DETECTION_PERCENT:
-                    copy = pickle.loads(before)
-                    detections[factor].append(copy.check_and_record_value(season, round(value * factor)) is not None)
-    shares = {factor: round(100 * mean(hits), 1) for factor, hits in detections.items()}
-    return DetectionScore(len(false), shares, 30 * mean(false), mean(inside))
 
 
 @pytest.mark.slow

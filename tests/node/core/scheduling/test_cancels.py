@@ -1,19 +1,15 @@
 """What a cancel ends at once, and when it waits for an executor that may be publishing."""
 
 import pytest
-from msgspec import structs
 
 from collect_node.plugin import ShardPlan, Since
-from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.core.protocol import messages
 from node.core.scheduling.run import CANCEL_PUBLISH_TIMEOUT
 from node.spec.schedule import format_run_instant
-from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
-from tests.node.core.scheduling.test_schedules import collect_started_runs
-from tests.node.core.scheduling.test_streams import end_job, plan_streams
-
-INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id", "start": 0}}
+from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
+from tests.node.core.scheduling.remote_executor import INCREMENTAL, lease_to_remote_executor
+from tests.node.core.scheduling.runs import collect_started_runs, end_job, plan_streams
 
 
 @pytest.fixture
@@ -30,25 +26,6 @@ def run_until_publish(harness: CoreHarness, **fields: object) -> str:
     harness.advance()
     harness.end_job(harness.only_job("shard"), max_cursor=50, written=1)
     return task
-
-
-def lease_to_remote_executor(plugin: str, batch: str = "") -> tuple[CoreHarness, CoreHarness, str]:
-    """A steward that has no plugin, an executor, and an incremental task whose first job has been leased."""
-    bare = structs.replace(make_node_facts("a"), plugins={})
-    harnesses = [steward, executor] = [CoreHarness("a"), CoreHarness("b")]
-    for harness in harnesses:
-        harness.set_members(make_member("a"), make_member("b"))
-        harness.core.handle_message(NodeId("a"), bare, harness.now, harness.wall)
-        harness.flush()
-    deliver_messages(*harnesses)
-    advance_all(harnesses, 3.0)
-    for number in range(20):
-        (task,) = steward.submit(make_spec(plugin, **INCREMENTAL), key=f"k{number}", batch=batch)
-        advance_all(harnesses, 1.0)
-        if executor.jobs and steward.core.scheduler.tasks:
-            return steward, executor, task
-        executor.jobs.clear()
-    raise AssertionError("no task of twenty has its steward there")
 
 
 def test_a_run_that_is_being_published_is_not_cancelled(harness: CoreHarness) -> None:

@@ -6,7 +6,7 @@ from node.core.scheduling.run_start import find_run_definition
 from node.spec.effective import decode_spec
 from state.facts import FIRST_RUN
 from tests.node.core.harness import CoreHarness, make_spec
-from tests.node.core.scheduling.test_runs import finish_run
+from tests.node.core.scheduling.runs import finish_run
 
 SUCCESSOR = "0-submit-again1-submit"
 

@@ -6,8 +6,8 @@ from node.core.protocol.wire import pack_job
 from node.core.scheduling.dependencies import UpstreamState, UpstreamTask
 from node.core.user_facts import derive_run_id
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_spec
-from tests.node.core.scheduling.test_run_takeover import INCREMENTAL, complete_run, fail_over
-from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
+from tests.node.core.scheduling.runs import complete_run
+from tests.support.takeovers import INCREMENTAL, fail_over, find_steward, make_mesh
 
 
 def report_success(harnesses: list[CoreHarness], task: str, run: str, finished_ms: int) -> None:

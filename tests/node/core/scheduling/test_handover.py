@@ -8,7 +8,7 @@ from node.core.protocol import messages
 from node.core.scheduling.handover import MAX_CLOSING_SECONDS
 from state.merge import merge_live_shards
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
-from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
+from tests.support.takeovers import find_steward, make_mesh
 
 
 def start_long_job(plugin: str) -> tuple[list[CoreHarness], str, CoreHarness]:

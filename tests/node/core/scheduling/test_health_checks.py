@@ -10,7 +10,7 @@ from node.core.protocol.jobs import Job
 from node.core.scheduling.health_checks import CheckVerdict, HealthCheck, can_repeat_request
 from node.spec.effective import decode_spec
 from tests.node.core.harness import CoreHarness, make_spec
-from tests.node.core.scheduling.test_outages import BAD_LOGIN, SINK_DOWN, Answer, Request, World, fail_with
+from tests.node.core.scheduling.outages import BAD_LOGIN, SINK_DOWN, Answer, Request, World, fail_with
 
 BROKEN = fail_with("http-500")
 ERRORS = pytest.mark.parametrize("error", [BROKEN, BAD_LOGIN], ids=["500", "401"])

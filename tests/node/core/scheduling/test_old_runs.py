@@ -16,7 +16,7 @@ from state.envelope import Writer
 from state.facts import make_fact_key
 from state.snapshot import StoredFact, unpack_facts
 from tests.node.core.harness import CoreHarness
-from tests.node.core.scheduling.test_pruning import INCREMENTAL, RANGE, submit_scheduled
+from tests.node.core.scheduling.pruning import INCREMENTAL, RANGE, submit_scheduled
 from tests.node.runtime.alone import LoneNode
 
 

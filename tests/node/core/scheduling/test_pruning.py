@@ -14,30 +14,14 @@ from node.services.verify.findings import report_folder_problems
 from node.services.verify.outputs import _count_written_records
 from plugins.registry import Registry
 from state import merge
-from state.snapshot import StoredFact
 from tests.bench import counts
-from tests.node.core.harness import CoreHarness, make_member, make_spec
-
-RANGE = {"mode": "range", "range": {"field": "n", "from": 0, "to": 1000}}
-INCREMENTAL = {"mode": "incremental", "incremental": {"field": "n"}}
-
-
-def submit_scheduled(keep: int = 4, /, **fields: Any) -> tuple[CoreHarness, str]:
-    harness = CoreHarness()
-    harness.set_members()
-    harness.core.scheduler.keep_runs = keep
-    return harness, harness.submit(make_spec("many", schedule="* * * * *", **fields))[0]
+from tests.node.core.harness import CoreHarness, make_member
+from tests.node.core.scheduling.pruning import INCREMENTAL, RANGE, get_stored_facts, submit_scheduled
 
 
 def complete_run(harness: CoreHarness, number: int, *, dead: bool = False, **fields: Any) -> None:
     letter = DeadLetter(shard="0", stream="", position=1, step="", code="", reason="", record=f"record {number}.")
     harness.complete_next_run(number, notes={f"file {number}": number}, letters=(letter,) * dead, **fields)
-
-
-def get_stored_facts(harness: CoreHarness, task: str) -> list[StoredFact]:
-    ledger = harness.core.replicator.ensure_ledger(harness.get_reader(task).id.slot)
-    ledger.compact()
-    return ledger.build_snapshot().facts
 
 
 def get_visible_state(harness: CoreHarness, task: str) -> tuple[object, ...]:

@@ -11,8 +11,8 @@ from node.core.scheduling.stream_state import collect_stream_states
 from state import merge
 from state.entries import TaskFacts
 from tests.node.core.harness import CoreHarness, make_member
-from tests.node.core.scheduling.test_pruning import INCREMENTAL, RANGE, get_stored_facts, submit_scheduled
-from tests.node.core.scheduling.test_streams import end_job, plan_streams
+from tests.node.core.scheduling.pruning import INCREMENTAL, RANGE, get_stored_facts, submit_scheduled
+from tests.node.core.scheduling.runs import end_job, plan_streams
 
 
 def begin_run(fields: dict[str, Any]) -> tuple[CoreHarness, str]:

@@ -4,8 +4,7 @@ from typing import Any
 
 from node.core.protocol.jobs import WORKER_DIED
 from tests.node.core.harness import CoreHarness, advance_all, make_spec
-from tests.node.core.scheduling.test_run_takeover import fail_over
-from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
+from tests.support.takeovers import fail_over, find_steward, make_mesh
 
 
 def crash_next_job(harnesses: list[CoreHarness], task: str, state: str = "failed", **fields: Any) -> None:

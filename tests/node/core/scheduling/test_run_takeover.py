@@ -29,42 +29,12 @@ from state.facts import (
     make_fact_key,
 )
 from tests.node.core.harness import WALL_START_MS, CoreHarness, advance_all, deliver_messages, make_member, make_spec
-from tests.node.core.scheduling.test_pause import NAMES, TTL, PartitionedMesh
-from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
+from tests.node.core.scheduling.partitions import NAMES, TTL, PartitionedMesh
+from tests.node.core.scheduling.runs import complete_run
+from tests.support.takeovers import INCREMENTAL, fail_over, find_steward, make_mesh
 
 OTHER_WRITER = CoreHarness("z").core.writer
 RANGE = {"mode": "range", "range": {"field": "day", "from": 0, "to": 30}}
-INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id", "start": 0}}
-
-
-def complete_run(harnesses: list[CoreHarness], task: str, **shard: Any) -> None:
-    """Plan the waiting run, and let it succeed."""
-    owner = find_steward(harnesses, task)
-    (holder,) = (harness for harness in harnesses if harness.find_jobs("plan", task))
-    holder.end_plan(holder.only_job("plan", task), "x", x=(0, 30))
-    advance_all(harnesses, 0.5)
-    (holder,) = (harness for harness in harnesses if harness.find_jobs("shard", task))
-    holder.end_job(holder.only_job("shard", task), written=1, **shard)
-    advance_all(harnesses, 0.5)
-    (holder,) = (harness for harness in harnesses if harness.find_jobs("publish", task))
-    holder.end_job(holder.only_job("publish", task))
-    advance_all(harnesses, 0.5)
-    assert find_steward(harnesses, task) is owner
-
-
-def fail_over(harnesses: list[CoreHarness], dead_node: CoreHarness) -> list[CoreHarness]:
-    """The other harnesses, after they have taken over from the dead one."""
-    rest = [harness for harness in harnesses if harness is not dead_node]
-    for harness in rest:
-        seen = (
-            make_member(str(peer.name), state=MemberState.DEAD, since=harness.now)
-            if peer is dead_node
-            else make_member(str(peer.name))
-            for peer in harnesses
-        )
-        harness.set_members(*seen)
-    advance_all(rest, 4.0)
-    return rest
 
 
 def test_a_run_without_a_gap_collects_nothing_after_a_takeover() -> None:

@@ -4,13 +4,12 @@ from typing import Any
 
 import pytest
 
-from node.core.protocol.jobs import DeadLetter, DoneReport, FailedReport, Job, JobCounts
+from node.core.protocol.jobs import DeadLetter, DoneReport, FailedReport, JobCounts
 from node.core.task_view import TaskReader
 from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN
 from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
-
-RANGE = {"field": "day", "from": 0, "to": 30}
+from tests.node.core.scheduling.runs import RANGE, finish_run, plan_range_run
 
 
 @pytest.fixture
@@ -18,15 +17,6 @@ def harness() -> CoreHarness:
     harness = CoreHarness()
     harness.set_members()
     return harness
-
-
-def finish_run(harness: CoreHarness, task: str, *, written: int = 1) -> None:
-    """Let every shard and the publish of the task's run succeed."""
-    for job in harness.find_jobs("shard", task):
-        harness.end_job(job, written=written)
-    harness.advance()
-    harness.end_job(harness.only_job("publish", task))
-    harness.advance()
 
 
 def test_a_run_plans_collects_shards_and_publishes(harness: CoreHarness) -> None:
@@ -363,14 +353,6 @@ def test_a_tasks_concurrency_limit_holds(harness: CoreHarness) -> None:
 
 
 # ---- ranges
-
-
-def plan_range_run(harness: CoreHarness, task: str, **covers: tuple[int, int]) -> Job:
-    """Plan the waiting run with these shards; its plan job."""
-    plan = harness.only_job("plan", task)
-    harness.end_plan(plan, *covers, **covers)
-    harness.advance()
-    return plan
 
 
 def test_a_second_run_collects_only_the_gaps(harness: CoreHarness) -> None:

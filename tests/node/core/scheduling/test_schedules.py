@@ -9,6 +9,7 @@ from node.spec.schedule import format_run_instant
 from sharding.ids import parse_task_id
 from state.commands import ReplaceSpec
 from tests.node.core.harness import CoreHarness, make_spec
+from tests.node.core.scheduling.runs import collect_started_runs
 
 
 @pytest.fixture
@@ -26,17 +27,6 @@ def submit_scheduled(harness: CoreHarness, **fields: object) -> str:
     (task,) = harness.submit(make_spec("many", name="n", **EVERY_MINUTE, **fields), name="n")
     harness.send_command(task, "run", run="asked")
     return task
-
-
-def collect_started_runs(harness: CoreHarness, seconds: float) -> list[str]:
-    """Let time pass, and end each run at once. Returns the runs."""
-    runs = []
-    for _ in range(round(seconds / 5)):
-        harness.advance(5.0, pace=5.0)
-        for job in harness.find_jobs("plan"):
-            runs.append(job.key.run)
-            harness.end_job(job, "failed", error="x", code="x", retryable=False)
-    return runs
 
 
 def test_a_schedule_runs_at_each_instant(harness: CoreHarness) -> None:

@@ -6,7 +6,6 @@ import pytest
 
 from collect_node.plugin import ShardPlan
 from node.core.history import SubmissionHistory
-from node.core.protocol.jobs import Job
 from node.core.protocol.wire import pack_job
 from node.core.scheduling.stream_state import collect_stream_states
 from node.core.stream_view import describe_with_streams
@@ -14,38 +13,11 @@ from node.services.alerts.messages import summarize_alert
 from node.services.alerts.symptoms import find_symptoms, group_symptoms
 from node.services.tasks.queries.streams import describe_streams
 from plugins.registry import Registry
-from state.facts import SinkSettings, StreamPlan, make_publish_key, make_shard_key
+from state.facts import StreamPlan, make_publish_key, make_shard_key
 from tests.node.core.harness import CoreHarness, advance_all, make_spec
-from tests.node.core.scheduling.test_pruning import INCREMENTAL, get_stored_facts, submit_scheduled
-from tests.node.core.scheduling.test_run_takeover import fail_over
-from tests.node.core.scheduling.test_takeover import find_steward, make_mesh
-
-
-def plan_streams(harness: CoreHarness, names: str, **source_state: Any) -> None:
-    """End the plan job as an executor would: each stream has one shard, and continues from its cursor."""
-    job, streams = harness.only_job("plan"), []
-    for name in names:
-        cursor = job.stream_states[name].cursor if name in job.stream_states else None
-        streams.append(
-            StreamPlan(
-                name, mode="incremental", cursor_field="n", sinks=[SinkSettings()], cursor=cursor,
-                since=(cursor, False), source_state=source_state,
-            )
-        )  # fmt: skip
-    keys = [*(make_shard_key(name, "0") for name in names), *map(make_publish_key, names)]
-    harness.end_job(job, "planned", plans=tuple(ShardPlan(key=key) for key in keys), stream_plans=tuple(streams))
-
-
-def find_job(harnesses: list[CoreHarness], key: str) -> tuple[CoreHarness, Job]:
-    (match,) = ((harness, job) for harness in harnesses for job in harness.jobs.values() if job.key.shard == key)
-    return match
-
-
-def end_job(harnesses: list[CoreHarness], key: str, state: str = "done", **fields: Any) -> Job:
-    harness, job = find_job(harnesses, key)
-    harness.end_job(job, state, **fields)
-    advance_all(harnesses, 0.5)
-    return job
+from tests.node.core.scheduling.pruning import INCREMENTAL, get_stored_facts, submit_scheduled
+from tests.node.core.scheduling.runs import end_job, plan_streams
+from tests.support.takeovers import fail_over, find_steward, make_mesh
 
 
 def start_run(names: str) -> tuple[CoreHarness, str]:

@@ -7,24 +7,9 @@ from node.core.machine import Core
 from node.core.protocol import messages
 from node.core.protocol.jobs import JobCounts
 from node.core.scheduling.executor import HOLDING_INTERVAL
-from sharding.ownership import OwnershipConfig
 from state.facts import StewardClaim, Totals, make_fact_key
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
-
-OWNERSHIP = OwnershipConfig(takeover_delay=2.0, stable_after=10.0)
-
-
-def make_mesh(*names: str) -> list[CoreHarness]:
-    harnesses = [CoreHarness(name, ownership=OWNERSHIP) for name in names]
-    for harness in harnesses:
-        harness.set_members(*(make_member(name) for name in names))
-    deliver_messages(*harnesses)
-    return harnesses
-
-
-def find_steward(harnesses: list[CoreHarness], task: str) -> CoreHarness:
-    (name,) = {harness.core.find_task_steward(task) for harness in harnesses}
-    return next(harness for harness in harnesses if harness.name == name)
+from tests.support.takeovers import OWNERSHIP, find_steward, make_mesh
 
 
 def get_ledger_hashes(core: Core) -> dict[int, bytes]:

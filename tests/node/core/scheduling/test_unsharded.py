@@ -10,7 +10,7 @@ from node.core.scheduling.state import MAX_SINGLE_NOTICES
 from node.runtime.events import EventStream, expand_task_ids
 from state.facts import FIRST_RUN
 from tests.node.core.harness import CoreHarness, make_spec
-from tests.node.core.scheduling.test_runs import RANGE, finish_run, plan_range_run
+from tests.node.core.scheduling.runs import RANGE, finish_run, plan_range_run
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ import pytest
 from collect_node.plugin import Since
 from collect_node.schema.spec import TaskSpec
 from node.spec.masks import conceal_cursor
+from tests.node.execution.pipeline.mask_keys import COPY, PAST, create_file_task, hash_emails, select_emails
 from tests.node.execution.pipeline.real_jobs import RealTask, use_fields
-from tests.node.execution.pipeline.test_lost_mask_keys import COPY, PAST, create_file_task, hash_emails, select_emails
 
 
 @pytest.mark.costly

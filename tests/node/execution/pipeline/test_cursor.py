@@ -7,7 +7,7 @@ import pytest
 from collect_node.plugin import Since
 from node.execution.host.plugin_host import Cadence
 from tests.node.execution.conftest import JobHarness, job
-from tests.node.execution.pipeline.test_pipeline import COMMIT_EVERY_BATCH, StoreFactory
+from tests.node.execution.pipeline.commits import COMMIT_EVERY_BATCH, StoreFactory
 
 
 async def test_the_cursor_comes_from_committed_batches_only(bench: JobHarness, store: StoreFactory) -> None:

@@ -3,7 +3,6 @@
 import asyncio
 import random
 from collections import Counter
-from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -15,11 +14,9 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.jobs.job import COMMIT_GRACE_SECONDS, JobRun
 from node.job_catalog import handle_job
 from tests.node.execution.conftest import JobHarness, job
-from tests.node.execution.samples import CountSource, MemoryStore, QueueSource
+from tests.node.execution.pipeline.commits import COMMIT_EVERY_BATCH, StoreFactory
+from tests.node.execution.samples import CountSource, QueueSource
 from tests.support.waiting import HANG_TIMEOUT
-
-StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
-COMMIT_EVERY_BATCH = Cadence(commit_bytes=1)
 
 
 async def test_a_shard_arrives_whole_and_is_acknowledged_last(bench: JobHarness, store: StoreFactory) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from collect_node.plugin import Retryable
 from tests.node.execution.conftest import JobHarness, job
-from tests.node.execution.pipeline.test_pipeline import StoreFactory
+from tests.node.execution.pipeline.commits import StoreFactory
 from tests.node.execution.samples import CountSource
 
 

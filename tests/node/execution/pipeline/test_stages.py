@@ -11,7 +11,7 @@ from node.execution.host.plugin_host import Cadence
 from node.execution.host.plugins import JobPlugins
 from node.execution.stages.assembly import list_stages
 from tests.node.execution.conftest import JobHarness, job
-from tests.node.execution.pipeline.test_pipeline import StoreFactory
+from tests.node.execution.pipeline.commits import StoreFactory
 from tests.tools.reference import ROOT, load_project_plugins
 
 MASK = {"transform": [{"plugin": "fields", "mask": {"email": "hash"}, "mask_key": {"secret": "KEY"}}]}

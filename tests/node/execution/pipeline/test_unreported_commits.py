@@ -4,16 +4,8 @@ import pytest
 
 from collect_node.plugin import Since
 from tests.node.execution.conftest import JobHarness, job
-from tests.node.execution.pipeline.test_pipeline import StoreFactory
-from tests.node.execution.samples import CountSource, MemoryStore
-
-SHARD_KEY = ("run", "part-0")
-
-
-def store_unreported_commit(stored: MemoryStore, position: int, *bad: int) -> None:
-    """Leave the sink as an attempt would that committed at `position` and died before its report."""
-    stored.positions[SHARD_KEY] = position
-    stored.records[SHARD_KEY] = [n for n in range(1, position + 1) if n not in bad]
+from tests.node.execution.pipeline.commits import SHARD_KEY, StoreFactory, store_unreported_commit
+from tests.node.execution.samples import CountSource
 
 
 @pytest.mark.parametrize("heard", [None, 3])

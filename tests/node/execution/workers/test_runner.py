@@ -1,7 +1,6 @@
 """The runner: jobs run in real worker processes that may be killed and replaced."""
 
 import asyncio
-import json
 import os
 import signal
 import subprocess
@@ -17,64 +16,14 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from node.core.protocol.jobs import BundleReport, Job, JobKey, JobReport
-from node.core.protocol.wire import WireReport, pack_report
-from node.execution.host.plugin_host import Cadence
-from node.execution.host.roots import FolderRoots
-from node.execution.host.secrets import Secrets
-from node.execution.workers.runner import Runner
+from node.core.protocol.jobs import JobKey
 from node.execution.workers.worker_pool import IDLE_TIMEOUT, KEEP_WARM_SECONDS
-from plugins.shared.network.net import NetworkRules
 from tests.node.execution.conftest import job
-from tests.node.execution.samples import MemoryStore, registry
+from tests.node.execution.samples import MemoryStore
+from tests.node.execution.workers.harness import FILE, SLOW, RunnerHarness, rename_job
 from tests.support.waiting import HANG_TIMEOUT, NEVER, block_until, wait_until
 
 StoreFactory = Callable[[], tuple[dict[str, Any], MemoryStore]]
-SLOW = {"plugin": "heavy", "total": 10_000, "size": 10, "pause": 0.01}
-FILE = {"plugin": "file", "path": "out.json"}
-
-
-class RunnerHarness:
-    """A runner and what it reported; `wait_for_end` waits for the last report of a job."""
-
-    def __init__(self, folder: Path, workers: int = 2) -> None:
-        self.folder = folder
-        self.reports: list[WireReport] = []
-        self.logs: list[tuple[str, dict[str, Any]]] = []
-        self.news = asyncio.Event()
-        self.runner = Runner(
-            registry=registry(),
-            roots=FolderRoots({"default": folder}),
-            secrets=Secrets(folder),
-            network=NetworkRules(allow=["127.0.0.0/8"]),
-            on_report=self.on_report,
-            log=lambda event, **fields: self.logs.append((event, fields)),
-            workers=workers,
-            worker_registry="tests.node.execution.samples:registry",
-            cadence=Cadence(commit_seconds=0.1, report_seconds=0.05),
-        )
-
-    def on_report(self, report: JobReport | BundleReport) -> None:
-        assert isinstance(report, JobReport)
-        self.reports.append(pack_report(report))
-        self.news.set()
-
-    async def until(self, met: Callable[[], Any]) -> Any:
-        async with asyncio.timeout(HANG_TIMEOUT):
-            while not (result := met()):
-                self.news.clear()
-                await self.news.wait()
-        return result
-
-    async def wait_for_end(self, key: JobKey) -> WireReport:
-        report: WireReport = await self.until(
-            lambda: next((r for r in self.reports if r.key == key and r.state != "progress"), None)
-        )
-        return report
-
-    def read_written(self) -> list[int]:
-        records: list[int] = json.loads((self.folder / "out.json").read_text())[1]
-        return records
 
 
 @pytest.fixture
@@ -84,12 +33,6 @@ async def harness(tmp_path: Path) -> AsyncIterator[RunnerHarness]:
     yield harness
     await harness.runner.close()
     assert harness.runner.list_worker_pids() == []
-
-
-def rename_job(job_: Job, task: str, **fields: Any) -> Job:
-    from msgspec.structs import replace
-
-    return replace(job_, key=replace(job_.key, task=task), **fields)
 
 
 @pytest.mark.slow
@@ -372,7 +315,7 @@ def test_workers_die_with_their_node(tmp_path: Path) -> None:
         import asyncio
         from pathlib import Path
         from tests.node.execution.conftest import job
-        from tests.node.execution.workers.test_runner import FILE, SLOW, RunnerHarness
+        from tests.node.execution.workers.harness import FILE, SLOW, RunnerHarness
 
         async def main():
             harness = RunnerHarness(Path({str(tmp_path)!r}))

@@ -17,7 +17,7 @@ from node.core.protocol.wire import WireReport
 from node.execution.workers import watchdog, worker_pool
 from node.execution.workers.watchdog import MemoryScope, Watchdog
 from tests.node.execution.conftest import job
-from tests.node.execution.workers.test_runner import RunnerHarness, rename_job
+from tests.node.execution.workers.harness import RunnerHarness, rename_job
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.core, pytest.mark.processes]

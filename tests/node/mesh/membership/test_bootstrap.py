@@ -8,21 +8,10 @@ from node.mesh.membership.bootstrap import JoinOptions, RefuseDecision, StartDec
 from node.mesh.membership.mdns import MdnsAdvert
 from node.security.join_tokens import BadToken, JoinToken, OneTimeToken
 from node.security.keys import BadKey, ClusterKey, generate_cluster_key, load_cluster_key, store_cluster_key
+from tests.node.mesh.membership.fake_mdns import FakeMdnsSearch
 
 KEY = generate_cluster_key()
 TOKEN = JoinToken(("192.0.2.1:8703",), KEY).to_text()
-
-
-class FakeMdnsSearch:
-    """What mDNS would find, and whether it was asked."""
-
-    def __init__(self, *advertised: MdnsAdvert) -> None:
-        self.found, self.asked = list(advertised), False
-
-    async def __call__(self, seconds: float) -> list[MdnsAdvert]:
-        assert seconds == 3.0
-        self.asked = True
-        return self.found
 
 
 async def test_a_node_without_others_founds_a_mesh_and_stores_the_key(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from node.mesh.membership.mdns import MdnsAdvert
 from node.security.join_tokens import JoinToken
 from node.security.keys import read_cluster_key
 from node.security.roster import ROSTER_FILE, Roster
-from tests.node.mesh.membership.test_bootstrap import FakeMdnsSearch
+from tests.node.mesh.membership.fake_mdns import FakeMdnsSearch
 from tests.node.mesh.transport.kit import make_roster, new_keys
 
 

@@ -6,7 +6,7 @@ import itertools
 
 from node.address import split_address
 from node.mesh.membership.join_client import JOIN_TIMEOUT, join_with_key
-from tests.node.mesh.membership.test_join_server import JoinServerHarness, make_entry
+from tests.node.mesh.membership.join_harness import JoinServerHarness, make_entry
 from tests.node.mesh.transport.kit import new_keys
 
 SATELLITE_ROUND_TRIP = 0.8

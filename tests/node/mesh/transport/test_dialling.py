@@ -5,8 +5,7 @@ import contextlib
 import pytest
 
 from node.security.roster import RosterEntry
-from tests.node.mesh.transport.kit import make_roster, new_keys
-from tests.node.mesh.transport.test_plane import PlaneNode
+from tests.node.mesh.transport.kit import PlaneNode, make_roster, new_keys
 from tests.support.waiting import wait_until
 
 

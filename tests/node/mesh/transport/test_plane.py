@@ -11,33 +11,14 @@ import psutil
 import pytest
 import zmq
 
-from gossip.identity import NodeId
 from node.mesh.transport.base import CannotBind, SyncContext, SyncSocket
 from node.mesh.transport.gate import InsecureLibzmq, ZapHandler, require_secure_libzmq
 from node.mesh.transport.plane import ZmqPlane, close_connection
 from node.security.keys import KeyPair, NodeKeys
 from node.security.roster import Roster, RosterEntry
-from tests.node.mesh.transport.kit import make_roster, new_keys, open_gated_context
+from tests.node.mesh.transport.kit import PlaneNode, make_roster, new_keys, open_gated_context
 from tests.node.mesh.transport.strangers import is_admitted
 from tests.support.waiting import wait_until
-
-
-class PlaneNode:
-    """One node with a context, a gate and a plane of its own."""
-
-    def __init__(self, stack: contextlib.ExitStack, keys: NodeKeys, roster: Roster, bind: str = "127.0.0.1:0") -> None:
-        self.keys, self.roster = keys, roster
-        self.inbox: list[tuple[NodeId, bytes]] = []
-        self.refusals: list[NodeId] = []
-        self.context = stack.enter_context(open_gated_context(roster))
-        self.plane = ZmqPlane(
-            self.context, bind=bind, keys=keys, roster=roster, hwm=10, on_refused=self.refusals.append
-        )
-        stack.callback(self.plane.close)
-        self.plane.start(lambda sender, payload: self.inbox.append((sender, payload)))
-
-    def send(self, other: "PlaneNode", payload: bytes) -> bool:
-        return self.plane.send(other.keys.id, other.plane.bound_address, payload)
 
 
 @pytest.fixture

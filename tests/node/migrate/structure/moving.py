@@ -79,3 +79,10 @@ async def run_script(url: str, script: str) -> None:
         await db.execute_script(script)
     finally:
         await db.close()
+
+
+async def prepare(server: str, script: str) -> tuple[ScratchDatabase, ScratchDatabase, Move]:
+    source = ScratchDatabase(server)
+    sink = create_owned_database(server)
+    await run_script(source.url, script)
+    return source, sink, Move(source.url, sink.url)

@@ -5,10 +5,9 @@ import pytest
 from node.migrate.databases.guards import install_guards
 from node.migrate.databases.record import RecordTable
 from node.migrate.structure.plan import PHASES
-from tests.node.migrate.structure.moving import Move, create_owned_database, run_script
-from tests.node.migrate.structure.test_same_mysql import prepare_move
-from tests.node.migrate.structure.test_same_postgresql import prepare
+from tests.node.migrate.structure.moving import Move, create_owned_database, prepare, run_script
 from tests.plugins.databases import ScratchDatabase
+from tests.support.mysql_application import prepare_move
 
 PUBLIC_RIGHTS = """
 SELECT oid::regprocedure::text AS name FROM pg_proc

@@ -11,9 +11,8 @@ from node.migrate.structure import pg_dump
 from node.migrate.structure.pg_archive import read_archive
 from node.migrate.structure.plan import PHASES, DdlStatement, StructurePlan
 from node.migrate.structure.rehearsal import rehearse_plan
-from tests.node.migrate.structure.moving import Move, create_owned_database, run_script
+from tests.node.migrate.structure.moving import prepare
 from tests.node.spec.credential_names import CREDENTIALS, ORDINARY
-from tests.plugins.databases import ScratchDatabase
 from tests.support.servers import find_program
 
 APPLICATION = r"""
@@ -65,13 +64,6 @@ SELECT nextval('tickets'), nextval('countdown'), setval('wheel', 2), setval('sal
 def dump_schema(url: str) -> str:
     command = [find_program("pg_dump"), "--schema-only", "--no-owner", "--no-privileges", url]
     return re.sub(r"(?m)^\\.*", "", subprocess.run(command, check=True, capture_output=True, text=True).stdout)
-
-
-async def prepare(server: str, script: str) -> tuple[ScratchDatabase, ScratchDatabase, Move]:
-    source = ScratchDatabase(server)
-    sink = create_owned_database(server)
-    await run_script(source.url, script)
-    return source, sink, Move(source.url, sink.url)
 
 
 async def test_the_schema_arrives_whole_and_each_later_damage_is_noticed(postgresql: str) -> None:

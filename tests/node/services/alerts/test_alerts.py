@@ -4,7 +4,6 @@ import asyncio
 import email
 import email.policy
 import re
-import shlex
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import closing
 from datetime import UTC, datetime
@@ -19,7 +18,6 @@ from msgspec.json import encode
 from collect_node import AsyncClient, ProblemError
 from collect_node.plugin import PluginContext
 from collect_node.schema.alerts import Alert, AlertSetup, AlertStatus, Silence
-from node.cli.app import run_command
 from node.execution.host.secrets import Secrets
 from node.service import Service
 from node.services.alerts.delivery import AlertSender, DeliveryError
@@ -30,6 +28,7 @@ from plugins.bench import BenchSource
 from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.services.alerts.commands import run_cli
 from tests.node.services.alerts.inbox import WebhookInbox, configure_alerts, serve_inbox, wait_for_alert
 from tests.scenarios.mesh import wait_until
 from tests.support.waiting import HANG_TIMEOUT
@@ -87,10 +86,6 @@ async def inbox(client: AsyncClient) -> AsyncIterator[WebhookInbox]:
         yield webhook
         setup = await client.request("GET", "/v1/alerts/setup", AlertSetup)
         await configure_alerts(client, {f"receivers.{name}": None for name in setup.receivers})
-
-
-async def run_cli(line: str) -> int:
-    return await asyncio.to_thread(run_command, shlex.split(line))
 
 
 async def flush_alerts(inbox: WebhookInbox, name: str) -> None:

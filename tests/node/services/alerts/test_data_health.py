@@ -12,8 +12,9 @@ from collect_node import AsyncClient
 from collect_node.schema.cluster import MeshHealth
 from collect_node.schema.tasks import Task
 from tests.node.running import RunningNode, wait_until_ready
+from tests.node.services.alerts.commands import run_cli
+from tests.node.services.alerts.health import wait_for_health
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
-from tests.node.services.alerts.test_alerts import run_cli
 from tests.scenarios.mesh import wait_until
 
 pytestmark = pytest.mark.costly
@@ -41,17 +42,6 @@ async def client(nodes: tuple[RunningNode, ...], monkeypatch: pytest.MonkeyPatch
         await wait_for_health(nodes, "good")
         yield api_client
         await wait_for_health(nodes, "good")
-
-
-async def wait_for_health(nodes: tuple[RunningNode, ...], state: str, text: str = "") -> None:
-    for node in nodes:
-        async with AsyncClient([node.url]) as client:
-
-            async def matches(client: AsyncClient = client) -> bool:
-                health = (await client.get_cluster()).health
-                return health is not None and health.state == state and text in str(health.concerns)
-
-            await wait_until(matches, f"node {node.name} says {state} {text}")
 
 
 async def run_once(client: AsyncClient, name: str) -> Task:

@@ -13,7 +13,7 @@ from node.services.alerts.hosts import HostWatcher
 from node.services.alerts.messages import summarize_alert
 from node.services.alerts.outages import find_outage_symptoms
 from node.services.alerts.symptoms import group_symptoms
-from tests.node.core.scheduling.test_outages import BAD_LOGIN, REFUSED, SINK_DOWN, World
+from tests.node.core.scheduling.outages import BAD_LOGIN, REFUSED, SINK_DOWN, World
 
 
 def list_alerts(world: World) -> list[AlertGroup]:

@@ -15,10 +15,10 @@ from state.facts import FIRST_RUN
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host
 from tests.node.running import RunningNode, wait_until_ready
+from tests.node.services.alerts.health import wait_for_health
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
-from tests.node.services.alerts.test_data_health import wait_for_health
 from tests.scenarios.mesh import wait_until
-from tests.scenarios.test_alerts import FAILING
+from tests.support.failing_tasks import FAILING
 from tests.support.ports import reserve_ports
 
 GOOD = {"source": {"plugin": "bench", "records": 1}, "sink": {"plugin": "discard"}}

@@ -17,13 +17,13 @@ from node.services.alerts.scan import SymptomScanner
 from node.services.alerts.settings import SETTINGS
 from node.services.alerts.symptoms import Symptom
 from state.storage.archive_index import RowSearch
-from tests.node.core.forecast.test_past_runs import ScheduledTask
+from tests.node.core.forecast.scheduled_task import ScheduledTask
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import open_host
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.alerts.inbox import configure_alerts, wait_for_alert
 from tests.scenarios.mesh import wait_until
-from tests.scenarios.test_alerts import FAILING
+from tests.support.failing_tasks import FAILING
 
 
 @pytest.mark.parametrize(

@@ -8,15 +8,9 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from collect_node.schema.access import AuditEntry
 from node.services.audit import chain as chains
 from node.services.audit.chain import AuditChain, LogTampered
-
-DAY = 86_400.0
-
-
-def make_entry(number: int) -> AuditEntry:
-    return AuditEntry(at=f"{number:04d}", who="ci", address="::1", operation="act", on=f"/{number}", status=200)
+from tests.node.services.audit.entries import DAY, make_entry
 
 
 def write_chain(folder: Path, *numbers: int) -> AuditChain:

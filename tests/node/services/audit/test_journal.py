@@ -11,7 +11,7 @@ import pytest
 from node.services.audit import chain as chains
 from node.services.audit.chain import AuditChain
 from node.services.audit.journal import AuditJournal, ReadAuditEntries
-from tests.node.services.audit.test_chain import DAY, make_entry
+from tests.node.services.audit.entries import DAY, make_entry
 from tests.support.waiting import wait_until
 
 

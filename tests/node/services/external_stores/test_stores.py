@@ -1,15 +1,12 @@
 """Real nodes and real servers. An outage is a relay between them that is closed."""
 
 import asyncio
-import contextlib
 import gc
 import json
-import uuid
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from pamqp.commands import Basic
 from pymongo import MongoClient
@@ -17,24 +14,28 @@ from pymongo import MongoClient
 from collect_node import AsyncClient
 from collect_node.plugin import Permanent
 from collect_node.schema.tasks import Finding, Task
-from node.app import NodeApp
 from node.config.config import ConfigError, load_config
-from node.config.stores import StoreConfig
 from node.execution.host.roots import build_roots
 from node.services.external_stores import mirror, service
 from node.services.external_stores.rows import LETTERS, RUNS, TASKS
-from tests.node.running import get_join_token, make_local_config, wait_for_task, wait_until_ready
-from tests.node.services.tasks.test_back_pressure import Overload
+from tests.node.running import wait_for_task
+from tests.node.services.tasks.overload import Overload
 from tests.node.services.tenants.conftest import create_tenant
 from tests.plugins.databases import ScratchDatabase
 from tests.plugins.queues import ScratchQueue
 from tests.scenarios.mesh import wait_until
+from tests.support.external_stores import (
+    SMALL_TASK,
+    MongoDatabase,
+    poll_in_thread,
+    read_task_states,
+    run_node,
+    wait_for_store_warning,
+)
 from tests.support.relay import Relay
 
 # pymongo leaves a socket to the garbage collector if a client is closed while its monitor connects
 pytestmark = pytest.mark.filterwarnings("ignore::ResourceWarning")
-
-SMALL_TASK = {"source": {"plugin": "bench", "records": 7}, "sink": {"plugin": "discard"}}
 
 
 @pytest.fixture(autouse=True)
@@ -45,17 +46,6 @@ def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("plugins.mongodb.connection.CONNECT_TIMEOUT_MS", 6000)
 
 
-class MongoDatabase:
-    """As `ScratchDatabase`, for MongoDB."""
-
-    def __init__(self, server: str) -> None:
-        self.url = f"{server}/mirror_{uuid.uuid4().hex}?directConnection=true"
-
-    def read_table(self, name: str) -> list[dict[str, Any]]:
-        with MongoClient[dict[str, Any]](self.url) as client:
-            return list(client.get_default_database()[name].find())
-
-
 def set_column(base: ScratchDatabase | MongoDatabase, table: str, column: str, value: int) -> None:
     if isinstance(base, ScratchDatabase):
         base.run(f"UPDATE {table} SET {column} = {value}")
@@ -64,46 +54,14 @@ def set_column(base: ScratchDatabase | MongoDatabase, table: str, column: str, v
         client.get_default_database()[table].update_many({}, {"$set": {column: value}})
 
 
-@contextlib.asynccontextmanager
-async def run_node(
-    root: Path, name: str, join: NodeApp | None = None, **urls: str
-) -> AsyncIterator[tuple[NodeApp, AsyncClient]]:
-    stores = {store: StoreConfig(url=url) for store, url in urls.items()}
-    config = msgspec.structs.replace(make_local_config(root, name), stores=stores)
-    app = NodeApp(config, join=get_join_token(join) if join else None)
-    await app.start()
-    try:
-        await wait_until_ready(app, join or app)
-        async with AsyncClient([app.url]) as client:
-            yield app, client
-    finally:
-        await app.stop()
-
-
 @pytest.fixture(autouse=True)
 def _no_garbage_for_other_tests() -> Iterator[None]:
     yield
     gc.collect()
 
 
-async def poll_in_thread(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(120):
-        while not await asyncio.to_thread(condition):
-            await asyncio.sleep(0.2)
-
-
-async def wait_for_store_warning(client: AsyncClient, *, wanted: bool = True) -> None:
-    async with asyncio.timeout(120):
-        while any("[stores." in text for text in (await client.get_cluster()).warnings) != wanted:
-            await asyncio.sleep(0.2)
-
-
 async def verify_stores(client: AsyncClient, *, repair: bool = False) -> list[Finding]:
     return [line.finding async for line in client.verify_data(repair=repair) if line.finding and line.stage == "stores"]
-
-
-def read_task_states(base: ScratchDatabase | MongoDatabase, table: str = TASKS) -> dict[str, str]:
-    return {row["task"]: row["state"] for row in base.read_table(table)}
 
 
 @pytest.mark.parametrize("store", ["mysql", "postgresql", "mongodb"])

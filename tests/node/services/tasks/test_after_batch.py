@@ -16,8 +16,8 @@ from node.clock import read_wall_ms
 from node.services.tasks.batches import after_batch
 from node.services.tasks.storage import store
 from tests.node.running import wait_for_task
-from tests.node.services.external_stores.test_stores import SMALL_TASK, run_node
 from tests.node.services.tenants.conftest import create_tenant
+from tests.support.external_stores import SMALL_TASK, run_node
 
 HELD_TASK = {**SMALL_TASK, "schedule": "2999-01-01T00:00"}
 """Keeps its batch open until it is cancelled."""

@@ -18,7 +18,7 @@ from node.services.tasks.storage.replicas import TaskRef
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from tests.node.host import archive_submission
-from tests.node.services.tasks.test_replicas import make_node_in_mesh, service_of
+from tests.node.services.tasks.serving import make_node_in_mesh, service_of
 
 INSTALLED = Registry.from_entry_points()
 

@@ -15,37 +15,13 @@ from node.core.task_view import TaskReader
 from node.runtime import task_index
 from node.runtime.compaction import CompactionPolicy, Compactor
 from node.runtime.storage import Storage
-from node.runtime.task_index import TaskIndex
-from node.services.tasks.queries.listing import SlotSearch
 from node.services.tasks.queries.read import NO_STEWARD, TaskPlacement, explain_task
-from node.services.tasks.storage.replicas import ListTasks
-from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_spec
 from tests.node.host import archive_submission
+from tests.node.services.tasks.reading import get_task_state, harness, list_task_ids
 from tests.node.services.turns import count_loop_turns
 
-
-@pytest.fixture
-def harness() -> CoreHarness:
-    """With tasks in many states, in bulk and single."""
-    harness = CoreHarness()
-    harness.set_members()
-    first = harness.submit(*[make_spec("solo")] * 6)
-    jobs = {job.key.task: job for job in harness.find_jobs("solo")}
-    assert set(first) <= jobs.keys()
-    harness.end_job(jobs[first[0]], written=1)
-    harness.end_job(jobs[first[1]], "failed", error="broken", code="x", retryable=False)
-    harness.end_job(jobs[first[2]], "progress", written=1, position=1)
-    harness.send_command(first[3], "pause")
-    harness.send_command(first[4], "cancel")
-    harness.submit(make_spec("solo", schedule="0 0 1 1 *"), make_spec("count"))
-    (deleted,) = harness.submit(make_spec("solo", schedule="0 0 1 1 *"))
-    harness.send_command(deleted, "delete")
-    harness.core.executor.set_paused(paused=True)
-    harness.advance()
-    harness.submit(*[make_spec("solo")] * 5)
-    harness.advance()
-    return harness
+__all__ = ["harness"]
 
 
 @pytest.fixture
@@ -54,17 +30,6 @@ def compactor(harness: CoreHarness, tmp_path: Path) -> Iterator[Compactor]:
     storage = Storage(tmp_path)
     with closing(storage.submissions.archive):
         yield Compactor(harness.core, storage, CompactionPolicy(), flush_soon=harness.flush)
-
-
-async def list_task_ids(harness: CoreHarness, compactor: Compactor, **arguments: Any) -> list[str]:
-    query = {"slots": list(range(8)), "limit": 100, **arguments}
-    return [task.id for task in await SlotSearch(TaskIndex(compactor)).list_by_id(ListTasks(**query))]
-
-
-def get_task_state(harness: CoreHarness, task: str) -> str:
-    at = parse_task_id(task)
-    assert at is not None
-    return TaskReader(harness.core, at, harness.wall).get_state()[0]
 
 
 async def test_a_list_by_state_has_each_task_in_that_state(harness: CoreHarness, compactor: Compactor) -> None:

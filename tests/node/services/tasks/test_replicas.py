@@ -1,8 +1,6 @@
 """Which replica's answer counts, in particular the answer that a task does not exist."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -14,40 +12,17 @@ from gossip.member import MemberState
 from node.calls import CallHandler
 from node.problems import Refused, build_refusal
 from node.security.roster import RosterEntry
-from node.service import ServiceHost
 from node.services.tasks.queries.listing import TaskSelector
 from node.services.tasks.queries.read import ReadRuns
 from node.services.tasks.service import TaskService
 from node.services.tasks.storage.replicas import TaskRef
 from sharding.ids import TaskId
-from tests.node.core.harness import CoreHarness, deliver_messages, make_member, make_spec
+from tests.node.core.harness import CoreHarness, make_member, make_spec
 from tests.node.host import open_host
+from tests.node.services.tasks.serving import make_node_in_mesh, serve_tasks, service_of
 from tests.node.wire import FakeRpcNetwork
 
 UNKNOWN_TASK = "local-003-aaaaaaaaaaaaa000"
-
-
-def make_node_in_mesh(*names: str) -> CoreHarness:
-    """Node a in a mesh of these nodes."""
-    harness = CoreHarness("a")
-    harness.set_members(*(make_member(name) for name in names))
-    deliver_messages(harness)
-    return harness
-
-
-def serve_tasks(host: ServiceHost) -> TaskService:
-    host.settings.declare_settings(TaskService.settings)
-    service = TaskService(host)
-    host.rpc.register_operations(service.calls)
-    return service
-
-
-@asynccontextmanager
-async def service_of(
-    harness: CoreHarness, folder: Path, wire: FakeRpcNetwork | None = None
-) -> AsyncIterator[TaskService]:
-    async with open_host(harness, folder, wire) as host:
-        yield serve_tasks(host)
 
 
 async def get_error_status(service: TaskService, task: str) -> int:

@@ -8,7 +8,7 @@ import pytest
 
 from collect_node import ProblemError
 from tests.node.running import wait_for_task
-from tests.node.services.external_stores.test_stores import SMALL_TASK, run_node
+from tests.support.external_stores import SMALL_TASK, run_node
 
 REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"schedule": "2999-02-30T06:00"}, "/schedule"),

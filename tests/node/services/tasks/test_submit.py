@@ -20,7 +20,7 @@ from node.services.tasks.storage.replicas import ReadTask
 from state.facts import CommandFact
 from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_spec
 from tests.node.host import open_host
-from tests.node.services.tasks.test_replicas import serve_tasks
+from tests.node.services.tasks.serving import serve_tasks
 from tests.node.wire import FakeRpcNetwork
 from tests.support.waiting import HANG_TIMEOUT
 

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.services.tasks.queries.timeline import build_timeline
-from tests.node.core.forecast.test_past_runs import ScheduledTask
+from tests.node.core.forecast.scheduled_task import ScheduledTask
 from tests.node.core.harness import make_spec
 
 

@@ -16,7 +16,7 @@ from collect_node.schema.connections import ConnectionInfo
 from node.spec.connections import bind_table
 from plugins.registry import Registry
 from tests.node.running import RunningNode
-from tests.node.services.tenants.test_isolation import run_and_get_error
+from tests.support.failing_tasks import run_and_get_error
 
 DISCARD = {"sink": {"plugin": "discard"}, "retry": {"attempts": 1}}
 STORES = ["s3://bkt/shop1", "gs://bkt/shop1", "az://bkt/shop1", "sftp://ann@example.org/shop1"]

@@ -24,7 +24,7 @@ from node.services.tenants.deletion import _retire_folder
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant, make_copy_spec
-from tests.node.services.tenants.test_routes import make_example_path
+from tests.node.services.tenants.example_paths import make_example_path
 from tests.support.waiting import wait_until
 
 KEEPS_NOTHING = {

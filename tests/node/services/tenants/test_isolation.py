@@ -1,7 +1,6 @@
 """What the tasks of a tenant reach when they run: files, addresses and secrets."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 from aiohttp import test_utils, web
@@ -11,18 +10,13 @@ from collect_node.schema.access import TenantPolicy
 from node.execution.host.roots import FolderRoots
 from node.execution.host.sandbox import TenantRules, build_tenant_roots
 from plugins.shared.network.net import NetworkRules
-from tests.node.running import RunningNode, wait_for_task
+from tests.node.running import RunningNode
 from tests.node.services.tenants.conftest import change_tenant, create_tenant, make_copy_spec
 from tests.scenarios.mesh import wait_until
+from tests.support.failing_tasks import run_and_get_error
 
 SKIP_PATH_CHECK = {"placement": {"nodes": ["first"]}, "retry": {"attempts": 1}}
 """A submit does not look at the paths of a task that says where it runs."""
-
-
-async def run_and_get_error(client: AsyncClient, spec: dict[str, Any]) -> str | None:
-    task = await wait_for_task(client, (await client.submit_task(spec)).id)
-    assert task.run is not None
-    return task.run.error
 
 
 @pytest.mark.costly

@@ -18,6 +18,7 @@ from node.api.route import Route
 from tests.node.api.conftest import ROUTES
 from tests.node.running import RunningNode, wait_for_task
 from tests.node.services.tenants.conftest import SMALL_TASK, YEARLY_TASK, create_tenant, make_copy_spec
+from tests.node.services.tenants.example_paths import make_example_path
 
 AUTHENTICATED_ROUTES = [route for route in ROUTES if not route.open]
 TENANT_ROUTES = [route for route in ROUTES if route.scope != "mesh" and route.name != "read_events"]
@@ -58,10 +59,6 @@ async def http(node: RunningNode, both: TwoTenants) -> AsyncIterator[ClientSessi
     headers = {"Authorization": f"Bearer {both.tokens['admin']}", "Content-Type": "application/json"}
     async with ClientSession(node.url, headers=headers) as session:
         yield session
-
-
-def make_example_path(route: Route, **parts: str) -> str:
-    return re.sub(r"\{(\w+)(?::([^}]*))?\}", lambda match: match[2] or parts.get(match[1], "x"), route.path)
 
 
 @pytest.mark.costly

@@ -17,7 +17,7 @@ from plugins.registry import Registry
 from sharding.ids import parse_task_id
 from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
 from tests.node.host import archive_submission, open_host
-from tests.plugins.files.test_file_sinks import R1, R2, ROWS, write_run
+from tests.support.file_sinks import R1, R2, ROWS, write_run
 
 INTACT_RESULT = {"runs": {R1: 30, R2: 3}, "parts": 2, "problems": [], "repaired": False}
 

@@ -14,7 +14,7 @@ from node.services import warming as service
 from tests.node.core.harness import make_spec
 from tests.node.host import open_host
 from tests.node.running import make_local_config, wait_until_ready
-from tests.node.services.tasks.test_replicas import make_node_in_mesh
+from tests.node.services.tasks.serving import make_node_in_mesh
 from tests.plugins.http_server import FakeApi, serve_api
 from tests.support.waiting import wait_until
 

@@ -22,8 +22,8 @@ from node.sites.uplink.forwarder import Forwarder
 from plugins.changes.stops import MASK_KEY_CODE
 from state.facts import BoundNames
 from state.storage.cipher import Cipher
+from tests.node.execution.pipeline.mask_keys import HASH, run_with_key
 from tests.node.execution.pipeline.real_jobs import RealTask, use_fields
-from tests.node.execution.pipeline.test_lost_mask_keys import HASH, run_with_key
 from tests.scenarios.mesh import wait_until
 
 SINK = AssignedSink(traits=SinkTraits(modes=("append", "replace")))

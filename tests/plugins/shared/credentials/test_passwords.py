@@ -21,8 +21,8 @@ from collect_node.schema.connections import ConnectionSpec
 from plugins.shared.credentials.renewal import Issued, Renewable
 from plugins.sql.connection import SqlOptions, connect_database
 from tests.node.running import RunningNode, wait_until_ready
-from tests.node.services.tenants.test_isolation import run_and_get_error
 from tests.plugins.databases import SERVERS, ScratchDatabase
+from tests.support.failing_tasks import run_and_get_error
 
 
 def issue_password(database: ScratchDatabase, user: str) -> str:

@@ -27,7 +27,7 @@ from plugins.shared.credentials.aws import issue_command_keys
 from plugins.shared.credentials.commands import SecretCommand
 from plugins.shared.credentials.renewal import MAX_MASKED, Issued, Renewable
 from tests.plugins.buckets import Files
-from tests.plugins.lakes.test_delta import write_deletion_vector, write_table_by_hand
+from tests.plugins.lakes.delta_tables import write_deletion_vector, write_table_by_hand
 
 
 class Issuer:

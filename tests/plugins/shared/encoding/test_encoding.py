@@ -15,6 +15,7 @@ from collect_node.plugin import Batch, Columns, JsonText, Permanent, RecordError
 from plugins.mongodb.types import TYPED_OPTIONS
 from plugins.shared.encoding.batches import decode_batch, encode_batch
 from plugins.shared.encoding.encoded import EncodedBatch
+from tests.support.packed_tables import pack_table
 
 LIMIT = 1 << 20
 scalars = st.one_of(
@@ -66,15 +67,6 @@ def test_a_value_of_an_unknown_class_names_its_record() -> None:
     with pytest.raises(RecordError) as caught:
         send(records)
     assert caught.value.record is records[1]
-
-
-def pack_table(table: pa.Table, **options: Any) -> EncodedBatch:
-    stream = pa.BufferOutputStream()
-    with pa.ipc.new_stream(stream, table.schema, options=pa.ipc.IpcWriteOptions(**options)) as writer:
-        writer.write_table(table)
-    raw = stream.getvalue()
-    plain = encode_batch(Batch("", [], 0, 1))
-    return replace(plain, is_arrow=True, size=len(raw), data=pa.compress(raw, "zstd", asbytes=True))
 
 
 @pytest.mark.parametrize(

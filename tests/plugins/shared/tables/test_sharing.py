@@ -30,7 +30,7 @@ from plugins.registry import Registry
 from tests.node.execution.conftest import job
 from tests.plugins.databases import shared
 from tests.plugins.shared.tables.stores import STORES, MongoStore, SqlStore
-from tests.plugins.sql.writing.test_group_commit import PagesSource
+from tests.support.group_commits import PagesSource
 
 __all__ = ["shared"]
 

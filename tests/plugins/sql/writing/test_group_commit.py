@@ -5,98 +5,38 @@ A trigger logs each write to the table, because an upsert that is stored twice w
 """
 
 import asyncio
-import dataclasses
 import random
-import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from collect_node.plugin import (
-    Batch,
-    CollectContext,
     Erasable,
     Erasure,
-    PluginOptions,
     Record,
     RunSummary,
     ShardPlan,
-    Source,
 )
 from node.core.protocol.jobs import FixedPlan, JobKey, JobReport, TaskPast
-from node.execution.host.loop import TimeSlice
-from node.execution.host.plugin_context import PluginCounters
-from node.execution.host.plugin_host import PluginHost
-from node.execution.host.plugins import JobPlugins
-from node.execution.host.roots import FolderRoots
-from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
-from node.execution.jobs.job import JobRun
 from node.execution.jobs.planning import agree_on_plan
-from node.job_catalog import handle_job
-from plugins.registry import Registry
 from plugins.sql.writing.sink import SqlSink
 from state.facts import FIRST_RUN
-from tests.node.execution.conftest import job
-from tests.plugins.databases import Session, name_state_table, open_session, shared
+from tests.plugins.databases import Session, open_session, shared
+from tests.support.group_commits import (
+    TABLE,
+    TRIGGERS,
+    PagesSource,
+    Worker,
+    count_stored,
+    create_worker,
+)
 
 __all__ = ["shared"]
 
 pytestmark = pytest.mark.core
-
-TABLE = "CREATE TABLE items (id bigint PRIMARY KEY, n bigint CHECK (n >= 0), note varchar(99))"
-LOG = "INSERT INTO writes VALUES (new.id)"
-TRIGGERS = {
-    "postgresql": [
-        f"CREATE FUNCTION log() RETURNS trigger AS 'BEGIN {LOG}; RETURN NULL; END' LANGUAGE plpgsql",
-        "CREATE TRIGGER log AFTER INSERT OR UPDATE ON items FOR EACH ROW EXECUTE FUNCTION log()",
-    ],
-    "mysql": [f"CREATE TRIGGER log_{on} AFTER {on} ON items FOR EACH ROW {LOG}" for on in ("INSERT", "UPDATE")],
-    "sqlite": [f"CREATE TRIGGER log_{on} AFTER {on} ON items BEGIN {LOG}; END" for on in ("INSERT", "UPDATE")],
-}
-
-
-class PagesOptions(PluginOptions):
-    pages: list[list[dict[str, Any]]]
-
-
-class PagesSource(Source[PagesOptions]):
-    reads: list[str] = []
-
-    async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        self.reads.append(context.request.task)
-        for start in range(context.resume or 0, len(self.options.pages)):
-            yield Batch("", self.options.pages[start], start or None, start + 1)
-
-
-@dataclasses.dataclass
-class Worker:
-    """Runs solo jobs as a worker process does."""
-
-    session: Session
-    host: PluginHost
-
-    def load_plugins(self, task: str, pages: Sequence[list[Record]], sink: dict[str, Any], **fields: Any) -> JobPlugins:
-        sink = {"plugin": "sql", "url": self.session.url, "table": "items", "key": ["id"], "mode": "upsert"} | sink
-        fields = {"key": JobKey(task, FIRST_RUN, "solo", "0"), "past": TaskPast((1,), "a"), "replaces": True, **fields}
-        return JobPlugins(job({"plugin": "pages", "pages": pages}, sink, **fields), self.host)
-
-    async def run(
-        self, task: str, *pages: list[Record], sink: dict[str, Any] | None = None, **fields: Any
-    ) -> JobReport:
-        fields.setdefault("is_mesh_upgraded", True)
-        reports: list[JobReport] = []
-        await JobRun(self.load_plugins(task, pages, sink or {}, **fields), self.host, reports.append).run(handle_job)
-        return reports[-1]
-
-    def select(self, statement: str) -> list[tuple[Any, ...]]:
-        statement = statement.replace("FROM _collect_", f"FROM {name_state_table(self.session.url, '')}")
-        return sorted(map(tuple, self.session.run(statement)))
-
-    def list_receipts(self) -> list[str]:
-        return [task for (task,) in self.select("SELECT task FROM _collect_identities WHERE identity LIKE 'receipt%'")]
 
 
 @pytest.fixture(params=[pytest.param(name, marks=pytest.mark.slow) for name in ("postgresql", "mariadb", "sqlite")])
@@ -109,22 +49,6 @@ def session(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Session]
         yield opened
 
 
-def create_worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Worker:
-    registry = Registry()
-    registry.add("source", "pages", PagesSource)
-    registry.add("sink", "sql", SqlSink)
-    host = PluginHost(
-        registry=registry,
-        roots=FolderRoots({"default": tmp_path}),
-        secrets=Secrets(None),
-        metrics=PluginCounters().get_metrics,
-        log=lambda event, **fields: pytest.fail(f"{event}: {fields}"),
-        turn=TimeSlice(time.monotonic),
-        shared=shared,
-    )
-    return Worker(session, host)
-
-
 @pytest.fixture
 async def worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Worker:
     """Its table has the row 0 of the task "first"."""
@@ -132,11 +56,6 @@ async def worker(session: Session, shared: dict[Any, Any], tmp_path: Path) -> Wo
     assert (await made.run("first", [{"id": 0}])).state == "done"
     PagesSource.reads.clear()
     return made
-
-
-def count_stored(report: JobReport) -> int:
-    assert report.state == "done", report.error
-    return (report.initial_records or 0) + report.counts.written
 
 
 async def test_a_refused_row_concerns_only_its_task(worker: Worker) -> None:

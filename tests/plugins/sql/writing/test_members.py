@@ -18,15 +18,13 @@ from plugins.sql.writing.sink import SqlSink
 from plugins.sql.writing.writer import ShardWriter
 from state.facts import FIRST_RUN
 from tests.plugins.databases import Session, open_session, query_file, shared
-from tests.plugins.sql.writing.test_group_commit import Worker, count_stored, create_worker
+from tests.plugins.sql.writing.batch_tasks import APPEND, BATCH, MODES, name_task
+from tests.support.group_commits import Worker, count_stored, create_worker
 
 __all__ = ["shared"]
 
 pytestmark = pytest.mark.slow
 
-APPEND: dict[str, Any] = {"mode": "append", "key": []}
-BATCH = TaskBatchMembership("sizes", 1)
-MODES = pytest.mark.parametrize("sink", [{}, APPEND], ids=["upsert", "append"])
 ON_POSTGRESQL = pytest.mark.parametrize("worker", ["postgresql"], indirect=True)
 
 
@@ -53,10 +51,6 @@ def groups(monkeypatch: pytest.MonkeyPatch) -> list[list[RunCommit]]:
 
     monkeypatch.setattr(SqlSink, "commit_many", note_group)
     return noted
-
-
-def name_task(number: int) -> str:
-    return f"local-1f8-alwfuau3wyvr6{number:03x}"
 
 
 async def run_tasks(worker: Worker, first: int, pages: Sequence[list[Record]], **fields: Any) -> list[JobReport]:

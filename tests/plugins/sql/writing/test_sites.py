@@ -2,12 +2,10 @@
 
 import asyncio
 import contextlib
-import functools
 import hashlib
 import itertools
 import os
 import random
-import re
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
 from copy import deepcopy
@@ -31,18 +29,15 @@ from collect_node.plugin import (
     Retryable,
     RunSummary,
     Schema,
-    Sink,
     SinkContext,
     parse_type,
 )
 from collect_node.plugin.arrow import build_array
 from collect_node.plugin.changes import ChangeStep
 from collect_node.plugin.context import Scope
-from collect_node.plugin.testing import FolderRoots, make_context
+from collect_node.plugin.testing import make_context
 from plugins.sql.writing.sink import SqlSink
-from plugins.sqlalchemy.sink import SqlAlchemySink
-from tests.plugins.databases import ScratchDatabase, open_session, query_file
-from tests.plugins.sqlalchemy.test_sqlalchemy import URL, Database
+from tests.plugins.sql.writing.site_warehouse import DIALECTS, Warehouse
 
 pytestmark = [
     pytest.mark.slow,
@@ -51,42 +46,6 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*Connection.__stmt_deleted:pytest.PytestUnraisableExceptionWarning"),
 ]
 SEEDS = range(int(os.environ.get("SITES_SEEDS", "1")))
-DIALECTS = ["sqlite", "duckdb", "postgresql", "mariadb"]
-
-
-def run_on_firebird(database: Database, statement: str) -> list[list[Any]]:
-    return [[*row.values()] for row in database.execute(re.sub(r"\b_site\b", '"_site"', statement))]
-
-
-class Warehouse:
-    def __init__(self, request: pytest.FixtureRequest, folder: Path, stack: contextlib.ExitStack) -> None:
-        self.dialect, self.roots = request.param, FolderRoots(folder)
-        self.plugin: type[Sink[Any]] = SqlAlchemySink if self.dialect == "firebird" else SqlSink
-        self.run: Any
-        if self.dialect == "duckdb":
-            self.options, self.run = {"path": "a.duckdb"}, lambda text: query_file(folder / "a.duckdb", text)
-        elif self.dialect == "sqlite":
-            session = stack.enter_context(open_session(request, "sqlite", folder))
-            self.options, self.run = {"url": session.url}, session.run
-        elif self.dialect == "firebird":
-            self.options, self.run = {"url": URL}, functools.partial(run_on_firebird, database := Database(folder))
-            stack.callback(database.connection.close)
-        else:
-            base = ScratchDatabase(request.getfixturevalue(self.dialect))
-            self.options, self.run = {"url": base.url}, lambda text: [[*row.values()] for row in base.fetch_rows(text)]
-
-    def select_rows(self, columns: str = "_site, id, v", rest: str = "") -> Counter[tuple[Any, ...]]:
-        return Counter(map(tuple, self.run(f"SELECT {columns} FROM t {rest}")))
-
-    def count_internal_tables(self) -> int:
-        if self.dialect == "firebird":
-            return 0
-        if self.dialect == "sqlite":
-            names = self.run("SELECT name FROM sqlite_master WHERE type = 'table'")
-        else:
-            where = "WHERE table_schema = DATABASE()" * (self.dialect == "mariadb")
-            names = self.run(f"SELECT table_name FROM information_schema.tables {where}")
-        return sum(name.startswith("_collect_") and len(name) == 25 for (name,) in names)
 
 
 @pytest.fixture(params=[*DIALECTS, "firebird"])

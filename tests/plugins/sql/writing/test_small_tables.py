@@ -33,9 +33,10 @@ from plugins.transforms.fields import FieldsTransform
 from state.facts import StreamState
 from tests.node.execution.conftest import job
 from tests.node.execution.samples import PickyTransform
-from tests.plugins.databases import Session, open_session, query_file, shared
+from tests.plugins.databases import Session, shared
+from tests.support.sink_sessions import sink
 
-__all__ = ["shared"]
+__all__ = ["shared", "sink"]
 
 pytestmark = [pytest.mark.costly, pytest.mark.core]
 
@@ -87,19 +88,6 @@ class Route:
 
 def count_copied(report: PlannedReport) -> dict[str, int]:
     return {stream.name: stream.copied.written for stream in report.stream_plans if stream.copied is not None}
-
-
-@pytest.fixture(
-    params=[pytest.param(name, marks=pytest.mark.slow) for name in ("postgresql", "mariadb", "sqlite", "duckdb")]
-)
-def sink(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Session]:
-    if request.param == "duckdb":
-        yield Session("duckdb:copy.duckdb", lambda statement: query_file(tmp_path / "copy.duckdb", statement))
-        return
-    with open_session(request, request.param, tmp_path) as session:
-        if request.param == "mariadb":
-            session.run("ALTER DATABASE CHARACTER SET utf8mb4")
-        yield session
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from collect_node.plugin import Batch, Checkpoint, Record, RecordsRefused, SinkC
 from collect_node.plugin.changes import CHANGE, UNCHANGED, ChangeStep
 from collect_node.plugin.testing import make_context
 from plugins.sql.writing.writer import MAX_REFUSALS
-from tests.plugins.sql.writing.test_sites import DIALECTS, Warehouse
+from tests.plugins.sql.writing.site_warehouse import DIALECTS, Warehouse
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Cursor disposed:ResourceWarning")]
 

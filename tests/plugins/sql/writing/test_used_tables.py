@@ -9,7 +9,7 @@ import pytest
 
 from collect_node.plugin import Permanent, build_schema
 from tests.plugins.databases import connect_session
-from tests.plugins.sql.writing.test_sink_types import Loader, db, pg, to_columns
+from tests.plugins.sql.writing.loader import Loader, db, pg, to_columns
 from tests.scenarios.mesh import wait_until
 
 __all__ = ["db", "pg"]

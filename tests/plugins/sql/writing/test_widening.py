@@ -18,8 +18,8 @@ from plugins.sql.writing.publish import SqlPublisher
 from plugins.sql.writing.sink import SqlSink
 from plugins.traits import TRAITS
 from tests.plugins.databases import Session, name_state_table, open_session, query_file, shared
-from tests.plugins.sql.writing.test_group_commit import Worker, create_worker
-from tests.plugins.sql.writing.test_members import APPEND, BATCH, MODES, name_task
+from tests.plugins.sql.writing.batch_tasks import APPEND, BATCH, MODES, name_task
+from tests.support.group_commits import Worker, create_worker
 
 __all__ = ["shared"]
 

@@ -1,0 +1,24 @@
+"""Issues self-signed TLS certificates for localhost."""
+
+import subprocess
+from pathlib import Path
+from typing import NamedTuple
+
+
+class CertificateFiles(NamedTuple):
+    cert: Path
+    key: Path
+
+
+def issue_certificate(folder: Path) -> CertificateFiles:
+    """A new key and its own certificate for localhost, in new files."""
+    folder.mkdir()
+    pair = CertificateFiles(folder / "cert.pem", folder / "key.pem")
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=a"
+    names = ["-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
+    subprocess.run(
+        [*command.split(), *names, "-keyout", str(pair.key), "-out", str(pair.cert)],
+        check=True,
+        capture_output=True,
+    )
+    return pair
