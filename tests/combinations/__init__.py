@@ -8,6 +8,7 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `cases`: the parts and their values. `plan`: the cases that cover every pair of values.
 - `model`: what the sink must hold. `outcomes`: which cases are refused, and which may stop.
 - `mesh`: the nodes. `driver`: runs the task of a case. `history`: the events.
+- `rounds`: plays several cases side by side. `destinations`, `source_changes`: the tables and changes of some tests.
 - `days`, `test_days`: the write modes of `collect copy`, and the events of its second day under cron.
 - `test_migrations`: the same sources with `collect migrate`, which has no task.
 - `test_handover`: the same histories for a task that continues a `collect copy`.

@@ -1,1 +1,1 @@
-"""Code that tests of several folders share: real servers, free ports, waiting, seeds, and the setup of pytest."""
+"""Code that tests of several folders share: servers, nodes, sample data, waiting, and the setup of pytest."""
