@@ -1,9 +1,10 @@
 """A real node in the process of the tests. Many share it: give your tasks names, tenants and folders of their own."""
 
 import asyncio
+import contextlib
 import sys
 import threading
-from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -21,6 +22,7 @@ from node.mesh.membership import membership
 from node.runtime import health
 from node.service import Service
 from node.services.catalog import SERVICES
+from plugins.registry import Registry
 from tests.scenarios.mesh import make_member_token
 from tests.support.waiting import HANG_TIMEOUT, NEVER, wait_until
 
@@ -63,6 +65,16 @@ async def wait_until_ready(*apps: NodeApp) -> None:
         return app.health.check_readiness()[0] and all(app.core.ownership.is_node_ready(other.me) for other in apps)
 
     await wait_until(lambda: all(map(sees_all, apps)), "all nodes are ready")
+
+
+@contextlib.contextmanager
+def install_plugins(build_registry: Callable[[], Registry]) -> Iterator[None]:
+    """Give these plugins to the nodes that start in the block. Their workers import the function by its name."""
+    registry = build_registry()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Registry, "from_entry_points", lambda: registry)
+        patch.setattr(NodeApp, "worker_registry", f"{build_registry.__module__}:{build_registry.__name__}")
+        yield
 
 
 class RunningNode:

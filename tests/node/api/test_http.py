@@ -265,6 +265,7 @@ async def receive_events(client: AsyncClient, count: int, **arguments: Any) -> l
 
 
 async def test_an_event_stream_resumes_after_the_last_event_id(client: AsyncClient) -> None:
+    await wait_for_task(client, (await client.submit_task(VALID_TASK)).id)  # or tasks pile up while a worker starts
     listening = asyncio.create_task(receive_events(client, 2))
     while not listening.done():
         await client.submit_task(VALID_TASK)

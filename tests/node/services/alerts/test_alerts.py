@@ -3,6 +3,7 @@
 import asyncio
 import email
 import email.policy
+import json
 import re
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import closing
@@ -16,7 +17,6 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
-from collect_node.plugin import PluginContext
 from collect_node.schema.alerts import Alert, AlertSetup, AlertStatus, Silence
 from node.execution.host.secrets import Secrets
 from node.service import Service
@@ -24,18 +24,16 @@ from node.services.alerts.delivery import AlertSender, DeliveryError
 from node.services.alerts.messages import AlertMessage
 from node.services.alerts.settings import Receiver
 from node.services.catalog import SERVICES
-from plugins.bench import BenchSource
-from plugins.registry import Registry
 from plugins.shared.network.net import NetworkRules
-from tests.node.running import RunningNode, wait_for_task, wait_until_ready
+from tests.node.running import RunningNode, install_plugins, wait_for_task, wait_until_ready
 from tests.node.services.alerts.commands import run_cli
 from tests.node.services.alerts.inbox import WebhookInbox, configure_alerts, serve_inbox, wait_for_alert
+from tests.node.services.alerts.sources import build_registry
 from tests.scenarios.mesh import wait_until
 from tests.support.waiting import HANG_TIMEOUT
 from tests.tools.reference import ROOT
 
 WARNINGS: list[str] = []
-TROUBLES: dict[str, dict[str, Any]] = {}
 
 
 class WarningService(Service):
@@ -43,26 +41,9 @@ class WarningService(Service):
         return list(WARNINGS)
 
 
-class AlertingSource(BenchSource):
-    async def initialize(self, context: PluginContext) -> None:
-        await super().initialize(context)
-        await context.alert(f"the key expires in {context.options.records} days", critical=True)
-
-
-class TroubledSource(BenchSource):
-    async def initialize(self, context: PluginContext) -> None:
-        await super().initialize(context)
-        for text, keywords in TROUBLES.items():
-            await context.alert(text, **keywords)
-
-
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningNode]:
-    registry = Registry.from_entry_points()
-    registry.add("source", "grumbler", AlertingSource)
-    registry.add("source", "troubled", TroubledSource)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Registry, "from_entry_points", lambda: registry)
+    with install_plugins(build_registry):
         new_node = RunningNode(tmp_path_factory.mktemp("alerts"), services=(*SERVICES, WarningService))
     with closing(new_node):
         new_node.run(wait_until_ready(new_node.app))
@@ -319,12 +300,13 @@ async def wait_for_plugin_alerts(client: AsyncClient, task: str, *texts: str) ->
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("inbox")
-async def test_the_alert_of_a_plugin_ends_with_its_cause(client: AsyncClient) -> None:
-    TROUBLES.update({"a lock": {}, "lost rows": {}, "open transactions": {"recurring": True}})
-    await wait_for_task(client, (await client.submit_task(make_task("woes", 0, source={"plugin": "troubled"}))).id)
+async def test_the_alert_of_a_plugin_ends_with_its_cause(client: AsyncClient, tmp_path: Path) -> None:
+    troubles = tmp_path / "troubles.json"
+    troubles.write_text(json.dumps({"a lock": {}, "lost rows": {}, "open transactions": {"recurring": True}}))
+    source = {"plugin": "troubled", "payload": str(troubles)}
+    await wait_for_task(client, (await client.submit_task(make_task("woes", 0, source=source))).id)
     await wait_for_plugin_alerts(client, "woes", "a lock", "lost rows", "open transactions")
-    TROUBLES.clear()
-    TROUBLES["a lock"] = {"resolved": True}
+    troubles.write_text(json.dumps({"a lock": {"resolved": True}}))
     assert await run_cli("run woes --wait") == 0
     await wait_for_plugin_alerts(client, "woes", "lost rows")
     await client.delete_task("woes")
