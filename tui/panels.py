@@ -28,7 +28,7 @@ from tui.keys import HELP, SITES_HELP
 from tui.task_batches import INCOMPLETE, CauseRow, TaskBatchRow, WarningRow, describe_rate_key
 from tui.view import (
     Header,
-    MemberRow,
+    RunRow,
     ShardRow,
     Snapshot,
     StreamRow,
@@ -294,7 +294,7 @@ def _shorten_middle(name: Text | str, width: int) -> Text | str:
     return name if len(name) <= width else Text.assemble(name[: (width - 1) // 2], "…", name[-(width // 2) :])
 
 
-def render_members(rows: Sequence[MemberRow], ui: UiState, *, height: int) -> Listing[MemberRow]:
+def render_members(rows: Sequence[RunRow], ui: UiState, *, height: int) -> Listing[RunRow]:
     columns = (
         "name",
         "state",
@@ -314,7 +314,7 @@ def render_members(rows: Sequence[MemberRow], ui: UiState, *, height: int) -> Li
     return Listing(columns, rows, _render_member_cells, cursor, title, height, min_rows=MIN_NODE_ROWS)
 
 
-def _render_member_cells(row: MemberRow) -> Cells:
+def _render_member_cells(row: RunRow) -> Cells:
     disk = Text(row.disk_free, style="red" if row.is_disk_low else "")
     failures = Text(format_number(row.failures), style="red" if row.failures else "")
     load = (render_bar(row.cpu, 4), row.memory, disk, row.slots, row.running, row.queued, row.rate, failures)

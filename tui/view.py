@@ -184,7 +184,7 @@ class Header(NamedTuple):
     hint_lines: tuple[str, ...]
 
 
-class MemberRow(NamedTuple):
+class RunRow(NamedTuple):
     id: str
     name: str
     state: str
@@ -363,7 +363,7 @@ def _format_backlog_eta(snapshot: Snapshot) -> str:
     return format_duration(cluster.backlog / cluster.tasks_per_s)
 
 
-def build_member_rows(snapshot: Snapshot) -> list[MemberRow]:
+def build_member_rows(snapshot: Snapshot) -> list[RunRow]:
     """Return a row for every member, sorted by name."""
     cluster = snapshot.cluster
     if cluster is None:
@@ -383,7 +383,7 @@ def _describe_drain(node: Node) -> str | None:
     return "drained" if node.drain.done else left
 
 
-def _build_member_row(node: Node, cluster: Cluster) -> MemberRow:
+def _build_member_row(node: Node, cluster: Cluster) -> RunRow:
     load = node.load
     state = choose_node_state(node, cluster)
     remarks = [
@@ -399,7 +399,7 @@ def _build_member_row(node: Node, cluster: Cluster) -> MemberRow:
         slots = "-"
         rate = "-"
 
-    return MemberRow(
+    return RunRow(
         id=node.id,
         name=node.name,
         state=state,

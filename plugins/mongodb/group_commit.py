@@ -33,7 +33,7 @@ from plugins.mongodb import receipts, runs, staging, upserts, validation, verify
 from plugins.mongodb.connection import Collection, has_transactions
 from plugins.mongodb.scopes import TASKS
 from plugins.mongodb.types import DocumentEncoder
-from plugins.shared.tables.receipts import Receipts, SubmissionMember, locate_receipt
+from plugins.shared.tables.receipts import Receipts, TaskPlace, locate_receipt
 
 MAX_RUN_BYTES = 8 << 20
 """Bytes of the documents of one run. They must fit into its position, which is a document too."""
@@ -59,7 +59,7 @@ class _Run:
     documents: list[bytes] = dataclasses.field(default_factory=list)
     fields: frozenset[str] = frozenset()
     changed: Counter[tuple[str, str]] = dataclasses.field(default_factory=Counter)
-    receipt: SubmissionMember | None = None
+    receipt: TaskPlace | None = None
 
 
 class _Aborted(Exception):
@@ -151,25 +151,25 @@ class CollectionGroup:
 
         history = SinkHistory(others=await verify.list_other_writers(collection, shard.task))
         accepted = [commit for commit in commits if commit.accepts_history(history, False)]
-        members = await self._encode_runs(accepted, validation.get_validator(options))
-        members = _drop_case_twins(members, sampled, shard.key)
-        if members and shard.mode == "upsert":
+        group = await self._encode_runs(accepted, validation.get_validator(options))
+        group = _drop_case_twins(group, sampled, shard.key)
+        if group and shard.mode == "upsert":
             await upserts.create_key_index(collection, shard.key)
-        return await _GroupWriter(collection, members, is_joined=bool(sampled)).write_runs(), later
+        return await _GroupWriter(collection, group, is_joined=bool(sampled)).write_runs(), later
 
     async def _encode_runs(self, commits: Sequence[RunCommit], validator: Mapping[str, Any]) -> list[_Run]:
         """Return the runs whose records all fit the collection."""
         types = validation.list_declared_types(validator) | dict(self.types)
-        members = [run for commit in commits if (run := self._encode_run(commit, types))]
+        group = [run for commit in commits if (run := self._encode_run(commit, types))]
         if not validator:
-            return members
+            return group
         if not await self.collection.database[staging.POSITIONS].find_one({}, {"_id": 1}):  # see `find_invalid`
             return []
 
-        owners = [run for run in members for _ in run.documents]
-        documents = [data for run in members for data in run.documents]
+        owners = [run for run in group for _ in run.documents]
+        documents = [data for run in group for data in run.documents]
         invalid = {owners[index] for index in await validation.find_invalid(self.collection, validator, documents)}
-        return [run for run in members if run not in invalid]
+        return [run for run in group if run not in invalid]
 
     def _encode_run(self, commit: RunCommit, types: Mapping[str, str]) -> _Run | None:
         run = _Run(commit)
@@ -189,12 +189,12 @@ class CollectionGroup:
         return run if sum(map(len, run.documents)) <= MAX_RUN_BYTES else None
 
 
-def _drop_case_twins(members: Sequence[_Run], stored: Iterable[str], key: Sequence[str]) -> list[_Run]:
+def _drop_case_twins(group: Sequence[_Run], stored: Iterable[str], key: Sequence[str]) -> list[_Run]:
     """Leave out the runs with a new field that the collection, or an earlier run, spells in another case."""
     known = set(stored)
     folded = {name.casefold() for name in known}
     kept = []
-    for run in members:
+    for run in group:
         new = run.fields.union(key) - known
         if folded.isdisjoint(map(str.casefold, new)):
             kept.append(run)
@@ -206,21 +206,21 @@ def _drop_case_twins(members: Sequence[_Run], stored: Iterable[str], key: Sequen
 class _GroupWriter:
     """Writes runs with the same mode and key, and their state. `is_joined`: the collection has documents already."""
 
-    def __init__(self, collection: Collection, members: list[_Run], *, is_joined: bool) -> None:
+    def __init__(self, collection: Collection, group: list[_Run], *, is_joined: bool) -> None:
         self._collection = collection
         self._database = collection.database
-        self._members = members
+        self._runs = group
         """The runs of which the server has refused nothing so far."""
         self._is_joined = is_joined
         self._session: Any = None
 
     async def write_runs(self) -> list[_Run]:
         """Return the runs that are published."""
-        if not (self._members and await has_transactions(self._database)):
+        if not (self._runs and await has_transactions(self._database)):
             await self._write_steps()
-            return self._members
+            return self._runs
 
-        for run in self._members:
+        for run in self._runs:
             if self._is_joined and run.commit.allows_receipts:
                 run.receipt = locate_receipt(run.commit.run.task)
 
@@ -228,14 +228,14 @@ class _GroupWriter:
             for _ in range(MAX_TRANSACTIONS):
                 with contextlib.suppress(_Aborted):
                     await self._session.with_transaction(lambda _: self._write_steps())
-                    return self._members
+                    return self._runs
         return []
 
     async def _write_steps(self) -> None:
-        stored = await self._fence_members() if self._session else {}
-        if not self._members:
+        stored = await self._fence_runs() if self._session else {}
+        if not self._runs:
             return
-        shard = self._members[0].commit.shard
+        shard = self._runs[0].commit.shard
 
         await self._insert_state(TASKS, lambda run: [self._build_state(run.commit)])
         await self._insert_state(upserts.FIELDS, self._build_claims)
@@ -244,15 +244,15 @@ class _GroupWriter:
         else:
             await self._append_documents()
 
-        limit = COUNTED_DOCUMENTS + sum(len(run.documents) for run in self._members)
+        limit = COUNTED_DOCUMENTS + sum(len(run.documents) for run in self._runs)
         count = await self._collection.count_documents({}, limit=limit, session=self._session)
         await self._record_publication(count)
         await self._store_receipts(stored, count)
 
-    async def _fence_members(self) -> dict[str, Receipts]:
+    async def _fence_runs(self) -> dict[str, Receipts]:
         """Lock and return the receipts. Leaves out the tasks that have got any state since `_drop_known`."""
         collection = self._collection
-        tasks = [run.commit.run.task for run in self._members if locate_receipt(run.commit.run.task)]
+        tasks = [run.commit.run.task for run in self._runs if locate_receipt(run.commit.run.task)]
         if not tasks:
             return {}
 
@@ -262,18 +262,18 @@ class _GroupWriter:
         states = self._database[TASKS].find({"_id": {"$in": ids}}, {"task": 1}, session=self._session)
         known = {state["task"] async for state in states}
         known.update(task for task in tasks if receipts.has_receipt(stored, task))
-        self._members = [run for run in self._members if run.commit.run.task not in known]
+        self._runs = [run for run in self._runs if run.commit.run.task not in known]
         return stored
 
     async def _store_receipts(self, stored: Mapping[str, Receipts], count: int) -> None:
-        places = ((run.receipt.submission, (run.receipt.number, run)) for run in self._members if run.receipt)
-        for name, members in group_pairs(places).items():
+        places = ((run.receipt.submission, (run.receipt.number, run)) for run in self._runs if run.receipt)
+        for name, group in group_pairs(places).items():
             of_submission = stored.get(name, Receipts())
-            for number, run in members:
+            for number, run in group:
                 text = msgspec.json.encode(_describe_run(run), order="deterministic").decode()
                 of_submission.add_receipt(number, text, run.fields - upserts.ADDED_FIELDS)
 
-            _, sample = members[0]
+            _, sample = group[0]
             first = _describe_run(sample)
             state = {
                 "receipts": of_submission.encode(),
@@ -281,7 +281,7 @@ class _GroupWriter:
                 "identity": first.identity,
                 "min_documents": count,
             }
-            fields = set[str]().union(*(run.fields for _, run in members)) - upserts.ADDED_FIELDS
+            fields = set[str]().union(*(run.fields for _, run in group)) - upserts.ADDED_FIELDS
             await receipts.store_writer(self._collection, name, first, fields, state=state, session=self._session)
 
     def _build_state(self, commit: RunCommit) -> dict[str, Any]:
@@ -305,12 +305,12 @@ class _GroupWriter:
 
     async def _upsert_documents(self, key: Sequence[str]) -> None:
         collection = self._collection
-        by_run = {run: [upserts.build_upsert(data, key) for data in run.documents] for run in self._members}
+        by_run = {run: [upserts.build_upsert(data, key) for data in run.documents] for run in self._runs}
         if written := [upsert for of_run in by_run.values() for upsert in of_run]:
-            await runs.mark_overwritten_keys(collection, self._members[0].commit.shard, written, self._session)
+            await runs.mark_overwritten_keys(collection, self._runs[0].commit.shard, written, self._session)
 
         # A document keeps the fields that its last task has never written, also those from another run of this group.
-        present = set[str]().union(*(run.fields for run in self._members))
+        present = set[str]().union(*(run.fields for run in self._runs))
         for query in upserts.match_upserts(written):
             present |= await upserts.list_stored_fields(collection, {"$match": query}, self._session)
         present -= upserts.ADDED_FIELDS
@@ -333,7 +333,7 @@ class _GroupWriter:
         await self._insert_state(staging.POSITIONS, lambda run: [build_position(run)])
         await self._insert(collection, lambda run: map(RawBSONDocument, run.documents))
         if holds:
-            ids = [staging.format_position_id(collection, run.commit.shard) for run in self._members]
+            ids = [staging.format_position_id(collection, run.commit.shard) for run in self._runs]
             await positions.update_many({"_id": {"$in": ids}}, {"$set": {"held": []}})
 
         await self._insert_state(
@@ -343,7 +343,7 @@ class _GroupWriter:
     async def _record_publication(self, count: int) -> None:
         """Do what `record_published_count` does."""
         collection = self._collection
-        shards = (run.commit.shard for run in self._members if not run.receipt)
+        shards = (run.commit.shard for run in self._runs if not run.receipt)
         for run_id, alike in group_pairs((shard.run, shard) for shard in shards).items():
             change: dict[str, Any] = {"$set": {"min_documents": count}}
             if alike[0].mode == "upsert":
@@ -366,7 +366,7 @@ class _GroupWriter:
         """
         from pymongo.errors import BulkWriteError
 
-        pending = [(run, operation) for run in self._members for operation in build_operations(run)]
+        pending = [(run, operation) for run in self._runs for operation in build_operations(run)]
         while pending:
             try:
                 await collection.bulk_write([operation for _, operation in pending], session=self._session)
@@ -375,7 +375,7 @@ class _GroupWriter:
                     raise
                 index = error.details["writeErrors"][0]["index"]
                 refused, _ = pending[index]
-                self._members.remove(refused)
+                self._runs.remove(refused)
                 if self._session is not None:
                     raise _Aborted from None
                 pending = [(run, operation) for run, operation in pending[index:] if run is not refused]

@@ -16,6 +16,6 @@ rows intact. Both are right only where `outcomes` lists them. The other tables o
 - `api`, `test_apis`: the same histories for a REST API.
 - `test_rare_values`: the same histories for further sources and events, and for merged tables.
 - `test_batches`: the same parts and model for many small tasks that fill one table.
-- `test_members`: generated small tasks end the same in a batch as alone.
+- `test_small_tasks`: generated small tasks end the same in a batch as alone.
 - `test_kafka`: their change streams through a topic into a mirror, which takes two tasks.
 """

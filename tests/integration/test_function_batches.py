@@ -106,7 +106,7 @@ def test_a_function_that_crashes_its_worker_fails_alone(project: Project, host: 
 
 
 @pytest.mark.core
-def test_a_member_resumes_at_its_checkpoint(project: Project) -> None:
+def test_a_small_task_resumes_at_its_checkpoint(project: Project) -> None:
     project.submit_tasks([project.build_task(n, fail=n) for n in range(10)])
     project.check_rows(10)
 

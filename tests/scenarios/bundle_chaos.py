@@ -1,4 +1,4 @@
-"""Workers and nodes die with bundles, while members are slow, fail, refuse a record or are cancelled.
+"""Workers and nodes die with bundles, while jobs are slow, fail, refuse a record or are cancelled.
 
 Node a does not collect, so its bundles cross the mesh. `make chaos` runs this.
 """
@@ -71,7 +71,7 @@ def _kill_workers(node: Node) -> None:
             worker.kill()
 
 
-async def test_each_member_ends_as_it_would_alone(tmp_path: Path) -> None:
+async def test_each_job_ends_as_it_would_alone(tmp_path: Path) -> None:
     print(f"SCENARIO_SEED={SEED}")
     mesh, rng, tree = Mesh(tmp_path, place=_place_node), random.Random(SEED), install(tmp_path / "plugins")
     for node in mesh.nodes:

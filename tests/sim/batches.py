@@ -40,19 +40,19 @@ class Batches:
 
     def step(self) -> None:
         """I27: a batch is finished only if every run has ended whose request is on two disks or on a live node."""
-        members = self._group_tasks()
+        batches = self._group_tasks()
         askers = [node for node in self._world.members if node.is_responsive and node.compared]
-        if not (members and askers):
+        if not (batches and askers):
             return
 
         asker = self._rng.choice(askers)
         answering = self._list_answering_nodes(asker)
-        for key, status in self._read_batches(asker, list(members)).items():
+        for key, status in self._read_batches(asker, list(batches)).items():
             if status is not None and status.state != "finished":
                 self._world.hits["batch open" if status.complete else "batch incomplete"] += 1
                 continue
             self._world.hits["batch finished"] += 1
-            for task in members[key]:
+            for task in batches[key]:
                 self._check_ended(task, answering)
 
     def _check_ended(self, task: "SubmittedTask", answering: list[SimNode]) -> None:
@@ -74,10 +74,10 @@ class Batches:
 
     def check_counts(self, world: "World") -> None:
         """I27: in a calm mesh, every node gets complete counts, and they equal a scan of all tasks."""
-        members = self._group_tasks()
-        scanned = {key: self._scan_states(tasks) for key, tasks in members.items()}
+        batches = self._group_tasks()
+        scanned = {key: self._scan_states(tasks) for key, tasks in batches.items()}
         for asker in world.members:
-            for key, status in self._read_batches(asker, list(members)).items():
+            for key, status in self._read_batches(asker, list(batches)).items():
                 assert status is None or status.complete, f"I27: {key} is incomplete on {asker.name}"
                 counted = status.tasks if status else {}
                 assert counted == scanned[key], f"I27: {key} has {scanned[key]}, but is counted as {counted}"
@@ -97,11 +97,11 @@ class Batches:
         return dict(states)
 
     def _group_tasks(self) -> dict[TaskBatchKey, list["SubmittedTask"]]:
-        members: dict[TaskBatchKey, list[SubmittedTask]] = {}
+        batches: dict[TaskBatchKey, list[SubmittedTask]] = {}
         for task in self._world.tasks:
             if task.batch:
-                members.setdefault((task.tenant, task.batch), []).append(task)
-        return members
+                batches.setdefault((task.tenant, task.batch), []).append(task)
+        return batches
 
     def _list_answering_nodes(self, asker: SimNode) -> list[SimNode]:
         can_reach = self._world.network.can_reach

@@ -52,7 +52,7 @@ REQUIRED_PATHS = (
     "burst of small tasks", "leased in bulk", "bulk lease taken back on death", "task left its bulk",
     "outcomes of a submission", "succeeded in a bundle", "left its bundle", "runs pruned",
     "succeeded in a bundle on another node", "success of a bundle repeated",
-    *(f"member of a bundle: {why}" for why in ("slow", "failed", "stopped", "worker died", "node died")),
+    *(f"job of a bundle: {why}" for why in ("slow", "failed", "stopped", "worker died", "node died")),
     *(f"key of a {kind} {event}" for kind in ("source", "login", "sink") for event in ("closed", "reopened")),
     "health check found a server up", "health check found a server down",
 )  # fmt: skip
@@ -277,13 +277,13 @@ def _patch_bulk(hits: Hits) -> list[Patch]:  # noqa: C901 -- each probe is a nes
         hits["success of a bundle repeated"] += 1
 
     def leave(self: ModelRunner, key: Any, why: str) -> None:
-        hits[f"member of a bundle: {why}"] += key in self.bundled
+        hits[f"job of a bundle: {why}"] += key in self.bundled
 
     def crash(self: SimNode, *_: Any, **__: Any) -> None:
-        hits["member of a bundle: node died"] += self.up and bool(self.runner.bundled)
+        hits["job of a bundle: node died"] += self.up and bool(self.runner.bundled)
 
     def unbundle(self: Executor, bundle: Any, keys: Any = None) -> None:
-        hits["left its bundle"] += len(keys or self._bundles[bundle].members)
+        hits["left its bundle"] += len(keys or self._bundles[bundle].jobs)
 
     return [
         _spy_on(ResultRecorder, "handle_bundle_success", succeeded),

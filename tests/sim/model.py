@@ -23,7 +23,7 @@ COMMIT_INTERVAL = 0.25
 RECORDS_PER_COMMIT = 7
 """Records a commit in the mean: more where it took longer, so that two executions of a shard cut it at other places."""
 WORKER_DEATH_CHANCE = 0.03
-"""The chance that a worker dies between the commit of a member of a bundle and its report."""
+"""The chance that a worker dies between the commit of a job of a bundle and its report."""
 
 NOTHING: Mapping[str, Any] = {}
 
@@ -287,5 +287,5 @@ class ModelRunner:
             self.report(report)
 
     def _leave_bundle(self, key: JobKey, why: str) -> None:
-        """A member leaves its bundle with any report but a plain success. `why`: for `coverage`."""
+        """A job leaves its bundle with any report but a plain success. `why`: for `coverage`."""
         self.bundled.pop(key, None)

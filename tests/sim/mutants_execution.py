@@ -183,7 +183,7 @@ def bulk_leases_vanish_with_their_node() -> list[Patch]:
 
 
 @planted
-def members_leave_a_bundle_without_a_lease() -> list[Patch]:
+def jobs_leave_a_bundle_without_a_lease() -> list[Patch]:
     """An executor forgets the jobs that leave a bundle to run on their own."""
 
     def wrap(real: Callable[..., Any]) -> Callable[..., Any]:
@@ -212,8 +212,8 @@ def one_success_counts_for_its_bundle() -> list[Patch]:
 
 
 @planted
-def members_of_a_bundle_start_twice() -> list[Patch]:
-    """If a member of a bundle is leased again or revoked, the executor does not find it."""
+def jobs_of_a_bundle_start_twice() -> list[Patch]:
+    """If a job of a bundle is leased again or revoked, the executor does not find it."""
     return [(Executor, "_find_lease", lambda self, key: self._leases.get(key))]
 
 

@@ -192,7 +192,7 @@ class World:
             compare_index(node.index, list(self.all_slots))
 
     def _disturb_bundles(self) -> None:
-        """A burst of small tasks. While its bundles run, users control some members, and a fault may strike."""
+        """A burst of small tasks. While its bundles run, users control some of them, and a fault may strike."""
         tasks = self.workload.submit_burst()
         self.clock.run_for(0.1)
         for _ in range(3):

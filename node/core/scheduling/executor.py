@@ -97,10 +97,10 @@ class _JobLease:
 class _BundleLease(NamedTuple):
     """The lease that the jobs of a bundle share.
 
-    `members` holds the jobs that have not ended and have no lease of their own.
+    `jobs` holds the jobs that have not ended and have no lease of their own.
     """
 
-    members: set[JobKey]
+    jobs: set[JobKey]
     owner: NodeId
     at: float
 
@@ -160,7 +160,7 @@ class Executor:
 
     @property
     def running_count(self) -> int:
-        return len(self._leases) + sum(len(lease.members) for lease in self._bundles.values())
+        return len(self._leases) + sum(len(lease.jobs) for lease in self._bundles.values())
 
     def collect_tenants(self) -> set[str]:
         """Return the tenants that have jobs here."""
@@ -241,18 +241,18 @@ class Executor:
 
     def _accept_bundle(self, owner: NodeId, bundle: JobBundle, now: float) -> bool:
         """Take a bundle under one shared lease. Returns False instead if one of its jobs is already known."""
-        members = set(bundle.specs)
+        jobs = set(bundle.specs)
         known = (
             self._leases.keys(),
             self._unacked_reports.keys(),
             self._unacked_successes.keys(),
-            *(lease.members for lease in self._bundles.values()),
+            *(lease.jobs for lease in self._bundles.values()),
         )
-        if not all(keys.isdisjoint(members) for keys in known):
+        if not all(keys.isdisjoint(jobs) for keys in known):
             return False
-        self._bundles[bundle] = _BundleLease(members, owner, now)
+        self._bundles[bundle] = _BundleLease(jobs, owner, now)
         self._refilled_at = now
-        self.places.add_jobs(bundle.first, len(members))
+        self.places.add_jobs(bundle.first, len(jobs))
         self._start_queued_jobs()  # what was leased before goes first
         self._effects.append(RunJobs(bundle))
         return True
@@ -260,7 +260,7 @@ class Executor:
     def _find_lease(self, key: JobKey) -> _JobLease | None:
         """Return the lease of a job. If the job shares the lease of a bundle, it gets its own first."""
         for bundle, lease in self._bundles.items():
-            if key in lease.members:
+            if key in lease.jobs:
                 self._split_bundle(bundle, [key])
                 break
         return self._leases.get(key)
@@ -268,12 +268,12 @@ class Executor:
     def _split_bundle(self, bundle: JobBundle, keys: Iterable[JobKey] | None = None) -> None:
         """Give these jobs of a bundle leases of their own; all its jobs if `keys` is None."""
         lease = self._bundles[bundle]
-        for key in sorted(lease.members) if keys is None else keys:
-            lease.members.remove(key)
+        for key in sorted(lease.jobs) if keys is None else keys:
+            lease.jobs.remove(key)
             self._leases[key] = _JobLease(bundle.build_job(key), lease.owner, lease.at)
             self.places.add_jobs(bundle.first, -1)
             self.places.add_jobs(self._leases[key].job)
-        if not lease.members:
+        if not lease.jobs:
             del self._bundles[bundle]
 
     def _split_report(self, key: JobKey) -> None:
@@ -376,15 +376,15 @@ class Executor:
         """
         bundle = report.bundle
         successes = []
-        members, owner, started = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
-        if self.failing_endpoints and report.done:  # one member stands for all, to keep small tasks cheap
+        jobs, owner, started = self._bundles.get(bundle) or _BundleLease(set(), self.me, now)
+        if self.failing_endpoints and report.done:  # one job stands for all, to keep small tasks cheap
             self.failing_endpoints.record_success(bundle.build_job(report.done[0][1][0]), started)
         for counts, keys in report.done:
             # These jobs have got leases of their own in the meantime.
-            for key in [key for key in keys if key not in members]:
+            for key in [key for key in keys if key not in jobs]:
                 self.handle_report(DoneReport(key=key, token=bundle.first.token, counts=counts), now)
-            if bundled_keys := [key for key in keys if key in members]:
-                members.difference_update(bundled_keys)
+            if bundled_keys := [key for key in keys if key in jobs]:
+                jobs.difference_update(bundled_keys)
                 successes.append(messages.BundleSucceeded(bundled_keys, counts, bundle.first.token))
 
         if bundle.first.is_mesh_upgraded:
@@ -394,7 +394,7 @@ class Executor:
             self.places.add_jobs(bundle.first, -count)
             self.places.record_size(bundle.first, max(success.list_sizes()), count)
             self.written += success.counts.written * count
-        if not members:
+        if not jobs:
             self._bundles.pop(bundle, None)
 
         if owner == self.me:
@@ -484,7 +484,7 @@ class Executor:
             ([key], lease) for key, lease in self._leases.items()
         ]
         for bundle, shared in self._bundles.items():
-            leases.append(([key for key in bundle.specs if key in shared.members], shared))
+            leases.append(([key for key in bundle.specs if key in shared.jobs], shared))
 
         for slot_keys, lease in leases:
             if slot_keys and now - lease.at > HOLDING_INTERVAL / 2:

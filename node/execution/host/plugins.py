@@ -158,7 +158,7 @@ class JobPlugins:
     disposable_state: DisposableState | None = None
     """Set for a shard whose results may be discarded although nothing has failed."""
     source_access: PluginAccess | None = None
-    """Set for a member, whose lease has worked it out; see `build_source_access`."""
+    """Set for a small task, whose lease has worked it out; see `build_source_access`."""
 
     def derive_plugins(self, job: Job) -> "JobPlugins":
         """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
@@ -180,7 +180,7 @@ class JobPlugins:
         return plugins
 
     def join_lease(self, lease: "JobPlugins", source_access: PluginAccess) -> None:
-        """Take over what the plugins of the job's lease have read and worked out, because the job is a member."""
+        """Take over what the plugins of the job's lease have read and worked out, because the job is a small task."""
         self.source_access = source_access
         self._names = self.facts.task_spec, lease._get_names(lease.facts.task_spec)  # noqa: SLF001 -- its own class
 
@@ -273,7 +273,7 @@ class JobPlugins:
         return await plugins.create_source()
 
     async def build_source_access(self) -> PluginAccess:
-        """Read the connection of the source, for all members of a lease. Each still checks its own options."""
+        """Read the connection of the source, for all small tasks of a lease. Each still checks its own options."""
         await self.credentials.prefetch_password(self.facts.spec.source)
         return self._build_access(self.facts.spec.source)
 

@@ -29,7 +29,7 @@
     stream_order       orders the streams of a run by the foreign keys and triggers in its sinks
     stream_starts      the generation and the cursor with which a stream begins
     shard_size         how much data makes another shard worth its cost
-    members            lets the small tasks of a batch read alone, and write together
+    small_tasks        lets the small tasks of a batch read alone, and write together
     commit_queue       gathers the commits of small runs with equal sinks
     small_runs         stores and publishes a small run with one commit, together with other runs
     small_streams      copies the small tables of a run while it is planned

@@ -1,10 +1,10 @@
-"""Reports the successes of a bundle's members together.
+"""Reports the successes of a bundle's jobs together.
 
-The members run side by side in a worker, and share their commits; see `members`. `BundleSuccesses` collects the
-reports of those that end with a plain success. With any other report a member leaves its bundle, and continues where
+The jobs run side by side in a worker, and share their commits; see `small_tasks`. `BundleSuccesses` collects the
+reports of those that end with a plain success. With any other report a job leaves its bundle, and continues where
 it is.
 
-Invariant: each member is named in exactly one `BundleProgress`, as done or as left.
+Invariant: each job is named in exactly one `BundleProgress`, as done or as left.
 """
 
 import asyncio
@@ -16,21 +16,21 @@ from node.core.protocol.jobs import JobCounts, JobKey, JobReport
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """Progress of the members of the bundle with this number.
+    """Progress of the jobs of the bundle with this number.
 
-    `done`: members that succeeded. `left`: members that left the bundle, each with its first report.
+    `done`: jobs that succeeded. `left`: jobs that left the bundle, each with its first report.
     """
 
     number: int
     done: list[tuple[JobCounts, list[JobKey]]] = []
     left: dict[JobKey, JobReport] = {}
 
-    def remove_from_members(self, members: set[JobKey]) -> None:
-        members.difference_update(self.left, *[keys for _, keys in self.done])
+    def remove_from_jobs(self, jobs: set[JobKey]) -> None:
+        jobs.difference_update(self.left, *[keys for _, keys in self.done])
 
 
 class BundleSuccesses:
-    """Collects the plain successes of members. Each round of the event loop emits its own."""
+    """Collects the plain successes of jobs. Each round of the event loop emits its own."""
 
     def __init__(self, emit: Callable[[BundleProgress], None]) -> None:
         self._emit = emit
@@ -38,7 +38,7 @@ class BundleSuccesses:
         """Bundle number -> encoded counts -> the reports with these counts."""
 
     def add_report(self, number: int, report: JobReport) -> None:
-        """Add the last report of a member. Raises the errors of `UNENCODABLE`."""
+        """Add the last report of a job. Raises the errors of `UNENCODABLE`."""
         counts = msgspec.msgpack.encode(report.counts)
         if not self._reports:
             asyncio.get_running_loop().call_soon(self._emit_successes)

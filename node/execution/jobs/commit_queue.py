@@ -19,11 +19,11 @@ MAX_GROUP_RECORDS = 20_000
 """The limits of one group."""
 MAX_LINGER = 0.1
 """Seconds for which a group waits for more commits, while other jobs keep the event loop busy."""
-MAX_MEMBER_WAIT = 0.2
-"""Seconds for which a group waits for the members that are still reading. Its own members keep their places so long."""
-MEMBER_POLL_INTERVAL = 0.02
+MAX_SMALL_TASK_WAIT = 0.2
+"""Seconds for which a group waits for the tasks that are still reading. Its own tasks keep their places so long."""
+SMALL_TASK_POLL_INTERVAL = 0.02
 MIN_EARLY_GROUP = 16
-"""So many members need not wait for the `commit_interval` of their sink, if no other can join them."""
+"""So many tasks need not wait for the `commit_interval` of their sink, if no other can join them."""
 IDLE_ROUND = 0.0003
 """Seconds. In a shorter round of the event loop, no job has come nearer to its commit."""
 
@@ -60,7 +60,7 @@ class GroupSink:
 
     @property
     def readers(self) -> int:
-        """The members that will soon bring a commit."""
+        """The tasks that will soon bring a commit."""
         return self._readers[self._key]
 
     @contextlib.contextmanager
@@ -118,19 +118,19 @@ class _CommitQueue:
             self._answer_commits(list(self._waiting), ())
             await sink.shutdown()
 
-    async def _wait_for_members(self) -> None:
-        """Wait for the sink's interval, and then briefly while most members are still reading."""
-        deadline = time.monotonic() + MAX_MEMBER_WAIT
+    async def _wait_for_small_tasks(self) -> None:
+        """Wait for the sink's interval, and then briefly while most tasks are still reading."""
+        deadline = time.monotonic() + MAX_SMALL_TASK_WAIT
         while not self._is_full():
             now = time.monotonic()
             readers = self._destination.readers
-            # Members that have all ended may take every place of the node, so a wait would bring no others.
+            # Tasks that have all ended may take every place of the node, so a wait would bring no others.
             is_complete = len(self._waiting) >= MIN_EARLY_GROUP and not readers
             is_too_soon = now < self._next_commit_at and not is_complete
             expects_more = now < deadline and 0 < len(self._waiting) < readers
             if not (is_too_soon or expects_more):
                 return
-            await asyncio.sleep(MEMBER_POLL_INTERVAL)
+            await asyncio.sleep(SMALL_TASK_POLL_INTERVAL)
 
     def _is_full(self) -> bool:
         records = sum(commit.run.records for commit in self._waiting)
@@ -145,7 +145,7 @@ class _CommitQueue:
                 return
 
     async def _form_group(self) -> list[RunCommit]:
-        await self._wait_for_members()
+        await self._wait_for_small_tasks()
         await self._linger_while_busy()
         group = list[RunCommit]()
         records = 0

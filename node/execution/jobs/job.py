@@ -31,7 +31,7 @@ from node.execution.jobs.failures import (
     build_refusal_report,
     find_blamed_plugin,
 )
-from node.execution.jobs.members import LeaseContext
+from node.execution.jobs.small_tasks import LeaseContext
 from node.execution.pipeline.owner_names import insert_owner_name
 from plugins.registry import format_plugin_error
 

@@ -34,13 +34,13 @@ from node.execution.host.loop import StopReason
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.commit_queue import queue_commit
 from node.execution.jobs.job import JobRun
-from node.execution.jobs.members import LeaseContext, Member
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
 from node.execution.jobs.planning import (
     agree_on_plan,
     narrow_to_only_stream,
 )
 from node.execution.jobs.small_runs import DeferredSinks, may_read_before_sink
+from node.execution.jobs.small_tasks import LeaseContext, SmallTask
 from node.execution.jobs.weekly_runs import warn_of_separate_twin
 from node.execution.pipeline.bookmarks import build_bookmark
 from node.execution.pipeline.lost_rows import RewindNeeded, rewind_job
@@ -74,7 +74,7 @@ class ShardRun:
 
     def __init__(self, run: JobRun) -> None:
         self._run = run
-        self._member: Member | None = None
+        self._small_task: SmallTask | None = None
         self._pipeline: Pipeline | None = None
         self._sinks: tuple[Sink, ...] = ()
         """The sinks that this job publishes. A pipeline has its own."""
@@ -95,9 +95,9 @@ class ShardRun:
 
     async def run(self) -> JobReport:
         """Do the work of the job's kind, and return its last report."""
-        self._member = await self._create_member()
-        if self._member is not None:
-            return await self._run_member(self._member)
+        self._small_task = await self._create_small_task()
+        if self._small_task is not None:
+            return await self._run_small_task(self._small_task)
 
         if self.job.stream is None:
             await self._adopt_source_key()
@@ -124,17 +124,17 @@ class ShardRun:
             await source.shutdown()
         self._run.step = NO_STEP
 
-    async def _create_member(self) -> Member | None:
+    async def _create_small_task(self) -> SmallTask | None:
         if self.job.key.kind != "solo" or self.job.batch is None:
             return None
         lease = self._run.lease or LeaseContext(self.job, self.plugins.process_host)
-        setup = await lease.admit_member(self.plugins)
-        return None if setup is None else Member(self.plugins, setup, self._run.control, self._run.emit)
+        setup = await lease.admit_small_task(self.plugins)
+        return None if setup is None else SmallTask(self.plugins, setup, self._run.control, self._run.emit)
 
-    async def _run_member(self, member: Member) -> JobReport:
+    async def _run_small_task(self, small_task: SmallTask) -> JobReport:
         with BodyRoom():
-            self._run.step = member.source.step
-            if await member.run():
+            self._run.step = small_task.source.step
+            if await small_task.run():
                 return self._run.describe_success()
             self._run.step = NO_STEP
             return await self.copy_rows(publish=True)
@@ -173,17 +173,17 @@ class ShardRun:
         return self._run.describe_success()
 
     def _build_pipeline(self, sinks: DeferredSinks | None) -> Pipeline:
-        """Build the pipeline of the shard. The first one takes over what the job has read as a member."""
-        member = self._member
-        if member is None or self._pipeline is not None:
+        """Build the pipeline of the shard. The first one takes over what the job has read as a small task."""
+        small_task = self._small_task
+        if small_task is None or self._pipeline is not None:
             return build_pipeline(self.plugins, self._run.control, self._run.emit, sinks)
-        pipeline = build_pipeline(self.plugins, self._run.control, self._run.emit, sinks, member.source)
-        pipeline.progress.adopt_stage_times(member.progress)
+        pipeline = build_pipeline(self.plugins, self._run.control, self._run.emit, sinks, small_task.source)
+        pipeline.progress.adopt_stage_times(small_task.progress)
         return pipeline
 
     def defer_sinks(self) -> DeferredSinks | None:
         """Return sinks that offer the run as a shared commit, unless it cannot be one or was declined already."""
-        was_declined = self._member is not None and self._member.was_declined
+        was_declined = self._small_task is not None and self._small_task.was_declined
         if was_declined or not may_read_before_sink(self.plugins.facts):
             return None
         return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
@@ -313,15 +313,15 @@ class ShardRun:
         return report
 
     def build_final_fields(self) -> Mapping[str, object]:
-        reader = self._pipeline or self._member
+        reader = self._pipeline or self._small_task
         return reader.progress.build_final_fields() if reader else {}
 
     async def close(self) -> None:
         closers = [sink.shutdown for sink in self._sinks]
         if self._pipeline is not None:
             closers.append(self._pipeline.close)
-        elif self._member is not None:
-            closers.append(self._member.source.close)
+        elif self._small_task is not None:
+            closers.append(self._small_task.source.close)
         for close in closers:
             try:
                 await close()

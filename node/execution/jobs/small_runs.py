@@ -5,7 +5,7 @@ are too many, if a commit is due, or if the sink declines, the sink is checked a
 batches as usual. Until then the shard assumes that the sink holds nothing of it. If an earlier attempt has committed,
 this one starts over as after any `PositionMoved`.
 
-The small tasks of a batch mostly need no pipeline at all; see `members`.
+The small tasks of a batch mostly need no pipeline at all; see `small_tasks`.
 
 A run that needs a plan takes three jobs. If it is small, the job that plans runs its shard too. Should the sink
 decline, that job drops the records, and the run continues as usual. `small_streams` does so for many streams at once.

@@ -267,7 +267,7 @@ class ShardProgress:
         self._lap_at = now
 
     def adopt_stage_times(self, earlier: "ShardProgress") -> None:
-        """Go on from the times of a member whose rows this shard has taken over."""
+        """Go on from the times of a small task whose rows this shard has taken over."""
         self._spent = earlier._spent  # noqa: SLF001 -- its own class
 
     def _round_stage_times(self) -> StageTimes:

@@ -1,10 +1,10 @@
-"""Sends the batches of many members through one instance of each transform; see `node.execution.jobs.members`.
+"""Sends the batches of many small tasks through one instance of each transform; see `node.execution.jobs.small_tasks`.
 
 A transform that runs in a thread evaluates expressions, and a query costs the same for one row as for a thousand. So
 the batches for it wait in a queue, with those of all leases that have equal transforms. Others are applied at once.
 
-Names are bound for each member afterwards, by the code of a shard. A member gets no result if that would take more: a
-dead letter, a notice or an error. Its own pipeline then transforms its rows again, which has no side effect.
+Names are bound for each small task afterwards, by the code of a shard. A small task gets no result if that would take
+more: a dead letter, a notice or an error. Its own pipeline then transforms its rows again, which has no side effect.
 """
 
 import asyncio
@@ -60,11 +60,11 @@ class SharedTransforms:
             reads_clock = any(names.run_fields or names.filters_by_time for names in plugins.binder.transforms)
             self._queue_key = SharedTransforms, *(_describe_transform(each, reads_clock) for each in self._transforms)
 
-    async def transform_batch(self, member: JobPlugins, batch: Batch) -> Batch | None:
-        """Return what `ShardTransforms.apply` would for this member. None: it needs its own transforms."""
+    async def transform_batch(self, small_task: JobPlugins, batch: Batch) -> Batch | None:
+        """Return what `ShardTransforms.apply` would for this small task. None: it needs its own transforms."""
         results = None
         if self._queue_key is None:
-            with suppress_shortcut_error(member.notices.log_event):
+            with suppress_shortcut_error(small_task.notices.log_event):
                 [results] = self.apply_steps([batch])
         else:
             if self._queue_key not in self._shared:
@@ -74,7 +74,7 @@ class SharedTransforms:
             return None
 
         try:
-            return _AppliedTransforms(member, self._transforms, results).apply(batch, _NO_LETTERS)
+            return _AppliedTransforms(small_task, self._transforms, results).apply(batch, _NO_LETTERS)
         except CollectError:  # a name has no match
             return None
 
@@ -93,7 +93,7 @@ class SharedTransforms:
         return steps
 
     async def apply_in_thread(self, batches: Sequence[Batch]) -> Sequence[StepResults | None]:
-        """Do what `apply_steps` does. After an error no batch has a result, and the member concerned meets it again."""
+        """Do what `apply_steps` does. After an error no batch has a result, and the task concerned meets it again."""
         with suppress_shortcut_error(self._plugins.notices.log_event):
             return await TransformThread(self._shared).run(lambda: self.apply_steps(batches))
         return [None] * len(batches)
@@ -110,7 +110,7 @@ _NO_LETTERS = DeadLetters("", secrets=set())
 
 
 class _AppliedTransforms(ShardTransforms):
-    """The transforms of one member, whose results for its batch are known already."""
+    """The transforms of one small task, whose results for its batch are known already."""
 
     def __init__(self, plugins: JobPlugins, transforms: list[Transform], results: StepResults) -> None:
         super().__init__(plugins)

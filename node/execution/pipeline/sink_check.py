@@ -91,7 +91,7 @@ async def verify_sink(
 ) -> None:
     """Check the sink against the task's past, and store the task's identity there. Raises SinkConflict.
 
-    `task`: the id of a member of a bundle. `may_rewind`: the run is about to begin, and the caller handles
+    `task`: the id of a task in a bundle. `may_rewind`: the run is about to begin, and the caller handles
     RewindNeeded.
     """
     facts = plugins.facts

@@ -32,8 +32,8 @@ from plugins.traits import TRAITS
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
 """For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
-_MEMBER_STAGES = frozenset({ErrorDocumentStage, TransformStage, ChoicesStage, QuotaStage, CursorStage})
-"""A member does the work of the first three. The others do nothing in a small run without a cursor."""
+_SMALL_TASK_STAGES = frozenset({ErrorDocumentStage, TransformStage, ChoicesStage, QuotaStage, CursorStage})
+"""A small task does the work of the first three. The others do nothing in a small run without a cursor."""
 
 
 def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
@@ -61,9 +61,9 @@ def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
     return [stage for stage in is_needed if is_needed[stage]]
 
 
-def has_only_member_stages(plugins: JobPlugins) -> bool:
-    """Check whether a small run can do without a pipeline; see `node.execution.jobs.members`."""
-    return _MEMBER_STAGES.issuperset(list_stages(plugins))
+def has_only_small_task_stages(plugins: JobPlugins) -> bool:
+    """Check whether a small run can do without a pipeline; see `node.execution.jobs.small_tasks`."""
+    return _SMALL_TASK_STAGES.issuperset(list_stages(plugins))
 
 
 def build_pipeline(

@@ -3,7 +3,7 @@
 The caller limits how many jobs run at once. No plugin runs on the node's event loop, because nothing could interrupt it
 there.
 
-The members of a bundle are divided among the workers. A member that leaves its bundle becomes a job of its own.
+The jobs of a bundle are divided among the workers. A job that leaves its bundle is tracked on its own.
 """
 
 import asyncio
@@ -53,11 +53,11 @@ SHUTDOWN_TIMEOUT = 10.0
 class _BundleEntry(NamedTuple):
     """A bundle that the runner has accepted, or the part of it that one worker runs.
 
-    `members`: those not yet done and still in the bundle.
+    `jobs`: those not yet done and still in the bundle.
     """
 
     bundle: JobBundle
-    members: set[JobKey]
+    jobs: set[JobKey]
 
 
 @dataclass(slots=True, eq=False)
@@ -164,7 +164,7 @@ class Runner:
             self._request_stop(entry, StopReason.DRAIN)
 
     def submit_jobs(self, jobs: Iterable[Job]) -> None:
-        """Start the jobs. A bundle also gets `BundleReport`s. None of its members may already be running here."""
+        """Start the jobs. A bundle also gets `BundleReport`s. None of its jobs may already be running here."""
         if isinstance(jobs, JobBundle) and not self._closed:
             self._submit_bundle(jobs)
             return
@@ -191,8 +191,8 @@ class Runner:
 
     def list_running_jobs(self) -> tuple[JobKey, ...]:
         """Return the jobs that have not sent their final report yet."""
-        members = (key for entry in self._bundles.values() for key in entry.members)
-        return tuple(dict.fromkeys((*self._entries, *members)))
+        jobs = (key for entry in self._bundles.values() for key in entry.jobs)
+        return tuple(dict.fromkeys((*self._entries, *jobs)))
 
     def __len__(self) -> int:
         return len(self.list_running_jobs())
@@ -255,9 +255,9 @@ class Runner:
         return job if policy is None else msgspec.structs.replace(job, policy=policy)
 
     def _find_job_entry(self, key: JobKey) -> _JobEntry | None:
-        """Return the job's entry. For a member of a bundle, create it now."""
+        """Return the job's entry. For a job of a bundle, create it now."""
         for bundle_entry in self._bundles.values():
-            if key in bundle_entry.members and key not in self._entries:
+            if key in bundle_entry.jobs and key not in self._entries:
                 self._entries[key] = _JobEntry(bundle_entry.bundle.build_job(key), pooled=True)
         return self._entries.get(key)
 
@@ -280,12 +280,12 @@ class Runner:
     def _submit_bundle(self, bundle: JobBundle) -> None:
         unstarted = dict(bundle.specs)
         with suppress_shortcut_error(self._log):  # each job meets the same error, and reports it
-            self._start_members(bundle, unstarted)
+            self._start_bundled_jobs(bundle, unstarted)
         for key in unstarted:
             self.submit_job(bundle.build_job(key))
 
-    def _start_members(self, bundle: JobBundle, unstarted: dict[JobKey, bytes]) -> None:
-        """Start the members that can stay in their bundle, and remove them from `unstarted`."""
+    def _start_bundled_jobs(self, bundle: JobBundle, unstarted: dict[JobKey, bytes]) -> None:
+        """Start the jobs that can stay in their bundle, and remove them from `unstarted`."""
         suspects = self._pool.suspects.records
         if suspects and any(key.task in suspects for key in unstarted):  # a suspect may need a worker to itself
             return
@@ -294,7 +294,7 @@ class Runner:
         scopes = self.memory.find_scopes(facts.job, facts.spec)
         timeout = _compute_hard_timeout(facts)
 
-        # Even out the load of the workers, because each member may need much CPU time. Members that run together
+        # Even out the load of the workers, because each job may need much CPU time. Jobs that run together
         # share their commits, so the bundle is divided no further than that.
         load = sum(worker.load for worker in self._pool.list_live_workers())
         share = math.ceil((load + len(unstarted)) / self._pool.size)
@@ -308,8 +308,8 @@ class Runner:
     def _on_bundle_progress(self, progress: BundleProgress) -> None:
         if (bundle_entry := self._bundles.get(progress.number)) is None:
             return
-        progress.remove_from_members(bundle_entry.members)
-        if not bundle_entry.members:
+        progress.remove_from_jobs(bundle_entry.jobs)
+        if not bundle_entry.jobs:
             del self._bundles[progress.number]
 
         if progress.done:

@@ -36,7 +36,7 @@ from node.execution.host.secrets import Secrets, replace_surrogates
 from node.execution.jobs.bundle import BundleProgress, BundleSuccesses
 from node.execution.jobs.failures import build_refusal_report
 from node.execution.jobs.job import JobRun
-from node.execution.jobs.members import LateBundles, LeaseContext
+from node.execution.jobs.small_tasks import LateBundles, LeaseContext
 from node.execution.workers.worker_protocol import (
     FrameDecoder,
     Heartbeat,
@@ -78,7 +78,7 @@ class NodeConnection(asyncio.Protocol):
         self._host: PluginHost
         self._successes = BundleSuccesses(functools.partial(self._send_result, with_counts=True))
         self._bundle_numbers: dict[JobKey, int] = {}
-        """Of the jobs that are still members of a bundle."""
+        """Of the jobs that are still in a bundle."""
         self._counters = PluginCounters()
         self._job_runs: dict[JobKey, JobRun] = {}
         self._tasks = TaskSet()
@@ -95,7 +95,7 @@ class NodeConnection(asyncio.Protocol):
                 case WorkerSetup():
                     self._apply_setup(message)
                 case StartBundle(number, bundle):
-                    self._start_members(number, bundle)
+                    self._start_bundled_jobs(number, bundle)
                 case StartJob(job):
                     self._start_job(job, late_bundles.ensure_lease)
                 case StopWorkerJob(key, drain) if key in self._job_runs:
@@ -140,7 +140,7 @@ class NodeConnection(asyncio.Protocol):
         )
         self._send(Ready())
 
-    def _start_members(self, number: int, bundle: JobBundle) -> None:
+    def _start_bundled_jobs(self, number: int, bundle: JobBundle) -> None:
         lease = LeaseContext(bundle.first, self._host)
         for job in bundle:
             self._bundle_numbers[job.key] = number

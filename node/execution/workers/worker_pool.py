@@ -457,8 +457,8 @@ class WorkerPool:
         cannot_start = verdict.fault == "host" and not worker.ready
         jobs = worker.jobs
         worker.jobs = {}
-        for number, bundle in worker.bundles.items():  # its members have all begun, so any may be at fault
-            begun = {key: ProgressReport(key=key, token=bundle.first.token) for key in sorted(bundle.members)}
+        for number, bundle in worker.bundles.items():  # its jobs have all begun, so any may be at fault
+            begun = {key: ProgressReport(key=key, token=bundle.first.token) for key in sorted(bundle.jobs)}
             self._owner.on_progress(BundleProgress(number, left=dict(begun)))
             jobs |= begun
         for index, last in enumerate(jobs.values()):

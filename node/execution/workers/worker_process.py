@@ -79,10 +79,10 @@ class WorkerListener(Protocol):
 
 
 class WorkerBundle(NamedTuple):
-    """A bundle in a worker. `members`: those that are not yet done and have not left."""
+    """A bundle in a worker. `jobs`: those that are not yet done and have not left."""
 
     first: Job
-    members: set[JobKey]
+    jobs: set[JobKey]
 
 
 class Worker(asyncio.Protocol):
@@ -141,7 +141,7 @@ class Worker(asyncio.Protocol):
     @property
     def load(self) -> int:
         """The number of jobs that it runs side by side."""
-        return len(self.jobs) + sum(len(bundle.members) for bundle in self.bundles.values())
+        return len(self.jobs) + sum(len(bundle.jobs) for bundle in self.bundles.values())
 
     @property
     def tasks(self) -> set[str]:
@@ -149,11 +149,11 @@ class Worker(asyncio.Protocol):
         return set(map(get_task_id, self.list_job_keys()))
 
     def list_job_keys(self) -> list[JobKey]:
-        """List its jobs, including the members of its bundles."""
-        return [*self.jobs, *(key for bundle in self.bundles.values() for key in sorted(bundle.members))]
+        """List its jobs, including those of its bundles."""
+        return [*self.jobs, *(key for bundle in self.bundles.values() for key in sorted(bundle.jobs))]
 
     def has_job(self, key: JobKey) -> bool:
-        return key in self.jobs or any(key in bundle.members for bundle in self.bundles.values())
+        return key in self.jobs or any(key in bundle.jobs for bundle in self.bundles.values())
 
     @property
     def unresponsive(self) -> bool:
@@ -279,15 +279,15 @@ class Worker(asyncio.Protocol):
     def _on_bundle_progress(self, progress: BundleProgress) -> None:
         if (bundle := self.bundles.get(progress.number)) is None:
             return
-        watched = self.watchdog.collect_watched_jobs() & bundle.members
-        progress.remove_from_members(bundle.members)
-        if not bundle.members:
+        watched = self.watchdog.collect_watched_jobs() & bundle.jobs
+        progress.remove_from_jobs(bundle.jobs)
+        if not bundle.jobs:
             del self.bundles[progress.number]
 
         for key, report in progress.left.items():
             if report.state == "progress":  # it goes on here, as a job of its own
                 self.jobs[key] = report
-        for key in watched - bundle.members - self.jobs.keys():
+        for key in watched - bundle.jobs - self.jobs.keys():
             self.watchdog.forget_job(key)
         self._owner.on_progress(progress)
         self._notify_if_idle()

@@ -63,7 +63,7 @@ class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=23):
 
 
 class StartBundle(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Run a bundle. Answered by BundleProgress, until every member is accounted for."""
+    """Run a bundle. Answered by BundleProgress, until every job is accounted for."""
 
     number: int
     bundle: JobBundle

@@ -18,13 +18,13 @@ from plugins.files.writing.guests import GUESTS_FOLDER, list_writers, name_last_
 from plugins.files.writing.log import PublishedRun, PublishLog, ShardEnd
 from plugins.files.writing.publishing import RunPublisher
 from plugins.files.writing.receipts import FolderReceipts, Receipt
-from plugins.shared.tables.receipts import parse_member
+from plugins.shared.tables.receipts import parse_task_place
 
 
 def may_join_group(commit: RunCommit) -> bool:
     """Check that a run only adds rows, and that a receipt can hold all that the folder must remember of it."""
     run = commit.run
-    if not commit.allows_receipts or parse_member(run.task) is None:
+    if not commit.allows_receipts or parse_task_place(run.task) is None:
         return False
     if (
         commit.shard.mode != "append"
@@ -66,16 +66,16 @@ class FolderGroup:
         self._run = None
 
         receipts = FolderReceipts(self.store, log)
-        members = self._admit_members(log, receipts)
-        if not members:
+        admitted = self._admit_runs(log, receipts)
+        if not admitted:
             return False
         before = log.select_result()
-        rows = GroupRows(members, self.create_encoder, log.get_columns(before.generation), log.guessed)
-        rows.encode_members()
-        if not rows.members:
+        rows = GroupRows(admitted, self.create_encoder, log.get_columns(before.generation), log.guessed)
+        rows.encode_runs()
+        if not rows.commits:
             return False
 
-        run = self._add_runs(log, receipts, rows.members)
+        run = self._add_runs(log, receipts, rows.commits)
         columns = rows.encoder.columns
         parts = rows.encoder.write_group(run.run, rows.encoded, log.make_temp_name)
         # Only the run of a lone founder has a shard already.
@@ -100,7 +100,7 @@ class FolderGroup:
         published = log.find_run(self.store, self._run.generation, self._run.run)
         return published is not None and published.complete and published.shards == self._run.shards
 
-    def _admit_members(self, log: PublishLog, receipts: FolderReceipts) -> list[RunCommit]:
+    def _admit_runs(self, log: PublishLog, receipts: FolderReceipts) -> list[RunCommit]:
         """Return the commits of the tasks that have left no trace in the folder, and that may share it."""
         if read_folder_owner(self.store).task != self.owner.task:  # the folder was taken over meanwhile
             return []
@@ -116,19 +116,19 @@ class FolderGroup:
 
         return list(filter(is_admitted, self.commits))
 
-    def _add_runs(self, log: PublishLog, receipts: FolderReceipts, members: list[RunCommit]) -> PublishedRun:
-        """Record that the members are published. Returns the run that is to hold their rows."""
+    def _add_runs(self, log: PublishLog, receipts: FolderReceipts, admitted: list[RunCommit]) -> PublishedRun:
+        """Record that the small runs are published. Returns the run of the log that is to hold their rows."""
         owner = log.get_history()
         log.owner_run = (owner.generation, owner.run)
         receipts.add_receipts(
             {
                 guest.run.task: Receipt(guest.build_identity(""), 0, guest.run.run, _list_shard_ends(guest))
-                for guest in members
+                for guest in admitted
                 if guest is not self.founder
             }
         )
 
-        if self.founder is not None and self.founder in members:
+        if self.founder is not None and self.founder in admitted:
             log.load_pages(self.store)  # its run ranks before the groups that other workers have published meanwhile
             run = log.add_run(0, self.founder.run.run)
             run.complete = True
@@ -137,6 +137,6 @@ class FolderGroup:
             if not log.guests:  # the last run of a folder that is not shared counts as that of its owner
                 return run
 
-        run = log.add_run(log.select_result().generation, name_last_run(log, members[0].run.run))
+        run = log.add_run(log.select_result().generation, name_last_run(log, admitted[0].run.run))
         run.complete = True
         return run

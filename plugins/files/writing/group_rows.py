@@ -37,7 +37,7 @@ CreateEncoder = Callable[[PluginContext, SinkContext, list[str]], GroupEncoder]
 
 
 class GroupRows:
-    """The rows of tasks of one batch. A task with a refused row leaves `members`, and makes its dead letters alone.
+    """The rows of tasks of one batch. A task with a refused row leaves `commits`, and makes its dead letters alone.
 
     Args:
         published: The columns of the published files.
@@ -46,29 +46,29 @@ class GroupRows:
     """
 
     def __init__(
-        self, members: list[RunCommit], create_encoder: CreateEncoder, published: list[str], guessed: Mapping[str, str]
+        self, commits: list[RunCommit], create_encoder: CreateEncoder, published: list[str], guessed: Mapping[str, str]
     ) -> None:
-        self.members = members
+        self.commits = commits
         self.encoded: list[EncodedBatch] = []
-        self._batch_name = members[0].plugin.task_batch
+        self._batch_name = commits[0].plugin.task_batch
         self._create_encoder = create_encoder
         self._published = published
         self._guessed = guessed
         self._notices: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
-        """Calls of the members' contexts. They wait for the commit, because an attempt may be given up."""
+        """Calls of the runs' contexts. They wait for the commit, because an attempt may be given up."""
         self._changed_values: list[tuple[Any, ...]] = []
 
-    def encode_members(self) -> None:
-        """Set `encoder` and `encoded`, unless no member is left."""
-        while self.members:
+    def encode_runs(self) -> None:
+        """Set `encoder` and `encoded`, unless no run is left."""
+        while self.commits:
             batches = self._start_attempt()
-            merged = _merge_batches(batch for of_member in batches.values() for batch in of_member)
+            merged = _merge_batches(batch for of_run in batches.values() for batch in of_run)
             try:
                 self.encoded = [self.encoder.encode_rows(batch) for batch in merged]
                 if self._changed_values:
                     self._trace_changed_values(batches)
             except _REFUSALS:
-                self._drop_refused_members(batches)
+                self._drop_refused_runs(batches)
             else:
                 return
 
@@ -86,7 +86,7 @@ class GroupRows:
     def _update_guesses(self, columns: Iterable[str]) -> dict[str, str]:
         older = set(self.encoder.list_typed_columns(self._published))
         guessed = dict(self._guessed) | {name: self._batch_name for name in columns if name not in older}
-        schemas = {batch.schema for member in self.members for batch in member.batches}
+        schemas = {batch.schema for commit in self.commits for batch in commit.batches}
         declared = {field.name for schema in schemas for field in schema.fields if not field.inferred}
         return {name: batch for name, batch in guessed.items() if batch and name not in declared}
 
@@ -94,11 +94,11 @@ class GroupRows:
         return lambda *arguments: self._notices.append((report, arguments))
 
     def _start_attempt(self) -> dict[RunCommit, Sequence[Batch]]:
-        """Create an encoder that has seen no refused row. Returns the batches of each member in the form it takes."""
+        """Create an encoder that has seen no refused row. Returns the batches of each run in the form it takes."""
         self._notices = []
         self._changed_values = []
-        # A change of the columns concerns the whole batch, so one member reports it.
-        first = next((member for member in self.members if member.run.records), self.members[0])
+        # A change of the columns concerns the whole batch, so one run reports it.
+        first = next((commit for commit in self.commits if commit.run.records), self.commits[0])
         context = replace(
             first.plugin,
             warn=self._defer_notice(first.plugin.warn),
@@ -108,33 +108,33 @@ class GroupRows:
         )
         self.encoder = self._create_encoder(context, first.shard, self._published)
 
-        batches = {member: member.batches for member in self.members}
+        batches = {commit: commit.batches for commit in self.commits}
         if not self.encoder.typed:
-            for member in self.members:
-                count_changed = self._defer_notice(member.plugin.count_changed_values)
-                batches[member] = [to_json_batch(batch, count_changed) for batch in member.batches]
+            for commit in self.commits:
+                count_changed = self._defer_notice(commit.plugin.count_changed_values)
+                batches[commit] = [to_json_batch(batch, count_changed) for batch in commit.batches]
 
-        with_records = ([batch for batch in of_member if batch.records] for of_member in batches.values())
-        self.encoder.start_group([of_member[0] for of_member in with_records if of_member], self._is_guessed)
+        with_records = ([batch for batch in of_run if batch.records] for of_run in batches.values())
+        self.encoder.start_group([of_run[0] for of_run in with_records if of_run], self._is_guessed)
         return batches
 
     def _trace_changed_values(self, batches: Mapping[RunCommit, Sequence[Batch]]) -> None:
-        """Encode each member by itself, to learn whose values were not stored exactly."""
-        for member, of_member in batches.items():
+        """Encode each run by itself, to learn whose values were not stored exactly."""
+        for commit, of_run in batches.items():
             self._changed_values = []
-            for batch in of_member:
+            for batch in of_run:
                 self.encoder.encode_rows(batch)
-            self._notices += [(member.plugin.count_changed_values, change) for change in self._changed_values]
+            self._notices += [(commit.plugin.count_changed_values, change) for change in self._changed_values]
 
-    def _drop_refused_members(self, batches: Mapping[RunCommit, Sequence[Batch]]) -> None:
+    def _drop_refused_runs(self, batches: Mapping[RunCommit, Sequence[Batch]]) -> None:
         accepted = []
-        for member, of_member in batches.items():
+        for commit, of_run in batches.items():
             with contextlib.suppress(*_REFUSALS):
-                for batch in of_member:
+                for batch in of_run:
                     self.encoder.encode_rows(batch)
-                accepted.append(member)
-        fail_only_together = len(accepted) == len(self.members)
-        self.members = [] if fail_only_together else accepted
+                accepted.append(commit)
+        fail_only_together = len(accepted) == len(self.commits)
+        self.commits = [] if fail_only_together else accepted
 
 
 def _merge_batches(batches: Iterable[Batch]) -> list[Batch]:

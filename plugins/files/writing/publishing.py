@@ -46,7 +46,7 @@ from plugins.files.writing.log import (
 from plugins.files.writing.manifest import MANIFEST_FILE, walk_manifest
 from plugins.files.writing.merging import SMALL_FILE_BYTES, SMALL_PART_BYTES, PartMerger
 from plugins.files.writing.receipts import FolderReceipts, Receipt
-from plugins.shared.tables.receipts import parse_member
+from plugins.shared.tables.receipts import parse_task_place
 
 
 def build_lost_files_error(path: str, what: str) -> Retryable:
@@ -148,7 +148,7 @@ class RunPublisher:
 
         Its alias ranks before the groups, so adding it as usual would rewrite all pages.
         """
-        if not log.has_receipts or parse_member(guest.task) is None:
+        if not log.has_receipts or parse_task_place(guest.task) is None:
             return False
         only_appends = not (guest.replaces or guest.bookmark or self.replace_by)
         ranks_early = any(run > self.summary.run for run in log.select_result().runs)

@@ -17,7 +17,7 @@ from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from plugins.files.stores.store import FileStore
 from plugins.files.writing.commits import COMMITS_FOLDER
 from plugins.files.writing.log import PublishLog, ShardEnd
-from plugins.shared.tables.receipts import Receipts, parse_member
+from plugins.shared.tables.receipts import Receipts, parse_task_place
 
 RECEIPTS_FOLDER = f"{COMMITS_FOLDER}/@receipts"
 
@@ -45,10 +45,10 @@ class FolderReceipts:
         self._files: dict[str, list[str]] = {}
 
     def find_receipt(self, task: str) -> Receipt | None:
-        member = parse_member(task)
-        if member is None or not self._log.guests:
+        place = parse_task_place(task)
+        if place is None or not self._log.guests:
             return None
-        state = self._load_submission(member.submission).find_state(member.number)
+        state = self._load_submission(place.submission).find_state(place.number)
         return None if state is None else msgspec.json.decode(state, type=Receipt)
 
     def list_receipts(self) -> Iterator[Receipt]:
@@ -62,10 +62,10 @@ class FolderReceipts:
         log = self._log
         changed = set()
         for task, receipt in by_task.items():
-            member = parse_member(task)
-            assert member is not None
-            self._load_submission(member.submission).add_state(member.number, msgspec.json.encode(receipt).decode())
-            changed.add(member.submission)
+            place = parse_task_place(task)
+            assert place is not None
+            self._load_submission(place.submission).add_state(place.number, msgspec.json.encode(receipt).decode())
+            changed.add(place.submission)
             log.has_receipts = True
             # The first few mark the folder as shared, and are the writers that a new task is compared with.
             if len(log.guests) < MAX_LISTED_WRITERS:

@@ -317,7 +317,7 @@ class FileSink(
                 break
             if rows is not None:
                 rows.report_notices()
-                stored.update(rows.members)
+                stored.update(rows.commits)
         return stored
 
     async def read_content(self, task: str) -> SinkContent:

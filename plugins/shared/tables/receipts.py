@@ -18,26 +18,26 @@ _TASK_ID = re.compile(r"([a-z0-9]+-[0-9a-f]{3}-[a-z2-7]{13})([0-9a-f]{3})")
 _FIELD_PREFIX = "field:"
 
 
-class SubmissionMember(NamedTuple):
+class TaskPlace(NamedTuple):
     """A task, as its submission and its number there."""
 
     submission: str
     number: int
 
 
-def parse_member(task: str) -> SubmissionMember | None:
+def parse_task_place(task: str) -> TaskPlace | None:
     """Split the id of a task. Returns None for any other name of a writer, which cannot have a receipt."""
     match = _TASK_ID.fullmatch(task)
-    return SubmissionMember(match[1], int(match[2], 16)) if match else None
+    return TaskPlace(match[1], int(match[2], 16)) if match else None
 
 
-def locate_receipt(task: str) -> SubmissionMember | None:
-    """Do what `parse_member` does, for a database, which lists a submission among its tasks under a special name.
+def locate_receipt(task: str) -> TaskPlace | None:
+    """Do what `parse_task_place` does, for a database, which lists a submission among its tasks under a special name.
 
     The first task of a submission keeps its own state. So a task that is submitted alone needs no second entry.
     """
-    member = parse_member(task)
-    return SubmissionMember(f"(submission {member.submission})", member.number) if member and member.number else None
+    place = parse_task_place(task)
+    return TaskPlace(f"(submission {place.submission})", place.number) if place and place.number else None
 
 
 class Receipts:

@@ -21,7 +21,7 @@ bookmark and scope.
     triggers        undoes or reports what the user's triggers do to copied values
     sequences       advances the user's sequences past the copied values
     group_commit    stores and publishes many small runs in one transaction
-    members         merges the rows of the small tasks that share a table
+    table_runs      merges the rows of the small tasks that share a table
     contents        describes what many tables hold
     table_states    reads and writes the state of many tables or tasks at once
     mirror          commits all tables of a change stream together

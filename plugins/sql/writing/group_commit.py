@@ -8,7 +8,7 @@ A run that cannot be stored as it is leaves the group: it is *declined*. It then
 change columns, make dead letters and report errors. If the database refuses something, the group is cut in halves until
 the run concerned is alone.
 
-Tasks that join a table of other tasks share one load; see `members`. If they need a new or wider column, the group
+Tasks that join a table of other tasks share one load; see `table_runs`. If they need a new or wider column, the group
 ends its transaction, changes the table, and begins again.
 
 A replaced table is emptied, unless rows outside of the group refer to it, such as those of a large child table. It is
@@ -60,15 +60,6 @@ from plugins.sql.database import Database, Row, SqlCondition, TableSchema, Write
 from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
 from plugins.sql.writing.fitting import TableFitter, may_need_spelling
-from plugins.sql.writing.members import (
-    TableMember,
-    describe_member,
-    find_owners,
-    is_empty_stream,
-    merge_batches,
-    plan_rounds,
-    split_round,
-)
 from plugins.sql.writing.moves import RowMover, TableMove
 from plugins.sql.writing.newest_rows import (
     MarkedRows,
@@ -86,6 +77,15 @@ from plugins.sql.writing.state import (
     build_marks_row,
     build_table_row,
 )
+from plugins.sql.writing.table_runs import (
+    TableRun,
+    describe_run,
+    find_owners,
+    is_empty_stream,
+    merge_batches,
+    plan_rounds,
+    split_round,
+)
 from plugins.sql.writing.table_states import COMPACT_TASKS, CompactState, StateKey, StoredState, StoredStates
 from plugins.sql.writing.transfer import RowTransfer
 from plugins.sql.writing.verify import count_rows
@@ -102,7 +102,7 @@ from plugins.sql.writing.writer import (
 _Part = tuple[str, Scope]
 """The rows that a run counts and replaces: a table, or one scope of it."""
 MIN_SHAPES_FOR_LOOKUP = 3
-"""With fewer sets of fields among its members, an upsert saves no statement by asking whether their keys are new."""
+"""With fewer sets of fields among its runs, an upsert saves no statement by asking whether their keys are new."""
 
 
 class WriteKind(enum.Enum):
@@ -229,11 +229,11 @@ class _TableMissing(Exception):
 
 
 class _TableUnfit(Exception):
-    """Ends a transaction, because these members of a load may need other columns."""
+    """Ends a transaction, because these runs of a load may need other columns."""
 
-    def __init__(self, load: "_SharedLoad", members: Sequence[TableMember]) -> None:
+    def __init__(self, load: "_SharedLoad", runs: Sequence[TableRun]) -> None:
         self.load = load
-        self.members = members
+        self.runs = runs
 
 
 class _KnownTable(SchemaManager):
@@ -292,7 +292,7 @@ class _GroupWriter(ShardWriter):
     """A writer that leaves the state and the locks to the group."""
 
     schemas: _KnownTable
-    members: Sequence[TableMember] = ()
+    runs: Sequence[TableRun] = ()
     """Set if it writes one batch that has the records of all these."""
 
     async def open_destination(self, name: str) -> Destination:
@@ -302,10 +302,10 @@ class _GroupWriter(ShardWriter):
         """The transaction has described the table itself."""
 
     async def _arrange_rows(self, write: TableWrite) -> list[TableWrite]:
-        if len(self.members) <= 1:
+        if len(self.runs) <= 1:
             return await super()._arrange_rows(write)
 
-        first, *later = plan_rounds(write, self.members, self._key, self.db.fold_case)
+        first, *later = plan_rounds(write, self.runs, self._key, self.db.fold_case)
         padded = await self._find_padded_fields(write)
         if not self._key:
             return split_round(write, first, padded)
@@ -419,7 +419,7 @@ class _Load:
 
         others = {} if self.state.history.identity else await self.writer.state.list_other_writers()
         history = replace(self.state.history, others=others)
-        return not others or all(member.accepts_history(history, False) for member in self.commits)
+        return not others or all(commit.accepts_history(history, False) for commit in self.commits)
 
     async def admit_first_scope(self) -> None:
         """Open the table to the scopes of the task, unless one has done so. Raises Permanent as `admit_scope` does."""
@@ -454,51 +454,51 @@ class _Load:
     def _list_batches(self) -> Sequence[Batch]:
         return self.commits[0].batches
 
-    def blame_members(self, error: Permanent | RecordError | RecordsRefused) -> None:
-        """Raise _TableUnfit if the error of `prepare_writes` concerns members. A single run has none."""
+    def blame_runs(self, error: Permanent | RecordError | RecordsRefused) -> None:
+        """Raise _TableUnfit if the error of `prepare_writes` concerns runs that share a load. Not for a single run."""
 
 
-def _report_columns(members: Sequence[TableMember], missing: Sequence[str], present: Sequence[str]) -> None:
-    """Tell each member which of its own fields still lack a column.
+def _report_columns(runs: Sequence[TableRun], missing: Sequence[str], present: Sequence[str]) -> None:
+    """Tell each run which of its own fields still lack a column.
 
     As a method of the load, it would make a reference cycle, which keeps all rows in memory until a garbage collection.
     """
-    for member in members:
-        if member.batches:
-            member.commit.plugin.report_columns([name for name in missing if name in member.fields], present)
+    for run in runs:
+        if run.batches:
+            run.commit.plugin.report_columns([name for name in missing if name in run.fields], present)
 
 
 class _SharedLoad(_Load):
-    """The rows of the runs that join a table and have the same `TableMember.shape`."""
+    """The rows of the runs that join a table and have the same `TableRun.shape`."""
 
-    def __init__(self, group: "GroupCommit", first: TableMember, state: StoredState) -> None:
-        # Only `change_columns` chooses types, and it tells the member concerned.
-        self.members = [first]
-        report_columns = functools.partial(_report_columns, self.members)
+    def __init__(self, group: "GroupCommit", first: TableRun, state: StoredState) -> None:
+        # Only `change_columns` chooses types, and it tells the run concerned.
+        self.runs = [first]
+        report_columns = functools.partial(_report_columns, self.runs)
         context = replace(first.commit.plugin, report_columns=report_columns, report_times=lambda _: None)
         super().__init__(group, dataclasses.replace(first.commit, plugin=context), state, WriteKind.JOIN)
         self.commits = [first.commit]
         if first.schema is not None:
-            self.writer.members = self.members
+            self.writer.runs = self.runs
 
-    def add_member(self, member: TableMember) -> None:
-        self.members.append(member)
-        self.commits.append(member.commit)
+    def add_run(self, run: TableRun) -> None:
+        self.runs.append(run)
+        self.commits.append(run.commit)
 
     def _list_batches(self) -> Sequence[Batch]:
-        return merge_batches(self.members)
+        return merge_batches(self.runs)
 
-    def list_written_columns(self, member: TableMember) -> list[str]:
+    def list_written_columns(self, run: TableRun) -> list[str]:
         written = self.claims.get((self.name, TableClaim.WROTE), set())
-        if member.schema is None:  # all members have the same fields
+        if run.schema is None:  # all runs have the same fields
             return sorted(written)
-        return sorted(written.intersection(map(self.writer.db.fold_case, member.fields)))
+        return sorted(written.intersection(map(self.writer.db.fold_case, run.fields)))
 
-    def blame_members(self, error: Permanent | RecordError | RecordsRefused) -> None:
+    def blame_runs(self, error: Permanent | RecordError | RecordsRefused) -> None:
         if isinstance(error, RecordsRefused):
-            suspects = find_owners(self.members, error.errors)
+            suspects = find_owners(self.runs, error.errors)
         elif isinstance(error, RecordError) or error.code == "column":  # it names at most the first of them
-            suspects = self.members
+            suspects = self.runs
         else:
             return
         if suspects:
@@ -509,8 +509,8 @@ class _SharedLoad(_Load):
         state = StateTables(self.writer.db, self.writer.state.place, COMPACT_TASKS, self.name)
         return TableOwnership(self.writer.db, state, schemas, COMPACT_TASKS)
 
-    async def change_columns(self, members: Sequence[TableMember]) -> set[RunCommit]:
-        """Add and widen columns as each member would alone. Call it outside of transactions.
+    async def change_columns(self, runs: Sequence[TableRun]) -> set[RunCommit]:
+        """Add and widen columns as each run would alone. Call it outside of transactions.
 
         Returns the runs whose records still do not fit.
         """
@@ -524,22 +524,22 @@ class _SharedLoad(_Load):
         plan = self.writer.plan_shared_table(name)
 
         unfit = set()
-        for member in members:
-            schemas.context = member.commit.plugin
+        for run in runs:
+            schemas.context = run.commit.plugin
             fitter = TableFitter(db, ownership.state, schemas, ownership)
             pending = PendingRecords()
-            for batch in member.batches:
+            for batch in run.batches:
                 pending.add_batch(batch)
             try:
                 for batch in pending.batches:
                     self.writer.validate_batch(batch)
-                    schemas.check_column_names(name, member.fields)
+                    schemas.check_column_names(name, run.fields)
                     columns = index_columns(db, await schemas.track_table(name))
-                    missing = set(map(db.fold_case, member.fields)) - columns.keys()
+                    missing = set(map(db.fold_case, run.fields)) - columns.keys()
                     await ownership.store_claims(name, {TableClaim.CREATED: missing})
                     await fitter.fit_batch(plan, batch, columnar=False)
             except (Permanent, RecordError, RecordsRefused):
-                unfit.add(member.commit)
+                unfit.add(run.commit)
         return unfit
 
 
@@ -574,11 +574,11 @@ class GroupCommit:
                     if not await self._create_tables(loads):
                         continue  # the tables exist now, so the next transaction can fill them
                     loads = await self._write_rows(loads)
-                    stored = await self._fence_members(loads)
+                    stored = await self._fence_runs(loads)
                     is_reported = True  # another attempt would count the changed values twice
                     await self._write_state(stored, loads)
             except _TableUnfit as unfit:
-                declined = await self._fit_members(unfit.load, unfit.members)
+                declined = await self._fit_runs(unfit.load, unfit.runs)
                 commits = [commit for commit in commits if commit not in declined]
                 continue
             except CollectError as error:
@@ -595,12 +595,12 @@ class GroupCommit:
             self.stored.update(commit for load in loads for commit in load.commits)
             commits = later
 
-    async def _fit_members(self, load: _SharedLoad, members: Sequence[TableMember]) -> set[RunCommit]:
-        """Change the table once for each member. Returns the runs to decline, because that has not helped."""
-        untried = [member for member in members if member.commit not in self._fitted and member.schema is not None]
+    async def _fit_runs(self, load: _SharedLoad, runs: Sequence[TableRun]) -> set[RunCommit]:
+        """Change the table once for each run. Returns the runs to decline, because that has not helped."""
+        untried = [run for run in runs if run.commit not in self._fitted and run.schema is not None]
         if not untried:
-            return {member.commit for member in members}
-        self._fitted.update(member.commit for member in untried)
+            return {run.commit for run in runs}
+        self._fitted.update(run.commit for run in untried)
         return await load.change_columns(untried)
 
     async def _plan_loads(self, commits: Sequence[RunCommit]) -> tuple[list[_Load], list[RunCommit]]:
@@ -628,12 +628,12 @@ class GroupCommit:
                 continue
 
             if kind is WriteKind.JOIN:
-                member = describe_member(commit, tables[name].columns)
-                shape = member.shape
+                run = describe_run(commit, tables[name].columns)
+                shape = run.shape
                 if shape in shared:
-                    shared[shape].add_member(member)
+                    shared[shape].add_run(run)
                 else:
-                    shared[shape] = _SharedLoad(self, member, state)
+                    shared[shape] = _SharedLoad(self, run, state)
                     loads.append(shared[shape])
             else:
                 loads.append(_Load(self, commit, state, kind))
@@ -753,7 +753,7 @@ class GroupCommit:
                 return False
             await load.prepare_writes()
         except (Permanent, RecordError, RecordsRefused) as error:
-            load.blame_members(error)
+            load.blame_runs(error)
             if len(load.commits) > 1:
                 raise  # one of its runs may be at fault, which `store_runs` finds by cutting the group in halves
             return False
@@ -903,11 +903,11 @@ class GroupCommit:
                     await load.create_staging_table()
         return loads
 
-    async def _fence_members(self, loads: Sequence[_Load]) -> StoredStates:
+    async def _fence_runs(self, loads: Sequence[_Load]) -> StoredStates:
         """Call it after the rows are written, because the other groups of a submission wait from now on."""
         stored = StoredStates(self.db, self.place)
         new = [commit for load in loads if not load.state.history.identity for commit in load.commits]
-        await stored.fence_new_members(list(map(_get_state_key, new)))
+        await stored.fence_new_tasks(list(map(_get_state_key, new)))
         return stored
 
     async def _write_state(self, stored: StoredStates, loads: Sequence[_Load]) -> None:
@@ -950,11 +950,11 @@ def _build_checkpoints(commit: RunCommit) -> dict[str, Checkpoint]:
 
 
 def _add_compact_states(stored: StoredStates, load: _SharedLoad) -> None:
-    for member in load.members:
-        commit = member.commit
+    for run in load.runs:
+        commit = run.commit
         identity = commit.build_identity("")
         ends = {shard: (end.position, end.committed_records or 0) for shard, end in _build_checkpoints(commit).items()}
-        state = CompactState(identity, commit.run.generation, commit.run.run, ends, load.list_written_columns(member))
+        state = CompactState(identity, commit.run.generation, commit.run.run, ends, load.list_written_columns(run))
         stored.add_compact_state(_get_state_key(commit), state, allows_receipt=commit.allows_receipts)
 
     stored.add_row((COMPACT_TASKS, load.name), build_table_row("", load.name))

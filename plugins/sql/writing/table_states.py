@@ -147,7 +147,7 @@ class StoredStates:
         counts = await self._select_rows(COUNTS, "min_rows", known, lock)
         staging = await self._select_rows(TABLES, "staging", known, " AND staging <> ''")
         identities = await self._select_rows(IDENTITIES, "identity", keys)
-        with_receipt = await self.find_known_members([key for key in keys if not identities[key]])
+        with_receipt = await self.find_known_tasks([key for key in keys if not identities[key]])
         claims = await self._select_claims(keys, has_scopes=has_scopes)
         writers = group_rows([]) if has_scopes else await self._select_writers({name for _, name in keys})
 
@@ -169,7 +169,7 @@ class StoredStates:
             )
         return states
 
-    async def find_known_members(self, keys: Collection[StateKey]) -> set[StateKey]:
+    async def find_known_tasks(self, keys: Collection[StateKey]) -> set[StateKey]:
         """Find the tasks of bulk submits that have a receipt or an identity.
 
         One statement reads both, because a receipt may become an identity at any time.
@@ -200,10 +200,10 @@ class StoredStates:
             raise Retryable(f"{self.db.label}: another task has just taken the table over", code="conflict")
         self._receipts = {row: Receipts.decode(text) for row in rows for (text,) in stored[row]}
 
-    async def fence_new_members(self, keys: Collection[StateKey]) -> None:
+    async def fence_new_tasks(self, keys: Collection[StateKey]) -> None:
         """Keep others from storing the first state of these tasks. Raises Retryable if one of them was faster."""
         await self._lock_receipts(keys)
-        if await self.find_known_members(keys):
+        if await self.find_known_tasks(keys):
             raise Retryable(f"{self.db.label}: another executor has stored the same run", code="conflict")
 
     async def detach_receipt(self, key: StateKey) -> None:
@@ -283,7 +283,7 @@ class StoredStates:
                 self._add_values(CLAIMS_TABLE, ownership.build_claim_row(name, claim, field))
 
     def add_compact_state(self, key: StateKey, state: CompactState, *, allows_receipt: bool) -> None:
-        """Add the first state of a task. Call `fence_new_members` before."""
+        """Add the first state of a task. Call `fence_new_tasks` before."""
         if allows_receipt and key in self._places:
             row, number = self._places[key]
             self._receipts[row].add_receipt(number, replace(state, fields=[]).encode(), state.fields)
@@ -357,7 +357,7 @@ async def load_expanded_state(ownership: TableOwnership, name: str) -> SinkHisto
     key = (ownership.task, name)
     stored = StoredStates(ownership.db, ownership.state.place)
     history = await ownership.load_state()
-    if not history.identity and await stored.find_known_members([key]):
+    if not history.identity and await stored.find_known_tasks([key]):
         async with ownership.db.transaction():
             await stored.detach_receipt(key)
     elif not is_compact(history.identity):

@@ -111,7 +111,7 @@ class TableWrite(msgspec.Struct, frozen=True):
         removes: The rows are deleted even if the sink keeps those that the source deletes.
         encoded_fields: If not empty, the records are `EncodedRows` with these fields.
         expects_new_keys: The rows of an upsert are only inserted, so the database refuses a key that it has.
-        kept: Fields that only other members of a group write. An update leaves their columns alone.
+        kept: Fields that only other runs of a group write. An update leaves their columns alone.
 
     """
 

@@ -118,7 +118,7 @@ class Folder(Task):
             assert await sink.verify_shards(shard, ["0"], discard=True) == {"0": "end"}
             await sink.publish(RunSummary(task=shard.task, run=FIRST_RUN, shards=["0"], records=1))
 
-    async def commit_members(self, numbers: Sequence[int]) -> None:
+    async def commit_together(self, numbers: Sequence[int]) -> None:
         await self.commit_alone(set(numbers) - await self.commit_group(numbers))
 
     def select(self, columns: str) -> list[Any]:
@@ -162,7 +162,7 @@ async def test_a_group_leaves_one_file(tmp_path: Path, place: Place | None, kind
 
 @FORMATS
 @pytest.mark.parametrize("variant", ["plain", "partitions", "computed"])
-async def test_a_member_ends_as_it_would_alone(tmp_path: Path, kind: Any, variant: str) -> None:
+async def test_a_task_ends_as_it_would_alone(tmp_path: Path, kind: Any, variant: str) -> None:
     rng = random.Random(variant)
     ids = itertools.count()
     shapes: list[Record] = [{}, {"n": 1 << 40}, {"n": None}, {"note": "é,\"'"}, {"ok": True, "n": 3}]
@@ -217,7 +217,7 @@ async def test_a_type_that_the_batch_has_guessed_widens(tmp_path: Path, first: i
 # ---- other jobs
 
 
-async def test_later_jobs_know_the_members(tmp_path: Path) -> None:
+async def test_later_jobs_know_the_tasks(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     await folder.append(range(12))
     await folder.append([0, 1, 11], attempt=2)
@@ -233,7 +233,7 @@ async def test_later_jobs_know_the_members(tmp_path: Path) -> None:
     folder.check([*range(12), 0, 11])
 
 
-async def test_a_lone_member_keeps_its_folder_to_itself(tmp_path: Path) -> None:
+async def test_a_lone_task_keeps_its_folder_to_itself(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     await folder.append([0])
     assert folder.verify(name_task(0))["runs"] == {FIRST_RUN: 1}
@@ -251,27 +251,27 @@ async def test_groups_join_the_tasks_from_before_an_upgrade(tmp_path: Path) -> N
 
 
 @FORMATS
-async def test_a_member_erases_rows_of_a_shared_file(tmp_path: Path, kind: Any) -> None:
+async def test_a_task_erases_rows_of_a_shared_file(tmp_path: Path, kind: Any) -> None:
     folder = Folder(tmp_path, kind)
     task = name_task(9)
     await folder.run(0, [0])
-    await folder.commit_members(range(1, 10))
+    await folder.commit_together(range(1, 10))
     with pytest.raises(Permanent, match="shared"):
         await folder.call("erase_records", Erasure(task=task, field="id", values=("9",), spares_shared=True))
     with pytest.raises(Permanent, match="shared"):
         folder.verify(task)
     assert await folder.call("erase_records", Erasure(task=task, field="id", values=("9",))) == 1
     assert await folder.call("find_remains", Erasure(task=task, field="id", values=("end",)))  # a position
-    await folder.commit_members([9])
+    await folder.commit_together([9])
     folder.check(range(9))
 
 
-async def test_a_takeover_forgets_the_members(tmp_path: Path) -> None:
+async def test_a_takeover_forgets_the_tasks(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
-    await folder.commit_members(range(10))
+    await folder.commit_together(range(10))
     await folder.call("take_over", "t")
     await folder.run(1, [50], generation=1, replaces=True)
-    await folder.commit_members([11])
+    await folder.commit_together([11])
     folder.check([11, 50])
     assert not (await folder.call("read_history", name_task(9))).identity
 
@@ -279,13 +279,13 @@ async def test_a_takeover_forgets_the_members(tmp_path: Path) -> None:
 # ---- cost
 
 
-async def test_the_cost_of_a_member_does_not_grow(tmp_path: Path) -> None:
+async def test_the_cost_of_a_task_does_not_grow(tmp_path: Path) -> None:
     folder = Folder(tmp_path)
     calls = Counter[int]()
     sizes: list[int] = []
     with watch_store(lambda _: calls.update([len(sizes) // 5]), CHANGES + READS):
         for start in range(0, 250, 10):
-            await folder.commit_members(range(start, start + 9))
+            await folder.commit_together(range(start, start + 9))
             await folder.commit_alone([start + 9])
             sizes.append(sum(path.stat().st_size for path in folder.path.glob("_commits/**/*") if path.is_file()))
     assert calls[4] <= calls[1]
@@ -301,19 +301,19 @@ STEPS = pytest.mark.parametrize(("step", "start"), [("members", 0), ("members", 
 async def prepare_fault(base: Path, place: Place | None, step: str, start: int) -> tuple[Folder, Any, range]:
     """Return a folder with `start` tasks, the action that is to meet the fault, and its tasks."""
     folder = Folder(base, bucket=place)
-    await folder.commit_members(range(start))
+    await folder.commit_together(range(start))
     numbers = range(start, start + (1 if step == "alone" else 3))
     return folder, getattr(folder, f"commit_{step}")(numbers), numbers
 
 
 async def repeat_tasks(folder: Folder, numbers: range, *, is_alone: bool) -> None:
-    await (folder.commit_alone if is_alone else folder.commit_members)(numbers)
-    await folder.commit_members([20, 21])
+    await (folder.commit_alone if is_alone else folder.commit_together)(numbers)
+    await folder.commit_together([20, 21])
 
 
 @STEPS
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # a dead node closes no files
-async def test_a_member_may_die_at_any_change(tmp_path: Path, place: Place | None, step: str, start: int) -> None:
+async def test_a_task_may_die_at_any_change(tmp_path: Path, place: Place | None, step: str, start: int) -> None:
     for at in itertools.count(0, 3 if place else 1):
         folder, action, numbers = await prepare_fault(tmp_path / str(at), place, step, start)
         if not await crash_during(action, at):
@@ -340,7 +340,7 @@ async def freeze_during(action: Any, at: int, names: tuple[str, ...], meanwhile:
 
 @STEPS
 @pytest.mark.parametrize("names", [CHANGES, pytest.param(READS, marks=pytest.mark.slow)], ids=["changes", "reads"])
-async def test_a_member_may_freeze_at_any_call(
+async def test_a_task_may_freeze_at_any_call(
     tmp_path: Path, place: Place | None, step: str, start: int, names: tuple[str, ...]
 ) -> None:
     for at in itertools.count(0, 5 if place else 1):

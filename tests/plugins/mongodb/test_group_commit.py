@@ -321,7 +321,7 @@ async def test_each_task_counts_its_own_changed_values(worker: Worker) -> None:
     assert worker.items.distinct("at") == [dt.datetime.fromisoformat("2030-01-01")]
 
 
-def build_members(numbers: range) -> dict[str, list[Record]]:
+def build_submission_tasks(numbers: range) -> dict[str, list[Record]]:
     return {name_task(number): [{"id": number, f"c{number % 3}": 1}] for number in numbers}
 
 
@@ -335,14 +335,14 @@ async def test_a_receipt_stands_for_the_state_of_a_task(worker: Worker, sink: di
         documents = [document for name in names for document in worker.database[name].find(own, {"min_documents": 0})]
         return sorted(str(sorted(document.items())).replace(task, "") for document in documents)
 
-    await worker.run_all(build_members(range(1)), sink)
-    await worker.run_all(build_members(range(1, 2)), sink, is_mesh_upgraded=False)
-    await worker.run_all(build_members(range(2, 30)), sink)
+    await worker.run_all(build_submission_tasks(range(1)), sink)
+    await worker.run_all(build_submission_tasks(range(1, 2)), sink, is_mesh_upgraded=False)
+    await worker.run_all(build_submission_tasks(range(2, 30)), sink)
     assert worker.database["_collect_tasks"].count_documents({}) == 3
     assert read_state(name_task(1))
     assert not read_state(name_task(4))
 
-    reports = await worker.run_all(build_members(range(1, 5)), sink)  # their reports were lost
+    reports = await worker.run_all(build_submission_tasks(range(1, 5)), sink)  # their reports were lost
     assert [(count_stored(report), report.counts.written) for report in reports] == [(1, 0)] * 4
     assert read_state(name_task(4)) == read_state(name_task(1))
     assert (await worker.run(name_task(5), [{"id": 99}], sink, past=TaskPast((2,), "b"))).code == "sink-foreign"
@@ -354,8 +354,8 @@ async def test_a_receipt_stands_for_the_state_of_a_task(worker: Worker, sink: di
 @ON_REPLICA_SET
 async def test_no_task_deletes_the_documents_of_those_with_receipts(worker: Worker, sink: dict[str, Any]) -> None:
     replaces = {"mode": "replace", "key": []}
-    await worker.run_all(build_members(range(1)), sink)
-    await worker.run_all(build_members(range(1, 3)), sink)
+    await worker.run_all(build_submission_tasks(range(1)), sink)
+    await worker.run_all(build_submission_tasks(range(1, 3)), sink)
     assert (await worker.run_again(name_task(0), [{"id": 9}], replaces)).code == "table-taken"
     assert worker.list_ids() == [0, 1, 2]
 
@@ -367,10 +367,10 @@ async def test_no_task_deletes_the_documents_of_those_with_receipts(worker: Work
 @ON_REPLICA_SET
 @pytest.mark.core
 @pytest.mark.parametrize(("frozen", "rival"), [("group", "group"), ("group", "steps"), ("steps", "group")])
-async def test_a_frozen_member_stores_nothing_twice(
+async def test_a_frozen_task_stores_nothing_twice(
     worker: Worker, frozen: str, rival: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await worker.run_all(build_members(range(2)), APPEND)
+    await worker.run_all(build_submission_tasks(range(2)), APPEND)
     owner, step = (group_commit._GroupWriter, "write_runs") if frozen == "group" else (MongoSink, "write_identity")
     original = getattr(owner, step)
 

@@ -46,7 +46,7 @@ def report_success(harness: CoreHarness, bundle: JobBundle, keys: list[JobKey], 
     harness.flush()
 
 
-def test_one_report_ends_all_members_and_frees_their_credit(harness: CoreHarness) -> None:
+def test_one_report_ends_all_jobs_and_frees_their_credit(harness: CoreHarness) -> None:
     bundle, keys = submit_bundle(harness)
     assert (harness.core.executor.running_count, harness.core.executor.compute_credit()) == (5, (3, 8))
     report_success(harness, bundle, keys)
@@ -56,7 +56,7 @@ def test_one_report_ends_all_members_and_frees_their_credit(harness: CoreHarness
 
 
 @pytest.mark.parametrize(("wish", "state"), [("cancel", "cancelled"), ("pause", "running")])
-def test_a_command_stops_one_member(harness: CoreHarness, wish: str, state: str) -> None:
+def test_a_command_stops_one_job(harness: CoreHarness, wish: str, state: str) -> None:
     bundle, (first, *others) = submit_bundle(harness)
     harness.send_command(first.task, wish)
     assert harness.stops == [(first, wish == "pause")]
@@ -68,7 +68,7 @@ def test_a_command_stops_one_member(harness: CoreHarness, wish: str, state: str)
 
 
 @pytest.mark.parametrize("wish", ["priority", "pause"])
-def test_a_member_may_succeed_in_its_bundle_after_a_command(harness: CoreHarness, wish: str) -> None:
+def test_a_job_may_succeed_in_its_bundle_after_a_command(harness: CoreHarness, wish: str) -> None:
     bundle, keys = submit_bundle(harness)
     harness.send_command(keys[2].task, wish, priority=9)
     report_success(harness, bundle, keys)
@@ -77,7 +77,7 @@ def test_a_member_may_succeed_in_its_bundle_after_a_command(harness: CoreHarness
 
 
 @pytest.mark.parametrize("wish", ["priority", "cancel"])
-def test_a_command_right_after_the_success_of_a_member_changes_nothing(harness: CoreHarness, wish: str) -> None:
+def test_a_command_right_after_the_success_of_a_job_changes_nothing(harness: CoreHarness, wish: str) -> None:
     bundle, keys = submit_bundle(harness)
     report_success(harness, bundle, keys[:1])
     harness.send_command(keys[0].task, wish, priority=9)
@@ -122,14 +122,14 @@ def test_a_steward_takes_at_once_only_the_places_that_no_other_node_has(share: i
     assert len(steward.bundles[0].specs) == size
 
 
-def test_a_drain_stops_all_members(harness: CoreHarness) -> None:
+def test_a_drain_stops_all_jobs(harness: CoreHarness) -> None:
     _, keys = submit_bundle(harness)
     harness.core.executor.drain_jobs()
     harness.flush()
     assert harness.stops == [(key, True) for key in keys]
 
 
-def test_each_member_has_the_rate_of_its_task(harness: CoreHarness) -> None:
+def test_each_job_has_the_rate_of_its_task(harness: CoreHarness) -> None:
     harness.submit(*[make_spec(limits={"rate": rate}) for rate in (3.0, 4.0)] * 3)
     assert [[job.rate for job in bundle] for bundle in harness.bundles] == [[3.0] * 3, [4.0] * 3]
 
@@ -142,12 +142,12 @@ def test_mixed_priorities_stay_in_bundles_and_go_in_order(harness: CoreHarness) 
 
 
 def list_common_parts(bundle: JobBundle) -> list[TaskSpec]:
-    """Return the specs of the members without the one plain option that these tests use."""
+    """Return the specs of the jobs without the one plain option that these tests use."""
     specs = [decode_spec(job.spec) for job in bundle]
     return [replace(spec, source=spec.source | {"url": ""}) for spec in specs]
 
 
-def test_members_differ_only_in_their_key_and_plain_options() -> None:
+def test_jobs_differ_only_in_their_key_and_plain_options() -> None:
     harness = CoreHarness(concurrency=64)
     harness.set_members()
     sections: list[dict[str, Any]] = [
@@ -164,7 +164,7 @@ def test_members_differ_only_in_their_key_and_plain_options() -> None:
         assert others == [first, first]
 
 
-def test_members_with_a_new_priority_form_a_bundle_of_their_own() -> None:
+def test_jobs_with_a_new_priority_form_a_bundle_of_their_own() -> None:
     harness = CoreHarness(concurrency=64)
     harness.set_members()
     harness.core.executor.paused = True
@@ -212,7 +212,7 @@ def test_named_tasks_share_no_bundle(harness: CoreHarness) -> None:
     [{}, {"limits": {"rate": 3.0}}, {"errors": {"dead_letters": False}}, {"transform": [{"plugin": "fields"}]}],
     ids=str,
 )
-def test_a_member_gets_the_job_of_a_live_task(more: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_job_gets_the_job_of_a_live_task(more: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
     def start_first_job() -> Job:
         harness = CoreHarness()
         harness.set_members()
@@ -227,15 +227,15 @@ def test_a_member_gets_the_job_of_a_live_task(more: dict[str, Any], monkeypatch:
         results = job.results and replace(job.results, positions=())
         return replace(job, host="", hints={}, results=results, checkpoint_key=key)
 
-    member = start_first_job()
+    bundled = start_first_job()
     monkeypatch.setattr("node.core.scheduling.steward.can_queue_in_bulk", lambda _: False)
-    assert asdict(member) == asdict(start_first_job())
+    assert asdict(bundled) == asdict(start_first_job())
 
 
 FINDINGS = JobCounts(2, 2, fields={"": ["id"]}, names=BoundNames(columns={"": ["id"]}, bound={"": ["email"]}))
 
 
-def test_what_a_member_has_found_stays_its_own(harness: CoreHarness) -> None:
+def test_what_a_job_has_found_stays_its_own(harness: CoreHarness) -> None:
     bundle, (first, *others) = submit_bundle(harness)
     done = [(FINDINGS, [first]), (JobCounts(2, 2, names=BoundNames(columns={"": ["other"]})), others)]
     harness.core.handle_runner_reports([BundleReport(bundle, done)], harness.now, harness.wall)
@@ -302,7 +302,7 @@ def test_a_bundle_on_another_node_runs_once(lose: type[messages.ReplicaMessage] 
 
 
 @pytest.mark.parametrize("lose", [None, messages.BundleSucceeded])
-def test_members_that_differ_only_in_size_share_a_message_and_an_outcome(
+def test_jobs_that_differ_only_in_size_share_a_message_and_an_outcome(
     lose: type[messages.ReplicaMessage] | None,
 ) -> None:
     steward, other, tasks = make_remote_bundle()
@@ -335,7 +335,7 @@ def test_many_unconfirmed_successes_are_repeated_in_portions(monkeypatch: pytest
     assert [[report.key.task for report in reports] for reports in sent] == [tasks[:2], tasks[2:4], tasks[4:]]
 
 
-def test_members_that_are_leased_again_after_their_success_do_not_run() -> None:
+def test_jobs_that_are_leased_again_after_their_success_do_not_run() -> None:
     steward, other, tasks = make_remote_bundle()
     deliver_messages(steward, other)
     report_success(other, other.bundles[0], list(other.jobs))
@@ -345,7 +345,7 @@ def test_members_that_are_leased_again_after_their_success_do_not_run() -> None:
     assert (set(map(steward.run_state, tasks)), len(other.started)) == ({"succeeded"}, 4)
 
 
-def test_a_member_on_another_node_is_cancelled_by_itself() -> None:
+def test_a_job_on_another_node_is_cancelled_by_itself() -> None:
     steward, other, tasks = make_remote_bundle()
     steward.send_command(tasks[0], "cancel")
     deliver_messages(steward, other)

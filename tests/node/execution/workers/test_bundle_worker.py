@@ -1,4 +1,4 @@
-"""Bundles in a real worker process. Whatever happens to a member, each record is stored once."""
+"""Bundles in a real worker process. Whatever happens to a job, each record is stored once."""
 
 import json
 import os
@@ -48,7 +48,7 @@ class BlockingFileSink(FileSink):
     async def commit(self, expected: Any, to: Checkpoint) -> None:
         await super().commit(expected, to)
         while self.path.with_suffix(".hold").exists():
-            time.sleep(0.01)  # noqa: ASYNC251 -- it must block the other members too
+            time.sleep(0.01)  # noqa: ASYNC251 -- it must block the other jobs too
 
 
 class InlineSink(BlockingFileSink):
@@ -105,7 +105,7 @@ class WorkerBundleHarness:
             )
             for n in range(count)
         ]
-        self.runner.submit_jobs(JobBundle(jobs[0], {member.key: member.spec for member in jobs}))
+        self.runner.submit_jobs(JobBundle(jobs[0], {job.key: job.spec for job in jobs}))
 
     async def wait_for_results(self) -> list[str]:
         await wait_for_worker(lambda: not self.runner.list_running_jobs())
@@ -124,7 +124,7 @@ class WorkerBundleHarness:
         return await self.wait_for_results()
 
     async def block_worker(self, name: str) -> Path:
-        """Start a bundle, and wait until its second member blocks the worker. Delete the file to let it go on."""
+        """Start a bundle, and wait until its second job blocks the worker. Delete the file to let it go on."""
         hold = self.folder / f"{name}1.hold"
         hold.touch()
         self.start(name)
@@ -146,7 +146,7 @@ async def trial(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
     await trial.runner.close()
 
 
-async def test_only_a_member_without_a_plain_success_leaves_its_bundle(trial: WorkerBundleHarness) -> None:
+async def test_only_a_job_without_a_plain_success_leaves_its_bundle(trial: WorkerBundleHarness) -> None:
     assert await trial.run("plain") == ["together"] * 3
     assert [trial.read_pid("plain0")] == trial.runner.list_worker_pids()
     assert await trial.run("fails", fail_at=0) == ["together", "failed", "together"]
@@ -154,7 +154,7 @@ async def test_only_a_member_without_a_plain_success_leaves_its_bundle(trial: Wo
     assert await trial.run("waits", pause=0.01, size=1) == ["together"] * 3
 
 
-async def test_a_long_member_holds_up_no_other_and_goes_on_as_a_job(trial: WorkerBundleHarness) -> None:
+async def test_a_long_job_holds_up_no_other_and_goes_on_alone(trial: WorkerBundleHarness) -> None:
     trial.start("a", pause=TIMEOUT)
     await wait_for_worker(lambda: "a1" in trial.has_progressed and len(trial.ends) == 2)
     assert trial.runner.list_running_jobs() == (make_job_key("a1"),)
@@ -162,13 +162,13 @@ async def test_a_long_member_holds_up_no_other_and_goes_on_as_a_job(trial: Worke
     assert await trial.wait_for_results() == ["together", "stopped", "together"]
 
 
-async def test_a_member_is_stopped_by_itself(trial: WorkerBundleHarness) -> None:
+async def test_a_job_is_stopped_by_itself(trial: WorkerBundleHarness) -> None:
     trial.start("a", pause=TIMEOUT)
     trial.runner.stop_job(make_job_key("a1"), drain=False)
     assert await trial.wait_for_results() == ["together", "stopped", "together"]
 
 
-async def test_the_members_of_a_dead_worker_are_stopped_and_suspected(trial: WorkerBundleHarness) -> None:
+async def test_the_jobs_of_a_dead_worker_are_stopped_and_suspected(trial: WorkerBundleHarness) -> None:
     hold = await trial.block_worker("a")
     trial.start("b")
     os.kill(trial.read_pid("a1"), signal.SIGKILL)
@@ -180,7 +180,7 @@ async def test_the_members_of_a_dead_worker_are_stopped_and_suspected(trial: Wor
 
 
 @pytest.mark.parametrize("trial", [2], indirect=True)
-async def test_the_members_are_divided_among_the_workers(trial: WorkerBundleHarness) -> None:
+async def test_the_jobs_are_divided_among_the_workers(trial: WorkerBundleHarness) -> None:
     assert await trial.run("a", 4) == ["together"] * 4
     assert sorted(trial.read_pid(f"a{n}") for n in range(4)) == sorted(trial.runner.list_worker_pids() * 2)
 
@@ -190,7 +190,7 @@ async def test_a_bundle_of_inline_plugins_runs_like_any_other(trial: WorkerBundl
     assert [trial.read_pid("a0")] == trial.runner.list_worker_pids()
 
 
-async def test_closing_stops_the_members(trial: WorkerBundleHarness) -> None:
+async def test_closing_stops_the_jobs(trial: WorkerBundleHarness) -> None:
     trial.start("a", pause=TIMEOUT)
     await wait_for_worker(lambda: len(trial.ends) == 2)
     await trial.runner.close()

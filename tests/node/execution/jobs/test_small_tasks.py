@@ -1,6 +1,6 @@
-"""Members with the real source `http`, transforms and SQLite, in this process. A plain SELECT is the judge.
+"""Small tasks with the real source `http`, transforms and SQLite, in this process. A plain SELECT is the judge.
 
-`tests/combinations/test_members.py` compares generated members with the same tasks alone, on a real node.
+`tests/combinations/test_small_tasks.py` compares generated small tasks with the same tasks alone, on a real node.
 """
 
 import asyncio
@@ -28,8 +28,8 @@ from node.execution.host.sandbox import Sandboxes
 from node.execution.host.secrets import Secrets
 from node.execution.jobs import small_runs
 from node.execution.jobs.job import JobRun
-from node.execution.jobs.members import LateBundles, LeaseContext
 from node.execution.jobs.shards import ShardRun
+from node.execution.jobs.small_tasks import LateBundles, LeaseContext
 from node.execution.pipeline.pipeline import Pipeline
 from node.job_catalog import handle_job
 from node.spec.connections import Connection
@@ -168,7 +168,7 @@ def list_rows(*ids: int) -> list[Record]:
     return [{"id": number, "n": number} for number in ids]
 
 
-async def test_members_need_no_pipeline_and_share_their_expressions(
+async def test_small_tasks_need_no_pipeline_and_share_their_expressions(
     worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = []
@@ -192,7 +192,7 @@ async def test_members_need_no_pipeline_and_share_their_expressions(
     assert sum(calls) == 40 > len(calls)
 
 
-async def test_only_the_member_with_a_bad_row_or_name_needs_a_pipeline(worker: Worker) -> None:
+async def test_only_the_small_task_with_a_bad_row_or_name_needs_a_pipeline(worker: Worker) -> None:
     transform = [use_fields(types={"n": "integer"}, compute={"twice": "id * 2"})]
     pages: list[Page] = [list_rows(1), [{"id": 2, "n": "many"}, *list_rows(3)], [{"id": 4}], 404, list_rows(5)]
     # The table must exist. The sink would decline the others while the pipeline of the second is creating it.
@@ -212,7 +212,7 @@ async def test_only_the_member_with_a_bad_row_or_name_needs_a_pipeline(worker: W
     assert set(worker.requests.values()) == {1}
 
 
-async def test_a_member_that_outgrows_memory_fetches_nothing_again(
+async def test_a_small_task_that_outgrows_memory_fetches_nothing_again(
     worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(small_runs, "MAX_RECORDS", 3)
@@ -227,7 +227,7 @@ async def test_a_member_that_outgrows_memory_fetches_nothing_again(
 
 
 @pytest.mark.parametrize("reason", [None, StopReason.DRAIN, StopReason.TIMEOUT])
-async def test_an_interrupted_member_commits_its_first_pages(worker: Worker, reason: StopReason | None) -> None:
+async def test_an_interrupted_small_task_commits_its_first_pages(worker: Worker, reason: StopReason | None) -> None:
     """Without a `reason`, the server fails. The next attempt goes on at that page."""
     job = worker.build_job(list_rows(1), list_rows(2), HANGS if reason else 500, limits={"timeout": NEVER})
     last_page = f"/{job.key.task}/2"
@@ -260,7 +260,7 @@ async def test_only_a_run_without_stored_rows_follows_a_moved_connection(worker:
     assert worker.select() == [(3,)]
 
 
-async def test_a_member_that_runs_twice_is_stored_once(worker: Worker) -> None:
+async def test_a_small_task_that_runs_twice_is_stored_once(worker: Worker) -> None:
     """That happens if a node was frozen, or has died before its report."""
     jobs = [worker.build_job(list_rows(n)) for n in range(3)]
     await worker.run_bundle(jobs[:2])
@@ -341,12 +341,14 @@ async def test_large_answers_are_parsed_only_as_fast_as_they_are_stored(
 
     def count_parsed_answers(batches: Sequence[Batch]) -> bool:
         sources = (
-            run.shard._member.source for run in worker.runs if isinstance(run.shard, ShardRun) and run.shard._member
+            run.shard._small_task.source
+            for run in worker.runs
+            if isinstance(run.shard, ShardRun) and run.shard._small_task
         )
         in_memory.append(sum(bool(source.batches) for source in sources))
         return is_small_run(batches)
 
-    monkeypatch.setattr("node.execution.jobs.members.is_small_run", count_parsed_answers)
+    monkeypatch.setattr("node.execution.jobs.small_tasks.is_small_run", count_parsed_answers)
     await worker.run_bundle([worker.build_job([{"id": n, "text": "x" * 200}]) for n in range(16)])
     assert len(worker.select()) == 16
     assert max(in_memory) <= buffering.PLACES_PER_SERVER
@@ -355,7 +357,7 @@ async def test_large_answers_are_parsed_only_as_fast_as_they_are_stored(
 async def test_large_pages_wait_for_no_connection_while_they_keep_their_room(
     worker: Worker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """All connections are taken by members that wait for room."""
+    """All connections are taken by small tasks that wait for room."""
     monkeypatch.setattr(buffering, "SHARED_BYTES", 0)
     monkeypatch.setattr(buffering, "SMALL_BODY_BYTES", 100)
     text = "x" * (4 * buffering.CHUNK_BYTES)  # aiohttp frees a connection once it has buffered the whole body

@@ -1,7 +1,7 @@
-"""A member of a batch ends as the same task would alone.
+"""A small task in a batch ends as the same task would alone.
 
 Generated tasks run twice on a real node: as batches into one table, and one by one into another. Their states and dead
-letters must be equal, and so must the rows that the sink's own client reads. `MEMBER_SEEDS=20` tries further tasks.
+letters must be equal, and so must the rows that the sink's own client reads. `SMALL_TASK_SEEDS=20` tries further tasks.
 
 A batch has no order. So tasks of one batch that share a key write different columns, and only a later batch overwrites.
 """
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.slow
 
 DATABASES = (*SQL_SINKS, "mongodb")
 SINKS = (*DATABASES, *FOLDER_READERS)
-SEEDS = range(int(os.environ.get("MEMBER_SEEDS", "3")))
+SEEDS = range(int(os.environ.get("SMALL_TASK_SEEDS", "3")))
 PRIVATE = "private.example.org"
 
 OPTIONAL_FIELDS: dict[str, list[Any]] = {
@@ -193,7 +193,7 @@ def _send_no_health_checks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("sink", "mode"), [*((sink, "append") for sink in SINKS), *((sink, "upsert") for sink in DATABASES)]
 )
-async def test_a_member_ends_as_it_would_alone(
+async def test_a_small_task_ends_as_it_would_alone(
     node: RunningNode, destination: Destination, sink: str, mode: str, seed: int
 ) -> None:
     transforms = TRANSFORMS[seed % len(TRANSFORMS)]

@@ -1,15 +1,15 @@
-"""Runs the small tasks of a batch as *members*: each reads its source alone, and all are written together.
+"""Runs the small tasks of a batch: each reads its source alone, and all are written together.
 
-    member: source ─┐
-    member: source ─┼─> `shared_transforms` ─> `commit_queue`: one commit of rows and receipts
-    member: source ─┘
+    task: source ─┐
+    task: source ─┼─> `shared_transforms` ─> `commit_queue`: one commit of rows and receipts
+    task: source ─┘
 
-A member has its own source, limits, log and errors. Its rows wait in memory until the source has ended, however long
-that takes. All else is worked out once for a lease, because its jobs differ only in the plain options of their source.
+A small task has its own source, limits, log and errors. Its rows wait in memory until the source has ended, however
+long that takes. All else is worked out once for a lease, because its jobs differ only in plain options of their source.
 
-A member handles only the usual case, in which all rows are stored as they are. In any other, it hands its open source
-and its rows to the pipeline of its job, which fetches nothing again. So dead letters, conflicts with the sink and the
-errors of transforms have one implementation, and a member ends as its task would alone. The pipeline takes over if
+`SmallTask` handles only the usual case, in which all rows are stored as they are. In any other, it hands its open
+source and its rows to the pipeline of its job, which fetches nothing again. So dead letters, conflicts with the sink
+and the errors of transforms have one implementation, and a task ends as it would alone. The pipeline takes over if
 
 - the run outgrows `is_small_run`, or its source asks for a commit;
 - the source fails, or the job must stop, after the first batch;
@@ -17,10 +17,10 @@ errors of transforms have one implementation, and a member ends as its task woul
 - a transform runs the user's code, whose calls cannot be repeated or traced. That pipeline still shares its commit;
 - the sink declines the commit.
 
-The rows of the members are merged only in the sink, and in the queries of expressions. A transform never sees a merged
+The rows of the tasks are merged only in the sink, and in the queries of expressions. A transform never sees a merged
 batch, because its fields and types could give a task another result than it has alone.
 
-Invariant: a member that is not published has written nothing.
+Invariant: a small task that is not published has written nothing.
 """
 
 import asyncio
@@ -43,7 +43,7 @@ from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.shared_transforms import SharedTransforms, can_share_transforms
 from node.execution.pipeline.source import ReadAheadSource
 from node.execution.pipeline.transforms import needs_transforms
-from node.execution.stages.assembly import has_only_member_stages
+from node.execution.stages.assembly import has_only_small_task_stages
 from node.execution.stages.choices import report_choices
 from node.execution.stages.error_documents import may_replace_by_document, reject_error_document
 from node.spec.effective import can_queue_in_bulk
@@ -54,7 +54,7 @@ from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN
 
 
-def _may_be_member(plugins: JobPlugins) -> bool:
+def _may_be_small_task(plugins: JobPlugins) -> bool:
     """Check that a job is the only run of its task, and needs to know nothing of its sink before it reads."""
     facts = plugins.facts
     job = facts.job
@@ -62,14 +62,14 @@ def _may_be_member(plugins: JobPlugins) -> bool:
     compares_with_sink = job.run_policy.keeps_state_in_sink or facts.source_class.compares_runs
     if compares_with_sink or not is_only_run:
         return False
-    # The key and the time zone of the table would then depend on the source, which differs among the members.
+    # The key and the time zone of the table would then depend on the source, which differs among the tasks.
     if needs_source_key(facts.spec, facts.registry) or issubclass(facts.source_class, HasTimeZone):
         return False
-    return may_read_before_sink(facts) and has_only_member_stages(plugins)
+    return may_read_before_sink(facts) and has_only_small_task_stages(plugins)
 
 
 class _SharedHistoryCheck(HistoryCheck):
-    """Answers once for all members of a lease. They have the same past, so the sink holds the same for each."""
+    """Answers once for all tasks of a lease. They have the same past, so the sink holds the same for each."""
 
     _last_history: tuple[SinkHistory, bool] | None = None
     _is_accepted = False
@@ -90,13 +90,13 @@ class _SharedHistoryCheck(HistoryCheck):
 
 
 class LeaseSetup:
-    """The source connection, the transforms and the sink that the members of one lease share.
+    """The source connection, the transforms and the sink that the tasks of one lease share.
 
     Attributes:
-        plugins: Those of the first job of the lease. They have read the connections and secrets that all members use.
-        transforms: None if the members need no transforms and bind no names.
-        can_write_together: False if each member needs transforms of its own.
-        sink: Takes the commits of the members.
+        plugins: Those of the first job of the lease. They have read the connections and secrets that all tasks use.
+        transforms: None if the tasks need no transforms and bind no names.
+        can_write_together: False if each task needs transforms of its own.
+        sink: Takes the commits of the tasks.
 
     """
 
@@ -125,22 +125,22 @@ class LeaseContext:
         self._host = host
         self._opening: asyncio.Task[LeaseSetup | None] | None = None
 
-    async def admit_member(self, member: JobPlugins) -> LeaseSetup | None:
+    async def admit_small_task(self, small_task: JobPlugins) -> LeaseSetup | None:
         """Let a job join. None: it needs a pipeline from the start, which also reports any error of the setup."""
         if self._opening is None:
             self._opening = asyncio.create_task(self._open_setup())
-        setup = await asyncio.shield(self._opening)  # the other members wait for the same task
+        setup = await asyncio.shield(self._opening)  # the other small tasks wait for it too
 
         # This is the one option of a source that the identity in a sink depends on.
-        if setup is None or member.facts.spec.source.get("filter") != setup.plugins.facts.spec.source.get("filter"):
+        if setup is None or small_task.facts.spec.source.get("filter") != setup.plugins.facts.spec.source.get("filter"):
             return None
-        member.join_lease(setup.plugins, setup.source_access)
+        small_task.join_lease(setup.plugins, setup.source_access)
         return setup
 
     async def _open_setup(self) -> LeaseSetup | None:
         with suppress_shortcut_error(self._host.log):
             plugins = JobPlugins(self._first, self._host)
-            if not _may_be_member(plugins):
+            if not _may_be_small_task(plugins):
                 return None
 
             source_access = await plugins.build_source_access()
@@ -177,7 +177,7 @@ class LateBundles:
         return self._leases[key]
 
 
-class Member:
+class SmallTask:
     """One small task. If `run` does not publish it, a pipeline goes on with its `source`."""
 
     def __init__(
@@ -272,7 +272,7 @@ class Member:
             report_choices(source, plugins.notices)
         await plugins.raise_held_alerts()
         plugins.binder.found = lease.binder.found.add(plugins.binder.found)
-        if notices := lease.notices.take_notices():  # such as the time zone of the table; one member tells of it
+        if notices := lease.notices.take_notices():  # such as the time zone of the table; one task tells of it
             plugins.notices.add_notices(0, notices)
         self.progress.mark_committed(self.source.position, moved=True, stored=True)
         self.progress.record_stage_time("sinks")

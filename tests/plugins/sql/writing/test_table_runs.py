@@ -59,7 +59,7 @@ async def run_tasks(worker: Worker, first: int, pages: Sequence[list[Record]], *
 
 @MODES
 @pytest.mark.core("postgresql-*", "sqlite-upsert")
-async def test_members_end_as_if_each_had_written_alone(
+async def test_tasks_end_as_if_each_had_written_alone(
     worker: Worker, sink: dict[str, Any], groups: list[list[RunCommit]]
 ) -> None:
     """The first round has new keys, the second also stored ones. The columns `e` and `f` are new."""
@@ -139,7 +139,7 @@ async def test_a_key_that_is_stored_meanwhile_keeps_its_columns(
     ],
     ids=["domain", "view"],
 )
-async def test_a_member_gets_a_default_that_its_column_does_not_show(worker: Worker, definition: str) -> None:
+async def test_a_task_gets_a_default_that_its_column_does_not_show(worker: Worker, definition: str) -> None:
     for statement in definition.split(";"):
         worker.session.run(statement)
     await run_tasks(worker, 0, [[{"id": 0}], [{"id": 1, "n": 1}], [{"id": 2}]], sink=APPEND)

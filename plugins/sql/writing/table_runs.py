@@ -1,6 +1,6 @@
 """Merges the rows of small tasks that join one table, so that they are converted once and share their statements.
 
-The table must end as if these *members* had written one after the other. So a member never sets a column that its own
+The table must end as if their runs had written one after the other. So a run never sets a column that its own
 records lack: an upsert keeps the stored value there, and a new row gets the default.
 """
 
@@ -20,7 +20,7 @@ from plugins.sql.writing.writer import TableWrite, find_last_rows, list_row_keys
 
 
 @dataclasses.dataclass(eq=False)
-class TableMember:
+class TableRun:
     """A run that joins a table.
 
     Attributes:
@@ -37,7 +37,7 @@ class TableMember:
 
     @property
     def shape(self) -> Hashable:
-        """What is equal for the members whose records one writer can take together."""
+        """What is equal for the runs whose records one writer can take together."""
         shard = self.commit.shard
         rows: Hashable = self.schema
         if self.schema is None:
@@ -45,14 +45,14 @@ class TableMember:
         return self.commit.plugin.options.table, rows, shard.reports_deletes, shard.mode, *shard.key
 
 
-class MemberRow(NamedTuple):
-    """A row of a merged write. `absent`: the fields of the write that its member lacks."""
+class RunRow(NamedTuple):
+    """A row of a merged write. `absent`: the fields of the write that its run lacks."""
 
     place: int
     absent: frozenset[str]
 
 
-def describe_member(commit: RunCommit, columns: Collection[str]) -> TableMember:
+def describe_run(commit: RunCommit, columns: Collection[str]) -> TableRun:
     """`columns`: those of its table."""
 
     def is_decisive(field: Field) -> bool:
@@ -67,8 +67,8 @@ def describe_member(commit: RunCommit, columns: Collection[str]) -> TableMember:
 
     deletes = CHANGE in fields or any(batch.removes for batch in batches)
     if deletes or len(schemas) > 1 or any(map(is_empty_stream, commit.batches)):
-        return TableMember(commit, batches, fields, None)
-    return TableMember(commit, batches, fields, next(iter(schemas), Schema()))
+        return TableRun(commit, batches, fields, None)
+    return TableRun(commit, batches, fields, next(iter(schemas), Schema()))
 
 
 def is_empty_stream(batch: Batch) -> bool:
@@ -76,10 +76,10 @@ def is_empty_stream(batch: Batch) -> bool:
     return bool(batch.schema.fields) and not batch.records and batch.start == batch.end
 
 
-def merge_batches(members: Sequence[TableMember]) -> list[Batch]:
-    """Return the records of members with the same shape, in their order, and in one batch if possible."""
-    batches = [batch for member in members for batch in member.batches]
-    schema = members[0].schema
+def merge_batches(runs: Sequence[TableRun]) -> list[Batch]:
+    """Return the records of runs with the same shape, in their order, and in one batch if possible."""
+    batches = [batch for run in runs for batch in run.batches]
+    schema = runs[0].schema
     if schema is None or not batches:
         return batches
 
@@ -89,44 +89,42 @@ def merge_batches(members: Sequence[TableMember]) -> list[Batch]:
     return [replace(batches[0], records=records, schema=Schema(tuple(fields.values()), schema.key))]
 
 
-def find_owners(members: Sequence[TableMember], errors: Iterable[RecordError]) -> list[TableMember]:
-    """Find the members that have one of the refused records."""
+def find_owners(runs: Sequence[TableRun], errors: Iterable[RecordError]) -> list[TableRun]:
+    """Find the runs that have one of the refused records."""
     refused = {id(error.record) for error in errors}
-    return [
-        member for member in members if any(not refused.isdisjoint(map(id, batch.records)) for batch in member.batches)
-    ]
+    return [run for run in runs if any(not refused.isdisjoint(map(id, batch.records)) for batch in run.batches)]
 
 
 def plan_rounds(
-    write: TableWrite, members: Sequence[TableMember], key: Sequence[str], fold_case: Callable[[str], str]
-) -> list[list[MemberRow]]:
+    write: TableWrite, runs: Sequence[TableRun], key: Sequence[str], fold_case: Callable[[str], str]
+) -> list[list[RunRow]]:
     """Divide the rows of a merged batch into rounds, each of which has a key at most once.
 
-    If two members have the same key, the row of the later one is in a later round. The earlier row is written too,
+    If two runs have the same key, the row of the later one is in a later round. The earlier row is written too,
     because it may have other fields, and because its task must learn if the database refuses it.
     """
     absent = {}
-    for fields in {member.fields for member in members}:
+    for fields in {run.fields for run in runs}:
         folded = set(map(fold_case, fields))
         absent[fields] = frozenset(field for field in write.values.keys() - fields if fold_case(field) not in folded)
 
-    owners = [member for member in members for batch in member.batches for _ in batch.records]
-    rows = [MemberRow(place, absent[member.fields]) for place, member in enumerate(owners)]
+    owners = [run for run in runs for batch in run.batches for _ in batch.records]
+    rows = [RunRow(place, absent[run.fields]) for place, run in enumerate(owners)]
     if not key:
         return [rows]
 
     row_keys = list_row_keys(write, key)
-    last_of_member = {pair: place for place, pair in enumerate(zip(owners, row_keys, strict=True))}
+    last_of_run = {pair: place for place, pair in enumerate(zip(owners, row_keys, strict=True))}
     earlier = Counter[Hashable]()
     rounds: dict[int, list[int]] = {}
-    for (_, row_key), place in last_of_member.items():
+    for (_, row_key), place in last_of_run.items():
         rounds.setdefault(earlier[row_key], []).append(place)
         earlier[row_key] += 1
     return [[rows[place] for place in find_last_rows(row_keys, places)] for places in rounds.values()]
 
 
-def split_round(write: TableWrite, rows: Sequence[MemberRow], padded: frozenset[str] = frozenset()) -> list[TableWrite]:
-    """Return one write for each set of fields. `padded`: the fields that may be NULL for a member that lacks them."""
+def split_round(write: TableWrite, rows: Sequence[RunRow], padded: frozenset[str] = frozenset()) -> list[TableWrite]:
+    """Return one write for each set of fields. `padded`: the fields that may be NULL for a run that lacks them."""
     parts = []
     for absent, places in group_pairs((row.absent - padded, row.place) for row in rows).items():
         values = {field: column for field, column in write.values.items() if field not in absent}
