@@ -361,7 +361,7 @@ class TaskOwner(msgspec.Struct):
 
 
 class FindTaskOwner(Call[TaskOwner], name="find-task-owner"):
-    """Retention -> tasks: say whose task this is, even if it is deleted. A companion stands for the compared task."""
+    """Retention -> tasks: say whose task this is, even if it is deleted. A diff task stands for the compared task."""
 
     task: str
 

@@ -14,7 +14,7 @@ from node.execution.jobs import handlers
 from node.execution.jobs.job import JobHandler, JobRun
 from node.execution.jobs.shards import run_shard
 from node.execution.pipeline.sink_conflicts import SinkConflict
-from node.spec.companions import is_companion
+from node.spec.diff_tasks import is_diff_task
 
 _SESSION_KINDS = (JobKind.RECEIVE, JobKind.SERVE_SOURCE)
 """The kinds that serve a site. They have their own handlers, even if their task is a comparison."""
@@ -39,7 +39,7 @@ def find_handler(facts: JobFacts) -> JobHandler:
         problem = f"this node cannot run jobs of kind {job.key.kind!r}; upgrade collect-node on it"
         raise Permanent(problem, code="kind") from None
 
-    if is_companion(facts.spec) and kind not in _SESSION_KINDS:
+    if is_diff_task(facts.spec) and kind not in _SESSION_KINDS:
         from node.diff.jobs.job import compare_task
 
         return compare_task

@@ -30,7 +30,7 @@ from node.execution.jobs.backlog import BacklogJob
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from sharding.ownership import NO_TOKEN
 
 RELEASE_TIMEOUT = 12.0
@@ -103,7 +103,7 @@ class SourceReleases:
         table = before.spec["source"]
         slot = (before.changes and before.changes.slot) or ""
         created_ms = round(dt.datetime.fromisoformat(before.created_at).timestamp() * 1000)
-        if is_companion_name(before.name):  # it only compares
+        if is_diff_task_name(before.name):  # it only compares
             return []
         if "targets" in before.spec:
             return await self._settle_targets(action, before, after, created_ms)

@@ -14,7 +14,7 @@ from node.clock import read_wall_ms
 from node.core import user_facts
 from node.core.history import SubmissionHistory
 from node.security.shared_records import SharedRecords
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from node.spec.effective import decode_spec
 from sharding.ids import TaskId, derive_submission_id
 from sharding.slots import digest_to_slot, hash_task_name, make_slot
@@ -147,7 +147,7 @@ class BackupReplay:
             except ValueError as error:
                 self.problems.append(f"task {TaskId(slot, submission, 0)}: {error}")
                 continue
-            if history.count_tasks() and not is_companion_name(history.submission.name):  # its task creates it again
+            if history.count_tasks() and not is_diff_task_name(history.submission.name):  # its task creates it again
                 yield history
 
     def get_generations(self, first: TaskId) -> dict[int, int]:

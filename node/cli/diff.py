@@ -102,7 +102,7 @@ def compare_task(
     if sink:
         from node.copy.arguments import CopyArguments
         from node.diff.addresses import compare_addresses
-        from node.spec.companions import Comparison
+        from node.spec.diff_tasks import Comparison
 
         arguments = CopyArguments(
             source=ref, sink=sink, tables=stream, settings=settings, where=where, compute=compute, functions=transform,

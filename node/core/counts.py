@@ -10,7 +10,7 @@ from pyroaring import BitMap
 
 from node.core.machine import Core
 from node.core.task_view import TaskReader
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from sharding.ids import TaskId
 from state import merge
 from state.entries import SubmissionFacts
@@ -92,7 +92,7 @@ class SubmissionEnd(NamedTuple):
 
     Attributes:
         lasting: Whether it holds a named task, which never expires.
-        states: The number of tasks by state, in which a companion counts as 0. The key "partial" is present, possibly
+        states: The number of tasks by state, in which a diff task counts as 0. The key "partial" is present, possibly
             with 0, if a task still has dead letters. So alerts find such a submission in the archive without opening
             the others.
         records: The number of rows that its tasks have written, if they belong to a task batch.
@@ -146,7 +146,7 @@ def find_submission_end(core: Core, slot: int, name: str) -> SubmissionEnd | Non
         if reader.desired.deleted:
             continue
         states.setdefault(state, 0)
-        if not is_companion_name(submission.name):
+        if not is_diff_task_name(submission.name):
             states[state] += 1
         has_undeleted_task = True
         if submission.batch:

@@ -19,7 +19,7 @@ from node.core.protocol.messages import NameClaim, NameQuery, NameReply
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import LiveTask
 from node.core.user_facts import build_command_fact
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from node.spec.edits import apply_spec_changes
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import get_region, get_slot_in_region, make_slot
@@ -135,7 +135,7 @@ class NameConflicts:
         names = defaultdict[Name, list[str]](list)
         if (ledger := self._scheduler.replicator.ledgers.get(slot)) is not None:
             for submission_id, submission in ledger.submissions.items():
-                if submission.name and not is_companion_name(submission.name):
+                if submission.name and not is_diff_task_name(submission.name):
                     names[submission.tenant, submission.name.partition(".")[0]].append(submission_id)
         return names
 

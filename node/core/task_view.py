@@ -55,7 +55,7 @@ from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.task import LiveTask
 from node.core.shard_view import ShardReader, ShardStatus
 from node.core.status_view import choose_task_status
-from node.spec.companions import is_companion
+from node.spec.diff_tasks import is_diff_task
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec
 from node.spec.endpoints import build_label
@@ -768,7 +768,7 @@ class TaskReader:
         for state, plan, status in self._open_shards(run).read_page(page, by_state=by_state):
             known = status or _NOT_STARTED
             low, high = plan.covers if plan.covers is not None else (conceal(plan.start), conceal(plan.end))
-            position = known.position if is_companion(spec) else conceal(known.position)  # a comparison's result
+            position = known.position if is_diff_task(spec) else conceal(known.position)  # a comparison's result
             node = known.node or copiers.get(split_shard_key(plan.key)[0])
             started_at = updated_at = None
             if known.at_ms:

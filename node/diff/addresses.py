@@ -33,7 +33,7 @@ from node.local_job import open_job
 from node.problems import build_refusal
 from node.services.tasks.queries.diffs import choose_state, sum_results
 from node.spec.addresses import STANDARD_STREAM
-from node.spec.companions import REQUESTED, Comparison, build_companion, explain_incomparable
+from node.spec.diff_tasks import REQUESTED, Comparison, build_diff_task, explain_incomparable
 from node.targets.lists import find_target, read_targets
 from node.targets.scope import enter_target
 from node.terminal.failures import UsageError
@@ -101,7 +101,7 @@ def _confirm_and_repair(job: CopyJob, comparison: Comparison, rate: float | None
 
 
 @contextlib.asynccontextmanager
-async def open_companion(
+async def open_diff_task(
     job: CopyJob, comparison: Comparison, rate: float | None = None
 ) -> AsyncIterator[Callable[[ShardPlan | None], JobPlugins]]:
     """Yield a function that returns the plugins for one shard of a comparison, or for its plan.
@@ -121,8 +121,8 @@ async def open_companion(
     (group,) = user_facts.split_submit(
         [data], tenant=spec.tenant, key="", region=job.config.node.region, name=spec.name
     )
-    companion = replace(
-        build_trial_job(build_companion(spec, replace(comparison, task=group.ids[0]), REQUESTED, rate)),
+    diff_task = replace(
+        build_trial_job(build_diff_task(spec, replace(comparison, task=group.ids[0]), REQUESTED, rate)),
         hints={"shards": 4},
     )
 
@@ -144,7 +144,7 @@ async def open_companion(
         def build_plugins(shard: ShardPlan | None) -> JobPlugins:
             key = JobKey("diff", "diff", JobKind.SHARD, shard.key) if shard else JobKey("diff", "diff", JobKind.PLAN)
             host = dataclasses.replace(plugins.process_host, ask=answer_call, shared=pools)
-            return JobPlugins(replace(companion, key=key, plan=shard), host, plugins.credentials.used)
+            return JobPlugins(replace(diff_task, key=key, plan=shard), host, plugins.credentials.used)
 
         try:
             yield build_plugins
@@ -153,9 +153,9 @@ async def open_companion(
 
 
 async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None) -> DiffResult:
-    """Run the jobs that a companion would have, one after the other."""
+    """Run the jobs that a diff task would have, one after the other."""
     spec = job.task.spec
-    async with open_companion(job, comparison, rate) as build_plugins:
+    async with open_diff_task(job, comparison, rate) as build_plugins:
 
         async def run_job(shard: ShardPlan | None) -> JobReport:
             own = build_plugins(shard)

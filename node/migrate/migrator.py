@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from collect_node.plugin import CollectError, Permanent, ShardPlan
 from collect_node.plugin.changes import ChangePosition
 from collect_node.plurals import format_count
-from node.diff.addresses import open_companion
+from node.diff.addresses import open_diff_task
 from node.migrate.comparison import RELOAD_REMEDY, TableComparer
 from node.migrate.cutover import CONFIRMING_ROUNDS, PendingRows, compare_changes
 from node.migrate.databases import guards
@@ -43,7 +43,7 @@ from node.migrate.structure.checking import check_structure
 from node.migrate.structure.inventory import choose_schema, quote_table
 from node.migrate.structure.plan import DdlStatement, Finding, Phase
 from node.migrate.structure.sequences import set_sequences
-from node.spec.companions import Comparison
+from node.spec.diff_tasks import Comparison
 from node.terminal.failures import CommandError
 from node.terminal.status_line import print_event
 from plugins.sql.database import split_tables
@@ -196,7 +196,7 @@ class Migrator:
         """Return what stands against the switch."""
         self._display.begin_step("Comparing all rows")
         job = self._endpoints.build_job(self._endpoints.format_comparison(self._record))
-        build_plugins = await stack.enter_async_context(open_companion(job, Comparison(task="")))
+        build_plugins = await stack.enter_async_context(open_diff_task(job, Comparison(task="")))
         plugins = build_plugins(ShardPlan(key="0"))  # a plan would ask for each table whether the databases differ
         comparer = TableComparer(self._endpoints, plugins, self._plan.tables, self._display.count_rows)
 

@@ -18,7 +18,7 @@ from node.core.scheduling.task import LiveTask
 from node.core.task_rows import Ranking, SubmissionRows
 from node.core.task_view import FAILING
 from node.runtime.compaction import Compactor, refuse_unreadable_archive
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from sharding.slots import get_region, make_slot
 from state.envelope import Writer
 from state.facts import SubmitPart
@@ -63,7 +63,7 @@ async def run_paced(steps: Iterable[T | None]) -> list[T]:
 
 
 class TaskIndex:
-    """Lists the submissions of slots, and gives their rows. Companions of other tasks are left out."""
+    """Lists the submissions of slots, and gives their rows. Diff tasks are left out."""
 
     def __init__(self, compactor: Compactor) -> None:
         self.core = core = compactor.core
@@ -135,7 +135,7 @@ class TaskIndex:
         submissions = ledger.submissions if ledger else {}
         entries = {}
         for submission, facts in sorted(submissions.items()):
-            if facts.parts and not is_companion_name(facts.name):
+            if facts.parts and not is_diff_task_name(facts.name):
                 entries[submission] = known.get(submission) or IndexEntry(slot, submission, facts.tenant, facts.name)
         self._entries[slot] = entries
         self._sorted[slot] = list(entries.values())
@@ -145,7 +145,7 @@ class TaskIndex:
         """Yield the matching archived submissions of these slots, and None for each other row. Raises Refused."""
         with refuse_unreadable_archive():
             for slot, row in self.compactor.submissions.search_rows(search):
-                if slot not in slots or is_companion_name(row.name):
+                if slot not in slots or is_diff_task_name(row.name):
                     yield None
                     continue
                 entry = IndexEntry(slot, row.submission, row.tenant, row.name, row.ended_ms)

@@ -36,7 +36,7 @@ all of them at once, each with its JSON pointer, the value, what is allowed and 
     functions    decides which Python functions a task may run
     connections  checks a named connection, and decides what a task may do with it
     connector_config  checks the `config` of a connector against its JSON Schema
-    companions   defines the hidden task that compares a source with its sinks
+    diff_tasks   defines the hidden task that compares a source with its sinks
     endpoints    describes in a few words where a task reads and writes
     schedule     computes the next run of a schedule
     units        parses durations, sizes and rates

@@ -23,7 +23,7 @@ from collect_node.schema.spec import (
     TaskSpec,
     is_instant,
 )
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from node.spec.effective import deletes_rows
 from node.spec.model import SpecContext
 from node.spec.problems import SpecProblems
@@ -57,7 +57,7 @@ def check_rules(spec: TaskSpec, context: Callable[[], SpecContext], problems: Sp
         problems.add("/limit", "only `collect copy` takes a sample", value=spec.limit, remedy="remove it")
     if spec.after and spec.name is None and not problems.has_error_at("/name"):
         problems.add("/name", "a task with 'after' needs a name", remedy='add name = "..."')
-    if is_companion_name(spec.name):
+    if is_diff_task_name(spec.name):
         problems.add("/name", "is reserved for the comparisons of a task", value=spec.name, remedy="choose another")
 
     if spec.diff is not None:

@@ -196,9 +196,9 @@ async def test_files_are_compared_by_type_and_results_can_be_erased(task: Replic
     result = await task.client.diff("t", quick=True)
     assert [(stream.changed, stream.missing) for stream in result.streams] == [(1, 1), (1, 1)]
 
-    companion = await task.client.get_task(result.companion)
+    diff_task = await task.client.get_task(result.companion)
     with pytest.raises(ProblemError, match="reserved"):
-        await task.client.submit(spec | {"name": companion.name, "sink": {"plugin": "discard"}})
+        await task.client.submit(spec | {"name": diff_task.name, "sink": {"plugin": "discard"}})
     await task.client.create_tenant("other", {})
     assert not await task.client.erase_records("id", ["bob"], tenant="other", yes=True)
     assert sum(report.runs for report in await task.client.erase_records("id", ["bob"], task="t", yes=True)) == 2

@@ -12,7 +12,7 @@ from node.error_summary import normalize_error
 from node.runtime.task_index import TaskIndex
 from node.services.tasks.queries.listing import SORT_ORDERS, SlotSearch, SummarizeFailures, sort_tasks
 from node.services.tasks.storage.replicas import ListTasks
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from sharding.ids import TaskId
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ def _scan_tasks(index: TaskIndex, slots: list[int]) -> list[tuple[Task, str]]:
             facts = ledger.submissions[submission]
             for number in facts.present:
                 reader = TaskReader(core, TaskId(slot, submission, number), core.scheduler.wall_ms, ledger)
-                if not (reader.desired.deleted or is_companion_name(facts.name)):
+                if not (reader.desired.deleted or is_diff_task_name(facts.name)):
                     tasks.append((reader.describe_task(), reader.get_counted_state()))
     return tasks
 

@@ -52,7 +52,7 @@ from node.core.scheduling.shards import OPEN_STATES, LiveShard
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.streams import RunStreams
 from node.core.scheduling.task import LiveTask, TaskKey
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from node.spec.targets import is_failed_entry
 from sharding.ids import parse_task_id, parse_task_indices
 from state import facts as model
@@ -282,7 +282,7 @@ class ResultRecorder:
         self._store_dead_letters(task, run, shard, report)
         if report.state in ("failed", "stopped"):
             run.maybe_published = False
-        if report.state == "failed" and not is_companion_name(task.submission.name):
+        if report.state == "failed" and not is_diff_task_name(task.submission.name):
             self.counters.add_failed_attempt(task.tenant, report)
         # The first report of an attempt also has what earlier attempts have read.
         read = shard.totals.read if shard.state == "running" else None
@@ -366,7 +366,7 @@ class ResultRecorder:
 
         shard.max_cursor = merge_reported(shard.max_cursor, report.max_cursor)
         shard.at_ms = self.scheduler.wall_ms
-        if not is_companion_name(task.submission.name):
+        if not is_diff_task_name(task.submission.name):
             self.counters.add_progress(task.tenant, before, shard.totals)
 
     def _store_dead_letters(self, task: LiveTask, run: LiveRun, shard: LiveShard, report: JobReport) -> None:
@@ -686,7 +686,7 @@ class ResultRecorder:
 
         task.run = None
         task.mark_run_ended(run.name)
-        if not is_companion_name(task.submission.name):
+        if not is_diff_task_name(task.submission.name):
             self.counters.runs[task.tenant, state] += 1
         self.ended.append(task)
         changes = {"schema_changes": list(fact.totals.schema_changes)} if fact.totals.schema_changes else {}

@@ -38,7 +38,7 @@ from node.core.scheduling.server_keys import map_source_servers
 from node.core.scheduling.shards import OPEN_STATES
 from node.core.scheduling.state import SchedulerState
 from node.core.scheduling.task import MISSED_AFTER_MS, LiveTask, TaskKey
-from node.spec.companions import is_companion
+from node.spec.diff_tasks import is_diff_task
 from node.spec.edits import apply_spec_changes
 from node.spec.effective import EffectiveSpec, can_queue_in_bulk, decode_spec
 from node.spec.shape_keys import derive_shapes
@@ -792,11 +792,11 @@ class Steward:
         spec = definition.spec
         source = str(spec.source["plugin"])
         # A source that resumes its last run has one shard for each stream, and so only one if the streams are combined.
-        # A comparison (a companion task) is always planned.
+        # A diff task is always planned.
         sharded = self._sharded(source) and not (self._resumes(source) and spec.combine_streams)
         sharded = sharded or has_endpoints(spec)
         run = create_run(
-            task, request, token, self.scheduler.wall_ms, definition=definition, sharded=sharded or is_companion(spec)
+            task, request, token, self.scheduler.wall_ms, definition=definition, sharded=sharded or is_diff_task(spec)
         )
         task.run = run
         self.scheduler.unrecorded[task.id] = task

@@ -45,7 +45,7 @@ from node.execution.jobs.job import JobRun
 from node.row_comparison import results
 from node.row_comparison.comparison import MAX_KEPT_KEYS
 from node.spec import streams
-from node.spec.companions import FINDINGS, explain_incomparable, format_part, parse_part, read_comparison
+from node.spec.diff_tasks import FINDINGS, explain_incomparable, format_part, parse_part, read_comparison
 from plugins.shared.tables.names import matches_name
 from state.facts import make_shard_key, split_shard_key
 

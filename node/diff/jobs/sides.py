@@ -35,7 +35,7 @@ from node.execution.pipeline.mask_keys import adopt_bindings
 from node.execution.pipeline.sink_check import read_hashed_history
 from node.execution.pipeline.task_identity import decode_identity
 from node.spec import streams
-from node.spec.companions import explain_incomparable_sink
+from node.spec.diff_tasks import explain_incomparable_sink
 from plugins.capabilities import ReadsDefinitions, require_capability
 from plugins.shared.tables.definitions import explain_other_fields, may_be_composite
 
@@ -284,7 +284,7 @@ class StreamRows:
             async for batch in batches:
                 self._on_read(len(batch.records))
                 if self.plugins.facts.needs_rate_limit:
-                    await self._subject.companion.budget.take(len(batch.records))
+                    await self._subject.diff_task.budget.take(len(batch.records))
                 letters.add_rejected_records(batch, self._source_step)
                 kept = batch if keeps is None else replace(batch, records=list(filter(keeps, batch.records)))
                 transformed = await self._transform_batch(kept, letters)

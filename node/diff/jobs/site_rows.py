@@ -39,14 +39,14 @@ class SiteSubject(Subject):
     source: calls.SourceDescription
 
     def __init__(self, subject: Subject, site: str) -> None:
-        super().__init__(subject.companion, subject.stream)
-        ask = subject.companion.process_host.ask
+        super().__init__(subject.diff_task, subject.stream)
+        ask = subject.diff_task.process_host.ask
         assert ask is not None
         self.task = subject.task
         self.site = site
         self.site_state = calls.SiteTaskState()
         self.spec = decode_job_spec(subject.task.spec)
-        self.rules = SiteRules(self.spec, subject.companion.facts.registry)
+        self.rules = SiteRules(self.spec, subject.diff_task.facts.registry)
         self._ask = ask
         self._name = ""
 
@@ -165,7 +165,7 @@ class SiteRows(StreamRows):
                 subject.rules.check_batch(subject.source.run, batch)
                 self._on_read(len(batch.records))
                 if self.plugins.facts.needs_rate_limit:
-                    await subject.companion.budget.take(len(batch.records))
+                    await subject.diff_task.budget.take(len(batch.records))
                 yield add_site(replace(batch, stream=self.context.stream), subject.site)
             if not reply.has_more:
                 break

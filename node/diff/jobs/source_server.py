@@ -1,6 +1,6 @@
 """The job of the kind "serve-source": at a site, reads the source of a task for a comparison in the main mesh.
 
-Its spec is that of a companion of the site's own task, so it may use only what the owner of the site allows. An error
+Its spec is that of a diff task of the site's own task, so it may use only what the owner of the site allows. An error
 ends the job, and the node decides how much of it may leave the site. See `node.sites.protocol.source_calls`.
 """
 

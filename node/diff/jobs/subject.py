@@ -14,7 +14,7 @@ from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.planning import collects_several_streams
 from node.problems import Refused
-from node.spec.companions import read_comparison
+from node.spec.diff_tasks import read_comparison
 
 POLL_SECONDS = 0.25
 STALL_SECONDS = 120.0
@@ -32,9 +32,9 @@ class Subject:
     site = ""
     task: ComparedTask
 
-    def __init__(self, companion: JobPlugins, stream: str | None = None) -> None:
-        self.companion = companion
-        self.comparison = read_comparison(companion.facts.spec)
+    def __init__(self, diff_task: JobPlugins, stream: str | None = None) -> None:
+        self.diff_task = diff_task
+        self.comparison = read_comparison(diff_task.facts.spec)
         self.stream = stream
         self._step: int | None = None
         self.synced_at = 0.0
@@ -42,8 +42,8 @@ class Subject:
 
     async def refresh(self, *, catch_up: bool = False) -> None:
         """Read the state of the task. `catch_up`: start a run if it is idle."""
-        job = self.companion.facts.job
-        ask = self.companion.process_host.ask
+        job = self.diff_task.facts.job
+        ask = self.diff_task.process_host.ask
         assert ask is not None
         try:
             self.task = await ask(ReadComparedTask(job.tenant, self.comparison.task, self.stream, catch_up))
@@ -68,14 +68,14 @@ class Subject:
         return self.derive_plugins(replace(job, since=None, schema=None))
 
     def derive_plugins(self, job: Job) -> JobPlugins:
-        return self.companion.derive_plugins(job)
+        return self.diff_task.derive_plugins(job)
 
     def build_task_job(self) -> Job:
         task = self.task
-        job = self.companion.facts.job
+        job = self.diff_task.facts.job
         job = replace(job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec)
         return replace(
-            job, mode=self.companion.derive_plugins(job).facts.spec.mode, plan=None,
+            job, mode=self.diff_task.derive_plugins(job).facts.spec.mode, plan=None,
             generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
             names=task.names,
         )  # fmt: skip

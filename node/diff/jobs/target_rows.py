@@ -31,7 +31,7 @@ class TargetSubject(Subject):
 
     async def refresh(self, *, catch_up: bool = False) -> None:
         await super().refresh(catch_up=catch_up)
-        whole = self.companion.derive_plugins(self.build_task_job())
+        whole = self.diff_task.derive_plugins(self.build_task_job())
         if not self.task.run_policy.shares_target_list:  # a copy also compares all rows whatever the cursor
             self._target = find_target(await read_targets(whole), self.comparison.target)
             return
@@ -72,8 +72,8 @@ class TargetSubject(Subject):
             self._note_checkpoint()
 
     def derive_plugins(self, job: Job) -> JobPlugins:
-        plugins = self.companion.derive_plugins(job)
-        scoped = self.companion.derive_plugins(enter_target(plugins, self._target).facts.job)  # to mask its secrets
+        plugins = self.diff_task.derive_plugins(job)
+        scoped = self.diff_task.derive_plugins(enter_target(plugins, self._target).facts.job)  # to mask its secrets
         scoped.notices.key = job.key
         return scoped
 

@@ -276,7 +276,7 @@ class ComparedTask(msgspec.Struct, kw_only=True):
 
 
 class ReadComparedTask(Call[ComparedTask], name="diff.task"):
-    """Read the task that a companion compares. `stream`: leave out the others. `catch_up`: run it, if it is idle."""
+    """Read the task that a diff task compares. `stream`: leave out the others. `catch_up`: run it, if it is idle."""
 
     tenant: str
     id: str

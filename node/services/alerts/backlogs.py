@@ -11,7 +11,7 @@ from node.problems import Refused
 from node.replication_slots import SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
-from node.spec.companions import is_companion
+from node.spec.diff_tasks import is_diff_task
 from plugins.capabilities import ReadsOffsets
 from sharding.ids import TaskId
 
@@ -37,7 +37,7 @@ class BacklogWatcher:
 
     def _has_backlog(self, task: LiveTask) -> bool:
         spec = task.effective.spec
-        if spec.mode != "incremental" or not task.facts.runs or spec.sites is not None or is_companion(spec):
+        if spec.mode != "incremental" or not task.facts.runs or spec.sites is not None or is_diff_task(spec):
             return False
         reads_offsets = issubclass(self._host.registry.find_source(spec.source["plugin"]) or Source, ReadsOffsets)
         return reads_offsets and not (task.desired.deleted or is_cancelled(task))

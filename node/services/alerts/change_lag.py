@@ -24,7 +24,7 @@ from node.replication_slots import REPLICATION_SLOT_LAG, SourceReleases
 from node.runtime.calls import NoAnswer
 from node.service import ServiceHost
 from node.services.alerts.symptoms import MAX_TEXT_LENGTH, Symptom
-from node.spec.companions import is_companion
+from node.spec.diff_tasks import is_diff_task
 from node.spec.units import format_duration
 from sharding.ids import TaskId
 
@@ -45,7 +45,7 @@ class ChangeWatcher:
 
     def watch_task(self, task: LiveTask) -> None:
         """Begin to watch a task that has run, if it captures changes."""
-        if task.facts.runs and self._find_source(task).captures_changes and not is_companion(task.effective.spec):
+        if task.facts.runs and self._find_source(task).captures_changes and not is_diff_task(task.effective.spec):
             self._watched.add(task.id)
 
     def _find_source(self, task: LiveTask) -> type[Source]:

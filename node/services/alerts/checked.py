@@ -5,7 +5,7 @@ from collections.abc import Callable
 from collect_node.schema.alerts import AlertGroup
 from node.calls import TaskScan
 from node.core.scheduling.task import LiveTask
-from node.spec.companions import is_companion_name, parse_companion_name, read_comparison
+from node.spec.diff_tasks import is_diff_task_name, parse_diff_task_name, read_comparison
 from sharding.ids import TaskId
 
 
@@ -17,10 +17,10 @@ class CheckedTasks:
         self.compared: dict[TaskId, str] = {}
 
     def note_task(self, task: LiveTask, now_ms: int) -> None:
-        """Note what a task or its companion proves."""
-        if (subject := parse_companion_name(task.submission.name)) is not None and _has_found_equal(task):
+        """Note what a task or its diff task proves."""
+        if (subject := parse_diff_task_name(task.submission.name)) is not None and _has_found_equal(task):
             self.compared[subject] = task.tenant
-        elif not is_companion_name(task.submission.name) and _keeps_schedule(task, now_ms):
+        elif not is_diff_task_name(task.submission.name) and _keeps_schedule(task, now_ms):
             self.fresh[task.id] = task.tenant
 
     def drop_deleted(self, open_task: Callable[[TaskId], LiveTask | None]) -> None:
@@ -39,14 +39,14 @@ class CheckedTasks:
         )
 
 
-def _has_found_equal(companion: LiveTask) -> bool:
+def _has_found_equal(diff_task: LiveTask) -> bool:
     """Check whether the last comparison has read all rows of all streams, and has found nothing."""
-    if companion.desired.deleted or not companion.past_runs.recent:
+    if diff_task.desired.deleted or not diff_task.past_runs.recent:
         return False
-    if not companion.recurring and companion.find_next_request():  # the options are those of the next comparison
+    if not diff_task.recurring and diff_task.find_next_request():  # the options are those of the next comparison
         return False
-    last = next(reversed(companion.past_runs.recent.values())).fact
-    comparison = read_comparison(companion.effective.spec)
+    last = next(reversed(diff_task.past_runs.recent.values())).fact
+    comparison = read_comparison(diff_task.effective.spec)
     is_partial = comparison.quick or comparison.streams or comparison.target
     return last.state == "succeeded" and not (last.totals.changed or is_partial)
 

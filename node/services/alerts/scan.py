@@ -41,7 +41,7 @@ from node.services.alerts.symptoms import (
     list_bulk_failures,
     refutes_differences,
 )
-from node.spec.companions import DIFFERENT, REQUESTED, SCHEDULED, is_companion_name, locate_companion
+from node.spec.diff_tasks import DIFFERENT, REQUESTED, SCHEDULED, is_diff_task_name, locate_diff_task
 from node.spec.tenant_grants import DEFAULT
 from sharding.ids import TaskId, parse_task_id
 from state import merge
@@ -199,7 +199,7 @@ class SymptomScanner:
             return False
         kinds = (REQUESTED, SCHEDULED) if difference.alerts else (SCHEDULED, REQUESTED)
         with contextlib.suppress(Refused):
-            other, own = (self.changes.open_task(locate_companion(task, difference.tenant, kind)) for kind in kinds)
+            other, own = (self.changes.open_task(locate_diff_task(task, difference.tenant, kind)) for kind in kinds)
             return other is not None and own is not None and refutes_differences(other, own)
         return False
 
@@ -396,7 +396,7 @@ def _has_log_position(task: TaskFacts) -> bool:
 def _record_lag(live_task: LiveTask, heap: list[TaskLag]) -> None:
     now = read_wall_ms()
     task = str(live_task.id)
-    if (lag := live_task.measure_lag(now)) is not None and not is_companion_name(live_task.submission.name):
+    if (lag := live_task.measure_lag(now)) is not None and not is_diff_task_name(live_task.submission.name):
         push = heapq.heappush if len(heap) < MAX_LAGGING_TASKS else heapq.heappushpop
         late = live_task.measure_lateness(now) or 0
         push(heap, TaskLag(late_s=late, lag_s=lag, id=task, name=live_task.submission.name or task))

@@ -19,7 +19,7 @@ from node.core.forecast.past_runs import DEADLINE_MISSED
 from node.core.scheduling.task import LiveTask
 from node.error_summary import describe_dead_letters, normalize_error
 from node.services.alerts.settings import AlertRule
-from node.spec.companions import DIFFERENT, FINDINGS, NOT_COMPARED, is_companion_name, read_comparison
+from node.spec.diff_tasks import DIFFERENT, FINDINGS, NOT_COMPARED, is_diff_task_name, read_comparison
 from node.spec.units import format_duration
 from sharding.ids import TaskId
 from state import merge
@@ -79,8 +79,8 @@ def find_symptoms(
 
     `settled_ms`: a run that began before this time may be slow, because nodes have stopped or started.
     """
-    # A companion is the hidden task that compares another task's copy with its source.
-    if is_companion_name(task.submission.name or str(task.id)):
+    # A diff task is the hidden task that compares another task's copy with its source.
+    if is_diff_task_name(task.submission.name or str(task.id)):
         yield from _find_differences(task)
         return
 
@@ -204,16 +204,16 @@ def _list_target_problems(totals: TargetTotals) -> Iterator[tuple[str, str, floa
         yield "the list of targets is unusable, so the previous one is used", totals.list_error, 0, "warning"
 
 
-def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
+def _find_differences(diff_task: LiveTask) -> Iterator[Symptom]:
     """Report the last comparison of a task, unless it found the copy equal. Keys are left out.
 
     Only a scheduled comparison raises alerts. A requested one is reported only if rows differ.
     """
-    runs = [run.fact for run in companion.past_runs.recent.values() if run.state != "cancelled"]
-    if not runs or companion.desired.deleted:
+    runs = [run.fact for run in diff_task.past_runs.recent.values() if run.state != "cancelled"]
+    if not runs or diff_task.desired.deleted:
         return
 
-    comparison = read_comparison(companion.effective.spec)
+    comparison = read_comparison(diff_task.effective.spec)
     last = runs[-1]
     findings: dict[str, list[str]] = (
         {NOT_COMPARED: [name_host(last.error, last.fault)]} if last.state == "failed" else {}
@@ -229,8 +229,8 @@ def _find_differences(companion: LiveTask) -> Iterator[Symptom]:
         text = f"{', '.join(texts):.300}; see `collect diff {comparison.task} --last`"
         example = AlertExample(comparison.name or comparison.task, text, comparison.task)
         severity: Severity = "critical" if cause == DIFFERENT else "warning"
-        if companion.recurring or cause == DIFFERENT:
-            yield Symptom(companion.tenant, "diff", cause, example, severity, alerts=companion.recurring)
+        if diff_task.recurring or cause == DIFFERENT:
+            yield Symptom(diff_task.tenant, "diff", cause, example, severity, alerts=diff_task.recurring)
 
 
 def _list_findings(totals: Totals) -> list[tuple[Notice, int]]:
@@ -240,12 +240,12 @@ def _list_findings(totals: Totals) -> list[tuple[Notice, int]]:
 
 
 def refutes_differences(later: LiveTask, earlier: LiveTask) -> bool:
-    """Check whether one companion has compared at least as much as the other since, and has left no differences."""
+    """Check whether one diff task has compared at least as much as the other since, and has left no differences."""
     if later.desired.deleted or later.find_next_request() or not (later.past_runs.recent and earlier.past_runs.recent):
         return False
 
-    new, old = (next(reversed(companion.past_runs.recent.values())).fact for companion in (later, earlier))
-    scope, needed = (read_comparison(companion.effective.spec) for companion in (later, earlier))
+    new, old = (next(reversed(diff_task.past_runs.recent.values())).fact for diff_task in (later, earlier))
+    scope, needed = (read_comparison(diff_task.effective.spec) for diff_task in (later, earlier))
     is_equal = new.state == "succeeded" and all(
         notice.kind == ROWS_REPAIRED for notice, _ in _list_findings(new.totals)
     )

@@ -14,7 +14,7 @@ from node.api.context import Caller
 from node.api.route import get
 from node.calls import Call, handles
 from node.service import ServiceHost
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from sharding.placement import Candidate, Placement
 from sharding.slots import get_region, make_slot
 
@@ -88,7 +88,7 @@ class PlacementReport:
             if (
                 tenant in (None, task.tenant)
                 and not task.desired.deleted
-                and not is_companion_name(task.submission.name)
+                and not is_diff_task_name(task.submission.name)
             ):
                 names.append(task.submission.name or str(task.id))
         return names

@@ -6,7 +6,7 @@ from node.calls import ChangeAuthor
 from node.core.conflict_view import redact_urls
 from node.core.lost_commands import LostCommand, find_lost_commands, has_concurrent_commands
 from node.services.conflicts.log import ConflictRecord, RecordedChange, derive_conflict_id, encode_value
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from node.spec.edits import apply_spec_changes
 from sharding.ids import TaskId, parse_task_id
 from state import merge
@@ -42,7 +42,7 @@ BATCH_REQUEST_MS = 60_000
 def find_task_conflicts(ledger: Ledger, submission: str) -> Iterator[ConflictRecord]:
     """Yield the conflicts of the tasks of a submission."""
     entry = ledger.submissions[submission]
-    if not entry.parts or is_companion_name(entry.name):
+    if not entry.parts or is_diff_task_name(entry.name):
         return
     if entry.name:
         yield from _find_name_conflicts(TaskId(ledger.slot, submission, 0), entry)

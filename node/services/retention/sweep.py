@@ -38,7 +38,7 @@ from node.services.retention.erasure import (
 )
 from node.services.retention.rules import RULES, RetentionRule, find_retention_rule
 from node.services.retention.support import ERASE_REMEDY, TaskSupport, explain_unerasable, list_unerasable_sinks
-from node.spec.companions import is_companion, parse_companion_name
+from node.spec.diff_tasks import is_diff_task, parse_diff_task_name
 from plugins.traits import get_traits
 from sharding.ids import TaskId, parse_task_id
 from sharding.slots import make_slot
@@ -124,11 +124,11 @@ class Sweeper:
         request = call.order
         only = parse_task_id(request.task or "")
         submissions = list(self._list_submissions(call.slots, request))
-        compared = {parse_companion_name(name) for _, _, name in submissions}
+        compared = {parse_diff_task_name(name) for _, _, name in submissions}
         tasks: dict[str, TaskSupport] = {}
         for first, tenant, name in submissions:
             task = first._replace(task_index=only.task_index) if only else first
-            if request.selects_task(task, tenant, name) and not parse_companion_name(name):
+            if request.selects_task(task, tenant, name) and not parse_diff_task_name(name):
                 await asyncio.sleep(0)
                 with contextlib.suppress(CorruptData, OSError):  # the sweep reports it
                     for reader in self._open_task_readers(task, request):
@@ -214,8 +214,8 @@ class Sweeper:
         only = parse_task_id(request.task or "")
         for first, tenant, name in self._list_submissions(slots, request):
             await asyncio.sleep(0)
-            # A companion is the hidden task that compares another one. Its results may quote the values to erase.
-            compared = parse_companion_name(name) if request.field else None
+            # A diff task is the hidden task that compares another one. Its results may quote the values to erase.
+            compared = parse_diff_task_name(name) if request.field else None
             if compared:
                 if report := await self._erase_comparisons(first, compared, request):
                     yield report
@@ -313,8 +313,8 @@ class Sweeper:
                 source = self._host.registry.find_source(reader.effective.spec.source["plugin"])
                 erasure = msgspec.structs.replace(erasure, counted_positions=(source or Source).counted_positions)
                 await self._erase_letters(reader, erasure, _compute_cutoff(rule.dead_letters), result)
-                # A companion only compares another task, whose sinks are searched with that task.
-                sinks = [] if is_companion(reader.effective.spec) else reader.effective.spec.sink
+                # A diff task only compares another task, whose sinks are searched with that task.
+                sinks = [] if is_diff_task(reader.effective.spec) else reader.effective.spec.sink
                 if erasure.field and any(not get_traits(sink).is_synthetic for sink in sinks):
                     await self._erase_records(reader, erasure, result)
                 if erasure.values:
@@ -339,20 +339,20 @@ class Sweeper:
         await self._remove_runs(reader, pruning.find_expired_runs(reader.live_task, since_ms), result)
 
     async def _erase_comparisons(self, first: TaskId, compared: TaskId, request: SweepRequest) -> DeletionReport | None:
-        """Remove all results of a companion if one has a value. No later comparison needs them."""
+        """Remove all results of a diff task if one has a value. No later comparison needs them."""
         erasure = Erasure(task="", field=request.field, values=request.values, counted_positions=False)
         result = DeletionReport(task=str(first), plan=request.plan)
         try:
-            for companion in self._open_task_readers(first, SweepRequest()):
+            for diff_task in self._open_task_readers(first, SweepRequest()):
                 tasks = self._open_task_readers(compared, SweepRequest(task=str(compared)))
                 name = tasks[0].submission.name if tasks else None
-                result.tenant = companion.submission.tenant
-                if request.selects_task(compared, result.tenant, name) and find_remains(companion.facts, erasure):
+                result.tenant = diff_task.submission.tenant
+                if request.selects_task(compared, result.tenant, name) and find_remains(diff_task.facts, erasure):
                     result.name = f"{name or compared} (diff)"
-                    if companion.get_state()[0] in ("running", "pending"):
+                    if diff_task.get_state()[0] in ("running", "pending"):
                         result.problem = "a comparison is under way; repeat the command when it has ended"
                     else:
-                        await self._remove_runs(companion, sorted(companion.facts.runs), result)
+                        await self._remove_runs(diff_task, sorted(diff_task.facts.runs), result)
         except (Refused, CorruptData, OSError) as error:
             result.problem = f"the results of its comparisons cannot be erased ({error})"
         return result if result.runs or result.problem else None
@@ -443,7 +443,7 @@ class Sweeper:
     def _may_have_slot(self, reader: TaskReader) -> bool:
         table = reader.effective.spec.source
         is_kept = self._host.registry.format_release(table) and not table.get("temporary_slot")
-        return bool(is_kept) and not (is_cancelled(reader.live_task) or is_companion(reader.effective.spec))
+        return bool(is_kept) and not (is_cancelled(reader.live_task) or is_diff_task(reader.effective.spec))
 
     async def _write_facts(self, slot: int, *facts: user_facts.FactWrite) -> None:
         if not await self._host.driver.write_facts(slot, facts):

@@ -22,7 +22,7 @@ from node.core.task_view import TaskReader
 from node.execution.host.roots import FolderRoots, split_root
 from node.runtime.driver import CoreDriver
 from node.services.verify.findings import SlotHashes, TaskOutputs
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from node.spec.effective import decode_spec
 from node.spec.model import DEFAULT_ROOT
 from node.spec.streams import narrow_spec
@@ -187,7 +187,7 @@ class SlotInspector:
                 return None
             reader = TaskReader(self.core, task, read_wall_ms(), current)
         has_run = reader.facts.runs or index in reader.submission.done
-        return reader if has_run and not (reader.desired.deleted or is_companion_name(reader.submission.name)) else None
+        return reader if has_run and not (reader.desired.deleted or is_diff_task_name(reader.submission.name)) else None
 
     def _describe_task(self, reader: TaskReader) -> TaskOutputs | None:
         """Describe the folders of a task. None if it has none that can be checked; see `_list_skipped_sinks`."""

@@ -26,7 +26,7 @@ from node.service import ServiceHost
 from node.sites.protocol.source_calls import SourceReply
 from node.sites.uplink.reports import redact_error
 from node.sites.uplink.sending import Link, Sender
-from node.spec.companions import REQUESTED, Comparison, build_companion
+from node.spec.diff_tasks import REQUESTED, Comparison, build_diff_task
 from plugins.shared.concurrency import TaskSet
 from sharding.ownership import NO_TOKEN
 
@@ -131,10 +131,10 @@ class SourceReadings:
     async def _pass_messages(self, main: _MainSession, task: Task) -> SourceReply:
         """Serve the requests with a job, until that fails. Returns the reply that says so."""
         call = self._host.rpc.call_local
-        spec = build_companion(msgspec.convert(task.spec, TaskSpec), Comparison(task=task.id), REQUESTED)
+        spec = build_diff_task(msgspec.convert(task.spec, TaskSpec), Comparison(task=task.id), REQUESTED)
         key = JobKey(
             f"{task.id}.{REQUESTED}", "", JobKind.SERVE_SOURCE
-        )  # the task has other bound names than its companion
+        )  # the task has other bound names than its diff task
         job = Job(key=key, tenant=task.tenant, spec=spec, token=NO_TOKEN, load_ms=read_wall_ms())
         local = await call(OpenSession(pack_job(job), node=self._host.core.me))
         try:

@@ -18,7 +18,7 @@ from node.runtime.task_log_file import FUNCTION, LoggedRun
 from node.service import ServiceHost
 from node.services.tasks.storage.replicas import Replicas, TaskRef
 from node.services.tasks.storage.store import TaskStore
-from node.spec.companions import parse_companion_name
+from node.spec.diff_tasks import parse_diff_task_name
 from node.spec.masks import hides_values
 from sharding.ids import parse_task_id
 from state.commands import Delete
@@ -126,7 +126,7 @@ class LogExpiry:
     @handles
     async def _find_owner(self, call: FindTaskOwner) -> TaskOwner:
         owner = await self._replicas.read_about(TaskRef(call.task), ReadTaskOwner)
-        if compared := parse_companion_name(owner.name):
+        if compared := parse_diff_task_name(owner.name):
             return await self._replicas.read(compared.slot, ReadTaskOwner(str(compared)))
         return owner
 

@@ -15,7 +15,7 @@ from node.core.scheduling.task import derive_sink_requirements
 from node.core.task_view import TaskReader
 from node.execution.checks.empty_input import EMPTY_INPUT
 from node.execution.host.job_calls import DiscardRunJob
-from node.spec.companions import is_companion
+from node.spec.diff_tasks import is_diff_task
 from node.spec.edits import apply_spec_changes
 from node.spec.streams import narrow_spec
 from plugins.capabilities import DiscardsRuns
@@ -87,7 +87,7 @@ def _may_have_written(shard: EndedShard | ShardProgress) -> bool:
 
 def _can_discard_runs(spec: TaskSpec, registry: Registry) -> bool:
     # Sites and targets stage under task ids of their own.
-    if spec.has_only_steps or is_companion(spec) or spec.sites is not None or spec.has_target_scopes:
+    if spec.has_only_steps or is_diff_task(spec) or spec.sites is not None or spec.has_target_scopes:
         return False
     # The staged messages of a queue exist nowhere else. A change stream stages its loads, and not its run.
     source = registry.find_source(spec.source["plugin"])

@@ -14,7 +14,7 @@ from node.services.tasks.queries.listing import TaskLists, TaskSelector
 from node.services.tasks.queries.read import ReadErrors
 from node.services.tasks.storage.replicas import ReadTask, Replicas, TaskRef
 from node.spec.check import CheckedSpec
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from node.spec.effective import decode_spec
 from node.spec.tenant_grants import UPSTREAM
 from plugins.capabilities import BUFFER_SINK
@@ -30,7 +30,7 @@ class AssignedTaskCalls:
     def _is_assigned(self, task: Task) -> bool:
         is_here = task.spec.get("placement", {}).get("nodes") == [self._host.core.me]
         is_buffered = task.tenant == UPSTREAM and task.spec["sink"][0]["plugin"] == BUFFER_SINK
-        return is_here and is_buffered and not is_companion_name(task.name)
+        return is_here and is_buffered and not is_diff_task_name(task.name)
 
     @handles
     async def _list_tasks(self, _: ListAssignedTasks) -> list[tuple[Task, ErrorEntry | None]]:

@@ -29,7 +29,7 @@ from node.services.tasks.control.states import build_state_command
 from node.services.tasks.queries.listing import TaskSelector
 from node.services.tasks.storage.replicas import Replicas
 from node.services.tasks.storage.store import require_disks
-from node.spec.companions import is_companion_name, parse_companion_name
+from node.spec.diff_tasks import is_diff_task_name, parse_diff_task_name
 from node.spec.tenant_grants import UPSTREAM
 from sharding.ids import TaskId
 from sharding.slots import get_region, make_slot
@@ -192,12 +192,12 @@ class BulkWriter:
         if call.action in ("delete", "prioritize", "retry"):
             search = RowSearch(states=_list_archived_states(call), tenant=call.tenant, batch=call.batch)
             owners |= {row.submission: row for row in self._compactor.submissions.search_slot(slot, search)}
-        if call.action == "delete":  # companions have names
+        if call.action == "delete":  # diff tasks have names
             owners |= {row.submission: row for row in self._compactor.submissions.search_slot(slot, _NAMED_ROWS)}
         owners |= {name: entry for name, entry in ledger.submissions.items() if entry.parts}
 
-        # A deletion must reach the companions of a task too.
-        compared = {parse_companion_name(owner.name) for owner in owners.values()} if call.action == "delete" else set()
+        # A deletion must reach the diff tasks of a task too.
+        compared = {parse_diff_task_name(owner.name) for owner in owners.values()} if call.action == "delete" else set()
         facts = []
         for name, owner in owners.items():
             if not _may_match(owner, call):
@@ -207,9 +207,9 @@ class BulkWriter:
                 continue
 
             indices, separate = self._select_tasks(holder, name, call)
-            with_companion = BitMap(task.task_index for task in compared if task and task.submission == name)
-            separate |= indices & with_companion
-            indices -= with_companion
+            with_diff_task = BitMap(task.task_index for task in compared if task and task.submission == name)
+            separate |= indices & with_diff_task
+            indices -= with_diff_task
             changes.changed += len(indices)
             changes.separate += [str(TaskId(slot, name, index)) for index in separate]
             if indices and not call.only_checks:
@@ -304,7 +304,7 @@ def _may_match(owner: ArchiveRow | SubmissionFacts, call: ControlSubmissions) ->
     """Check what is known of a submission without opening it."""
     if call.tenant not in (None, owner.tenant) or call.batch not in (None, owner.batch):
         return False
-    if is_companion_name(owner.name):
+    if is_diff_task_name(owner.name):
         return False
     if isinstance(owner, SubmissionFacts):
         return True

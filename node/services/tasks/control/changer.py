@@ -52,11 +52,11 @@ from node.services.tasks.control.states import list_state_commands
 from node.services.tasks.control.targets import check_target_action
 from node.services.tasks.create.losses import ReplacedCopies, TaskLosses
 from node.services.tasks.hosts.local_paths import HomeChange, PathLocator
-from node.services.tasks.storage.companions import update_companions
+from node.services.tasks.storage.diff_tasks import update_diff_tasks
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, explain_acceptance
 from node.site_calls import ListSites
 from node.spec import credentials
-from node.spec.companions import is_companion
+from node.spec.diff_tasks import is_diff_task
 from node.spec.effective import decode_spec
 from node.spec.leftovers import list_leftover_warnings
 from node.spec.tenant_grants import UPSTREAM
@@ -150,9 +150,9 @@ class TaskChanger:
             )
         if facts:
             await store.write_facts(reader.id.slot, facts)
-        # The companions of a task are hidden tasks that compare its copy with its source. They follow its changes.
-        if call.action in ("replace", "backfill", "resume", "delete") and not is_companion(reader.effective.spec):
-            await update_companions(store, call.id, call.key)
+        # The diff tasks of a task are hidden tasks that compare its copy with its source. They follow its changes.
+        if call.action in ("replace", "backfill", "resume", "delete") and not is_diff_task(reader.effective.spec):
+            await update_diff_tasks(store, call.id, call.key)
 
         if call.action == "delete":
             before.warnings += [loss.effect for loss in list_backlog_losses(sites, {before.id})]

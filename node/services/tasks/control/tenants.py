@@ -14,7 +14,7 @@ from node.core.task_view import TaskReader
 from node.problems import build_refusal
 from node.replication_slots import SourceReleases
 from node.service import ServiceHost
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 
 CONFIRM_TIMEOUT = 2.0
 """Seconds within which a node must have applied a pause or a resume."""
@@ -116,7 +116,7 @@ class TenantPauses:
             tasks.following += sum(len(group) for group in groups if group.tenant == tenant)
 
         for task in core.scheduler.tasks.values():
-            if task.tenant != tenant or is_companion_name(task.submission.name):
+            if task.tenant != tenant or is_diff_task_name(task.submission.name):
                 continue
             if task.desired.has_own_pause:
                 tasks.paused += 1

@@ -45,7 +45,7 @@ from node.services.tasks.hosts.home_node import HomeChoice, TaskHomes
 from node.services.tasks.hosts.home_region import HomeRegions, get_pinned_region
 from node.services.tasks.hosts.local_paths import PathLocator
 from node.services.tasks.hosts.path_index import MAX_INDEXED_TASKS
-from node.services.tasks.storage.companions import update_companions
+from node.services.tasks.storage.diff_tasks import update_diff_tasks
 from node.services.tasks.storage.replicas import ReadTask, Replicas
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, name_run, require_disks
 from node.spec.check import CheckedSpec, CheckQueue, SpecChecker
@@ -535,9 +535,9 @@ class TaskCreator:
                 raise _refuse_conflict(submission)
 
         for submission in call.submissions:
-            # A scheduled comparison is a companion task.
+            # A scheduled comparison is a diff task.
             if submission.name and decode_spec(submission.specs[0]).diff is not None:
-                await update_companions(self._store, submission.ids[0], call.key)
+                await update_diff_tasks(self._store, submission.ids[0], call.key)
         # A named task that was deleted has been restored or refused above.
         resent = [group for group in call.submissions if group.name is None and group not in new]
         deleted = [task for group in resent for task in group.ids if self._is_task_deleted(task)]

@@ -23,7 +23,7 @@ from node.problems import Refused, build_not_found, build_refusal, summarize_pro
 from node.service import ServiceHost
 from node.services.tasks.create.submit import TaskSubmits
 from node.services.tasks.hosts.path_index import MAX_INDEXED_TASKS
-from node.services.tasks.storage.companions import update_companions
+from node.services.tasks.storage.diff_tasks import update_diff_tasks
 from node.services.tasks.storage.replicas import PathTask, ReadTask, Replicas
 from node.services.tasks.storage.store import TaskStore, require_disks
 from node.spec.check import CheckedSpec
@@ -215,7 +215,7 @@ class HistoryTransfer:
             self._host.driver.compactor.restore_submission(slot, submission)
             require_disks(await self._host.driver.write_facts(slot, self._build_facts(history, known, call)), None)
             if history.submission.name and not call.pause:  # otherwise when it is resumed
-                await update_companions(TaskStore(self._host), str(history.id), uuid.uuid4().hex)
+                await update_diff_tasks(TaskStore(self._host), str(history.id), uuid.uuid4().hex)
         return "imported"
 
     def _build_facts(

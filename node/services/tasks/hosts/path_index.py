@@ -18,7 +18,7 @@ from node.clock import read_boottime, read_wall_ms
 from node.core.task_view import TaskReader
 from node.runtime.compaction import Compactor
 from node.services.tasks.hosts.local_paths import PathKey, PathLocator
-from node.spec.companions import is_companion_name
+from node.spec.diff_tasks import is_diff_task_name
 from sharding.ids import TaskId
 from state.envelope import Writer
 from state.ledger import Ledger
@@ -158,7 +158,7 @@ class PathIndex:
 
     def _iter_entries(self, ledger: Ledger, submission_id: str) -> Iterator[tuple[PathKey, PathUser]]:
         submission = ledger.submissions[submission_id]
-        if is_companion_name(submission.name):
+        if is_diff_task_name(submission.name):
             return
         for index in itertools.islice(submission.present, MAX_INDEXED_TASKS):
             reader = TaskReader(self._core, TaskId(ledger.slot, submission_id, index), read_wall_ms(), ledger)

@@ -12,7 +12,7 @@ from node.execution.host.roots import split_root
 from node.runtime.health import NodeHealth
 from node.spec import credentials
 from node.spec.check import CheckedSpec
-from node.spec.companions import OPTION, is_companion
+from node.spec.diff_tasks import OPTION, is_diff_task
 from node.spec.effective import list_sources
 from node.spec.plugins import RESERVED_KEYS
 from node.spec.streams import list_all_transforms
@@ -67,7 +67,7 @@ class TaskRoots:
         return messages
 
     def list_root_names(self, spec: TaskSpec) -> set[str]:
-        tables = () if is_companion(spec) else list_plugin_tables(spec)  # its source has a further option
+        tables = () if is_diff_task(spec) else list_plugin_tables(spec)  # its source has a further option
         return {split_root(path)[0] for role, table in tables for path in list_table_paths(self.registry, role, table)}
 
 

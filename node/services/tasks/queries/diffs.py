@@ -1,4 +1,4 @@
-"""Starts the comparison of a task's source with its sinks, and adds up its result from the shards of its companion."""
+"""Starts the comparison of a task's source with its sinks, and adds up its result from the shards of its diff task."""
 
 import uuid
 from collections import Counter
@@ -29,18 +29,18 @@ from node.execution.host.plugin_calls import ComparedTask, ReadComparedTask
 from node.problems import Refused, build_not_found, build_refusal, require_confirmation
 from node.services.tasks.queries.read import ReadCoverage
 from node.services.tasks.queries.streams import describe_streams
-from node.services.tasks.storage.companions import build_companion_facts, find_companion, update_companions
+from node.services.tasks.storage.diff_tasks import build_diff_task_facts, find_diff_task, update_diff_tasks
 from node.services.tasks.storage.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.storage.store import TaskStore, describe_changed_task, name_run
 from node.site_calls import CheckSiteRunsTask, ListSites
-from node.spec.companions import (
+from node.spec.diff_tasks import (
     REQUESTED,
     SCHEDULED,
     Comparison,
-    build_companion,
+    build_diff_task,
     explain_incomparable,
     explain_incomparable_sinks,
-    is_companion,
+    is_diff_task,
     parse_part,
     read_comparison,
 )
@@ -101,7 +101,7 @@ class CancelDiff(Call[DiffResult], name="diff-cancel"):
 
 
 class DescribeComparedTask(ReadComparedTask, name="diff-task"):
-    """The node of a companion's job -> a replica: the call that it has got from the job."""
+    """The node of a diff task's job -> a replica: the call that it has got from the job."""
 
 
 class TaskDiffs:
@@ -173,25 +173,25 @@ class TaskDiffs:
         task = store.open_task(comparison.task)
         self._check_comparison(task, comparison)
 
-        companion = find_companion(store, task, REQUESTED)
-        if companion is None or not _find_started_run(companion, call.key):  # otherwise the request is a repeat
-            if companion is not None and companion.get_state()[0] not in TERMINAL:
+        diff_task = find_diff_task(store, task, REQUESTED)
+        if diff_task is None or not _find_started_run(diff_task, call.key):  # otherwise the request is a repeat
+            if diff_task is not None and diff_task.get_state()[0] not in TERMINAL:
                 raise build_refusal(
                     409,
                     "running",
                     "another comparison of the task is running; "
-                    f"wait until it has ended, or run `collect task cancel {companion.id}`",
+                    f"wait until it has ended, or run `collect task cancel {diff_task.id}`",
                 )
-            if comparison.repair and companion is not None:
-                require_confirmation(_list_known_losses(task, companion, comparison), confirmed=comparison.confirmed)
+            if comparison.repair and diff_task is not None:
+                require_confirmation(_list_known_losses(task, diff_task, comparison), confirmed=comparison.confirmed)
 
             named = msgspec.structs.replace(comparison, name=task.submission.name)
-            spec = build_companion(task.effective.current, named, REQUESTED, call.rate)
-            await store.write_facts(task.id.slot, build_companion_facts(store, task, REQUESTED, spec, call.key))
-            companion = find_companion(store, task, REQUESTED)
+            spec = build_diff_task(task.effective.current, named, REQUESTED, call.rate)
+            await store.write_facts(task.id.slot, build_diff_task_facts(store, task, REQUESTED, spec, call.key))
+            diff_task = find_diff_task(store, task, REQUESTED)
 
-        assert companion is not None
-        return await self._read_diff(ReadDiff(comparison.task, _find_started_run(companion, call.key)))
+        assert diff_task is not None
+        return await self._read_diff(ReadDiff(comparison.task, _find_started_run(diff_task, call.key)))
 
     def _check_comparison(self, task: TaskReader, comparison: Comparison) -> None:
         """Raise Refused if the options contradict each other, or if the task cannot be compared with its copy."""
@@ -204,7 +204,7 @@ class TaskDiffs:
             reason = "its targets are compared one at a time; name one with --target"
         elif spec.targets is None and comparison.target:
             reason = "it has no [targets]; leave out --target"
-        elif is_companion(spec):
+        elif is_diff_task(spec):
             reason = f"it only compares the task {read_comparison(spec).task}"
         else:
             reason = explain_incomparable(self._registry.find_source(spec.source["plugin"]) or Source)
@@ -215,10 +215,10 @@ class TaskDiffs:
     @handles
     async def _cancel_diff(self, call: CancelDiff) -> DiffResult:
         store = self._store
-        companion = find_companion(store, store.open_task(call.id), REQUESTED)
-        if companion is not None and companion.get_state()[0] not in TERMINAL:
-            facts = store.build_facts(companion.id, [COMMAND_TYPES["cancel"]()], call.key)
-            await store.write_facts(companion.id.slot, facts)
+        diff_task = find_diff_task(store, store.open_task(call.id), REQUESTED)
+        if diff_task is not None and diff_task.get_state()[0] not in TERMINAL:
+            facts = store.build_facts(diff_task.id, [COMMAND_TYPES["cancel"]()], call.key)
+            await store.write_facts(diff_task.id.slot, facts)
         return await self._read_diff(ReadDiff(call.id, keys=False))
 
     @handles
@@ -226,17 +226,17 @@ class TaskDiffs:
         task = self._store.open_task(call.id)
         comparisons = list[tuple[TaskReader, Run]]()
         for kind in (REQUESTED, SCHEDULED):
-            if companion := find_companion(self._store, task, kind):
-                run = _find_run(companion, call.run, kind) if call.run else companion.describe_current_run()
+            if diff_task := find_diff_task(self._store, task, kind):
+                run = _find_run(diff_task, call.run, kind) if call.run else diff_task.describe_current_run()
                 if run:
-                    comparisons.append((companion, run))
+                    comparisons.append((diff_task, run))
         if not comparisons:
             which = f"no comparison {call.run[:64]!r}" if call.run else "not been compared yet; run `collect diff TASK`"
             raise build_not_found(f"the task has {which}")
 
         # "9" sorts after any timestamp, so a comparison that has not started yet is the latest.
-        companion, run = max(comparisons, key=lambda pair: pair[1].started_at or "9")
-        return _describe_diff(task, companion, run, keys=call.keys)
+        diff_task, run = max(comparisons, key=lambda pair: pair[1].started_at or "9")
+        return _describe_diff(task, diff_task, run, keys=call.keys)
 
     @handles
     async def _forward_call(self, call: ReadComparedTask) -> ComparedTask:
@@ -252,7 +252,7 @@ class TaskDiffs:
         key = uuid.uuid4().hex
         task = store.open_possibly_deleted_task(call.id)
         if task.desired.deleted:  # by a retention rule, for example
-            await update_companions(store, call.id, key)
+            await update_diff_tasks(store, call.id, key)
         if task.desired.deleted or task.submission.tenant != call.tenant:
             raise build_not_found(f"there is no task {call.id}")
         if winner := task.desired.superseded_by:  # a repair would overwrite what the other task has written
@@ -271,17 +271,17 @@ class TaskDiffs:
         return described
 
 
-def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comparison) -> list[Loss]:
+def _list_known_losses(task: TaskReader, diff_task: TaskReader, comparison: Comparison) -> list[Loss]:
     """List the losses that the last comparison has found, unless the task has run since."""
-    run = companion.describe_current_run()
+    run = diff_task.describe_current_run()
     if run is None or task.effective.spec.sites is not None:
         return []  # only the sites know their runs
-    if read_comparison(companion.effective.spec).target != comparison.target:
+    if read_comparison(diff_task.effective.spec).target != comparison.target:
         return []
     if any((later.finished_at or "") > (run.started_at or "") for later in task.list_runs()):
         return []
 
-    last = _describe_diff(task, companion, run, keys=False)
+    last = _describe_diff(task, diff_task, run, keys=False)
     patterns = comparison.streams or ["*"]
     selected = []
     for stream in last.streams:
@@ -290,19 +290,19 @@ def _list_known_losses(task: TaskReader, companion: TaskReader, comparison: Comp
     return last.list_losses(selected)
 
 
-def _find_started_run(companion: TaskReader, key: str) -> str | None:
+def _find_started_run(diff_task: TaskReader, key: str) -> str | None:
     """Return the run that the request with this key has started."""
-    if companion.submission.key == key:  # the request has created the companion
+    if diff_task.submission.key == key:  # the request has created the diff task
         return FIRST_RUN
-    return describe_changed_task(companion, f"{companion.id}|{key}").started_run
+    return describe_changed_task(diff_task, f"{diff_task.id}|{key}").started_run
 
 
-def _find_run(companion: TaskReader, name: str, kind: str) -> Run | None:
-    """Find a run of a companion. The first run has no request of its own, so it is made up until it has begun."""
-    run = companion.find_run(name)
+def _find_run(diff_task: TaskReader, name: str, kind: str) -> Run | None:
+    """Find a run of a diff task. The first run has no request of its own, so it is made up until it has begun."""
+    run = diff_task.find_run(name)
     is_first_requested = name == FIRST_RUN and kind == REQUESTED
-    if run is None and is_first_requested and not companion.list_runs():
-        return Run(id=name, state="cancelled" if companion.get_state()[0] == "cancelled" else "pending")
+    if run is None and is_first_requested and not diff_task.list_runs():
+        return Run(id=name, state="cancelled" if diff_task.get_state()[0] == "cancelled" else "pending")
     return run
 
 
@@ -354,20 +354,20 @@ def _find_load_time(task: TaskReader) -> int:
     return max(starts, default=0)
 
 
-def _describe_diff(task: TaskReader, companion: TaskReader, run: Run, *, keys: bool) -> DiffResult:
-    comparison = read_comparison(companion.effective.spec)
+def _describe_diff(task: TaskReader, diff_task: TaskReader, run: Run, *, keys: bool) -> DiffResult:
+    comparison = read_comparison(diff_task.effective.spec)
     has_ended = run.state in TERMINAL
-    shards = companion.list_shards(run.id, slice(0, None))
+    shards = diff_task.list_shards(run.id, slice(0, None))
     streams = sum_results((_read_shard_result(shard, has_ended=has_ended) for shard in shards), keys=keys and has_ended)
     result = DiffResult(
-        task=str(task.id), name=task.submission.name, run=run.id, companion=str(companion.id), quick=comparison.quick,
-        repair=comparison.repair, scheduled=companion.effective.spec.schedule is not None, started_at=run.started_at,
+        task=str(task.id), name=task.submission.name, run=run.id, companion=str(diff_task.id), quick=comparison.quick,
+        repair=comparison.repair, scheduled=diff_task.effective.spec.schedule is not None, started_at=run.started_at,
         finished_at=run.finished_at, progress=run.progress, rows=run.records.read, streams=streams,
         target=comparison.target or None,
     )  # fmt: skip
 
     if not has_ended:
-        result.error = companion.describe_task().reason
+        result.error = diff_task.describe_task().reason
         return result
     if run.state != "succeeded" and not any(stream.error for stream in streams):
         result.error = run.error or f"the comparison was {run.state}"

@@ -55,7 +55,7 @@ from node.services.tasks.queries.read import TaskCall
 from node.services.tasks.queries.site_summaries import add_site_summaries
 from node.services.tasks.storage.replicas import READ_TASK, PathTask, Replicas
 from node.services.tasks.storage.store import TaskStore
-from node.spec.companions import DIFFERENT
+from node.spec.diff_tasks import DIFFERENT
 from node.spec.endpoints import describe_endpoint, describe_sink
 from node.spec.stream_sources import omits_endpoint
 from node.spec.streams import add_subfolder, fill_stream_name, hash_stream_rules

@@ -9,7 +9,7 @@ import pytest
 from collect_node import AsyncClient, ProblemError
 from collect_node.schema.cluster import MeshOverview
 from collect_node.schema.tasks import TERMINAL, TaskPage
-from node.spec.companions import SCHEDULED, locate_companion
+from node.spec.diff_tasks import SCHEDULED, locate_diff_task
 from sharding.ids import parse_task_id
 from tests.node.running import RunningNode, wait_until_ready
 from tests.plugins.databases import ScratchDatabase
@@ -119,7 +119,7 @@ async def test_a_repair_settles_what_a_scheduled_comparison_has_found(
     database.run("UPDATE copy SET total = 99 WHERE id = 3")
     task = parse_task_id((await client.get_task("compared")).id)
     assert task is not None
-    await client.control_task(str(locate_companion(task, "default", SCHEDULED)), "run")
+    await client.control_task(str(locate_diff_task(task, "default", SCHEDULED)), "run")
     await wait_for_problems(client, "compared", "diff")
     assert (await client.diff("compared", repair=True)).state == "repaired"
     await wait_for_problems(client, "compared")

@@ -1,4 +1,4 @@
-"""Creates, changes and deletes the companions of a task. They are in the slot of the task, so one replica has all."""
+"""Creates, changes and deletes the diff tasks of a task. They are in the slot of the task, so one replica has all."""
 
 import hashlib
 
@@ -8,24 +8,24 @@ from node.core.task_view import TaskReader
 from node.core.user_facts import FactWrite, Submission, SubmitOrigin
 from node.problems import Refused
 from node.services.tasks.storage.store import TaskStore, name_run
-from node.spec.companions import REQUESTED, SCHEDULED, Comparison, build_companion, locate_companion
+from node.spec.diff_tasks import REQUESTED, SCHEDULED, Comparison, build_diff_task, locate_diff_task
 from state.commands import COMMAND_TYPES, AbandonRun, Command, ReplaceSpec, SetHome, StartRun, Undelete
 
 
-def find_companion(store: TaskStore, task: TaskReader, kind: str, *, deleted: bool = False) -> TaskReader | None:
-    """Open a companion, if it exists. `deleted`: also one that was deleted."""
-    place = locate_companion(task.id, task.submission.tenant, kind)
+def find_diff_task(store: TaskStore, task: TaskReader, kind: str, *, deleted: bool = False) -> TaskReader | None:
+    """Open a diff task, if it exists. `deleted`: also one that was deleted."""
+    place = locate_diff_task(task.id, task.submission.tenant, kind)
     try:
         return (store.open_possibly_deleted_task if deleted else store.open_task)(str(place))
     except Refused:
         return None
 
 
-def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: bytes, key: str) -> list[FactWrite]:
-    """Build the facts that give a companion this spec, and start a run unless it has a schedule."""
-    place = locate_companion(task.id, task.submission.tenant, kind)
+def build_diff_task_facts(store: TaskStore, task: TaskReader, kind: str, spec: bytes, key: str) -> list[FactWrite]:
+    """Build the facts that give a diff task this spec, and start a run unless it has a schedule."""
+    place = locate_diff_task(task.id, task.submission.tenant, kind)
     store.driver.compactor.restore_submission(place.slot, place.submission)
-    if (companion := find_companion(store, task, kind, deleted=True)) is None:
+    if (diff_task := find_diff_task(store, task, kind, deleted=True)) is None:
         submission = Submission(
             slot=place.slot,
             id=place.submission,
@@ -42,12 +42,12 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
             submission, origin, tenant=task.submission.tenant, key=key, now_ms=read_wall_ms()
         )
 
-    deleted = companion.desired.deleted
-    start = StartRun(name_run("run", companion, f"{place}|{key}"))
+    deleted = diff_task.desired.deleted
+    start = StartRun(name_run("run", diff_task, f"{place}|{key}"))
     commands: list[Command] = [Undelete()] if deleted else []
-    if spec != companion.effective.raw:
+    if spec != diff_task.effective.raw:
         commands.append(ReplaceSpec(spec, rescheduled=True, edited=True))
-    if companion.home != task.home:
+    if diff_task.home != task.home:
         commands.append(SetHome(task.home.roots, task.home.node))
     if kind == REQUESTED:
         commands.append(start)
@@ -56,8 +56,8 @@ def build_companion_facts(store: TaskStore, task: TaskReader, kind: str, spec: b
     return store.build_facts(place, commands, key)
 
 
-async def update_companions(store: TaskStore, task_id: str, key: str) -> None:
-    """Make the companions follow their task after it was created, changed or deleted."""
+async def update_diff_tasks(store: TaskStore, task_id: str, key: str) -> None:
+    """Make the diff tasks follow their task after it was created, changed or deleted."""
     task = store.open_possibly_deleted_task(task_id)
     facts = list[FactWrite]()
     spec = task.effective.current
@@ -66,12 +66,12 @@ async def update_companions(store: TaskStore, task_id: str, key: str) -> None:
         comparison = Comparison(
             task=task_id, name=spec.name, quick=spec.diff.quick, repair=spec.diff.repair, streams=spec.diff.streams
         )
-        companion = build_companion(spec, comparison, SCHEDULED)
-        facts = build_companion_facts(store, task, SCHEDULED, companion, key)
+        diff_task = build_diff_task(spec, comparison, SCHEDULED)
+        facts = build_diff_task_facts(store, task, SCHEDULED, diff_task, key)
         obsolete = []
 
     for kind in obsolete:
-        if (unwanted := find_companion(store, task, kind)) is not None:
+        if (unwanted := find_diff_task(store, task, kind)) is not None:
             store.driver.compactor.restore_submission(unwanted.id.slot, unwanted.id.submission)
             facts += store.build_facts(unwanted.id, [COMMAND_TYPES["delete"]()], key)
     if facts:

@@ -1,6 +1,6 @@
-"""Defines the companion of a task: a hidden task whose runs compare the task's source with its sinks.
+"""Defines the diff task of a task: a hidden task whose runs compare the task's source with its sinks.
 
-A companion has the plugins, secrets and placement of its task, so the same nodes can run it. Its source has the extra
+A diff task has the plugins, secrets and placement of its task, so the same nodes can run it. Its source has the extra
 option `compares`, which no user can submit. It never writes as a task does; see `node.diff.jobs.job`.
 """
 
@@ -23,7 +23,7 @@ from sharding.slots import hash_task_name
 OPTION = "compares"
 REQUESTED = "diff"
 SCHEDULED = "scheduled-diff"
-"""The two kinds of companions. A task may have one of each, so that a schedule never inherits a request's options."""
+"""The two kinds of diff tasks. A task may have one of each, so that a schedule never inherits a request's options."""
 DIFFERENT = "rows differ from the source"
 REPAIRED = "rows were repaired"
 NOT_COMPARED = "a comparison is incomplete"
@@ -57,20 +57,20 @@ class Comparison(msgspec.Struct, kw_only=True, omit_defaults=True):
     target: str = ""
 
 
-def is_companion(spec: TaskSpec) -> bool:
+def is_diff_task(spec: TaskSpec) -> bool:
     return OPTION in spec.source
 
 
-def is_companion_name(name: str | None) -> bool:
-    return parse_companion_name(name) is not None
+def is_diff_task_name(name: str | None) -> bool:
+    return parse_diff_task_name(name) is not None
 
 
-def locate_companion(task: TaskId, tenant: str, kind: str) -> TaskId:
+def locate_diff_task(task: TaskId, tenant: str, kind: str) -> TaskId:
     return TaskId(task.slot, derive_submission_id(hash_task_name(tenant, f"{task}.{kind}")), 0)
 
 
-def parse_companion_name(name: str | None) -> TaskId | None:
-    """Return the task that the companion with this name compares. None: it is the name of an ordinary task."""
+def parse_diff_task_name(name: str | None) -> TaskId | None:
+    """Return the task that the diff task with this name compares. None: it is the name of an ordinary task."""
     if name is None or not name.endswith((f".{REQUESTED}", f".{SCHEDULED}")):
         return None
     return parse_task_id(name.rpartition(".")[0])
@@ -128,8 +128,8 @@ def read_comparison(spec: TaskSpec) -> Comparison:
     return msgspec.convert(spec.source[OPTION], Comparison)
 
 
-def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: float | None = None) -> bytes:
-    """Return the canonical spec of a companion. If `rate` is given, it replaces the rate limit of the task."""
+def build_diff_task(spec: TaskSpec, comparison: Comparison, kind: str, rate: float | None = None) -> bytes:
+    """Return the canonical spec of a diff task. If `rate` is given, it replaces the rate limit of the task."""
     section = spec.diff or DiffSpec()
     if spec.sites is not None:  # its source and its transforms need nothing of the node that compares
         sink = {key: value for key, value in spec.sink[0].items() if key != "placement"}
@@ -146,7 +146,7 @@ def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: flo
 
     limits = spec.limits
     timing: dict[str, Any] = {"schedule": section.schedule, "timezone": spec.timezone} if kind == SCHEDULED else {}
-    companion = TaskSpec(
+    diff_task = TaskSpec(
         name=f"{comparison.task}.{kind}",
         source={**spec.source, OPTION: msgspec.to_builtins(comparison)},
         sink=spec.sink,
@@ -166,4 +166,4 @@ def build_companion(spec: TaskSpec, comparison: Comparison, kind: str, rate: flo
         expect=Expectations(records=0, anomalies=False),
         **timing,
     )
-    return msgspec.json.encode(companion, order="deterministic")
+    return msgspec.json.encode(diff_task, order="deterministic")
