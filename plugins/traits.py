@@ -133,6 +133,6 @@ def get_proxy_name(table: Mapping[str, Any]) -> str:
     return name if traits.is_api or traits.reads_web or traits.is_file else ""
 
 
-def takes_turns_with_key(table: Mapping[str, Any]) -> bool:
+def reserves_with_rate_key(table: Mapping[str, Any]) -> bool:
     """Check whether the rate of a source counts rows, but requests or calls if its task has a `rate_key`."""
     return is_download(table) or get_traits(table).runs_function

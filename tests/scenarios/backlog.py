@@ -37,7 +37,7 @@ class Backlog:
     Attributes:
         size: The number of submitted tasks.
         arrivals: The time of each request, in monotonic seconds.
-        regions: The regions that the tasks are pinned to in turn, if any.
+        regions: The regions that the tasks are pinned to in reservation, if any.
 
     """
 
@@ -133,7 +133,7 @@ class Backlog:
         ranking = rank_nodes(self._key, [NodeId(node.id) for node in self._mesh.nodes])
         return list(map(self._mesh.get_node, ranking))
 
-    async def _count_turns(self, node: Node) -> float:
+    async def _count_reservations(self, node: Node) -> float:
         headers = {"Authorization": f"Bearer {self._monitor_token}"}
         async with aiohttp.request("GET", f"{node.url}/metrics", headers=headers, raise_for_status=True) as reply:
             metrics = await reply.text()
@@ -142,19 +142,21 @@ class Backlog:
 
     async def check_progress(self) -> Node:
         """Wait until each node has sent requests. Check that one node has granted them, and return that node."""
-        turns_before = {node: await self._count_turns(node) for node in self._mesh.nodes}
+        reservations_before = {node: await self._count_reservations(node) for node in self._mesh.nodes}
         first_request = len(self.arrivals)
         started_at = time.monotonic()
 
         await self.wait_for_requests(*self._mesh.nodes)
         sent = len(self.arrivals) - first_request
-        turns = {node: await self._count_turns(node) - before for node, before in turns_before.items()}
-        coordinator = max(turns, key=turns.__getitem__)
-        granted = turns[coordinator]
+        reservations = {
+            node: await self._count_reservations(node) - before for node, before in reservations_before.items()
+        }
+        coordinator = max(reservations, key=reservations.__getitem__)
+        granted = reservations[coordinator]
         senders = dict(self._count_senders(first_request))
         seconds = time.monotonic() - started_at
         print(f"{sent} requests in {seconds:.0f} s, {senders}; {granted:g} turns of {coordinator.name}")
-        # The first requests may have had their turns already, but these are fewer than those of a single node.
+        # The first requests may have had their reservations already, but these are fewer than those of a single node.
         assert granted > sent - MIN_REQUESTS_PER_NODE
         return coordinator
 
@@ -167,7 +169,7 @@ class Backlog:
         await wait_until(have_states, f"the tasks of {self.tenant} are {' or '.join(states)}", every=1)
 
     def check_rate(self, per_second: int) -> None:
-        """Check each period of five seconds. A busy host may hold up requests that have their turn."""
+        """Check each period of five seconds. A busy host may hold up requests that have their reservation."""
         peak = count_peak(self.arrivals, 5)
         print(f"{len(self.arrivals)} requests for {self.size} tasks; at most {peak} in 5 s")
         assert peak <= per_second * (5 + GRANT_AHEAD)

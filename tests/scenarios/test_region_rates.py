@@ -91,7 +91,7 @@ class LoggingApi:
         await wait_until(has_rate, f"{rate} requests a second")
 
     def check_rate(self) -> None:
-        """Check every window. A busy host may hold up requests that have their turn."""
+        """Check every window. A busy host may hold up requests that have their reservation."""
         peak = count_peak([arrival.at for arrival in self.arrivals], WINDOW)
         print(f"{len(self.arrivals)} requests; at most {peak} in {WINDOW} s")
         assert peak <= RATE * (WINDOW + GRANT_AHEAD)

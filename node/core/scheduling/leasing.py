@@ -234,7 +234,7 @@ class Leasing:
             for task in format_task_ids(group.slot, group.submission, indices)
         ]
         spec = group.spec
-        # A job asks its rate key for turns with the priority in its spec.
+        # A job asks its rate key for reservations with the priority in its spec.
         if spec.limits.rate_key and group.priority != spec.priority:
             changed = (msgspec.structs.replace(effective.decode_spec(raw), priority=group.priority) for raw in specs)
             specs = [msgspec.json.encode(each) for each in changed]

@@ -33,7 +33,7 @@ from node.spec.tenant_grants import UPSTREAM
 from plugins.capabilities import BUFFER_SINK, ReadsOffsets
 from plugins.registry import PluginRegistry
 from plugins.shared.tables.scopes import add_scope_to_key, name_main_task
-from plugins.traits import get_traits, takes_turns_with_key
+from plugins.traits import get_traits, reserves_with_rate_key
 from state.facts import split_shard_key
 
 _decode = msgspec.json.Decoder(TaskSpec).decode
@@ -158,7 +158,7 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         """Whether the source applies the rate to its requests, or to the calls of its function."""
         if self.source_class.limits_own_rate:
             return True
-        return bool(self.spec.limits.rate_key) and takes_turns_with_key(self.spec.source)
+        return bool(self.spec.limits.rate_key) and reserves_with_rate_key(self.spec.source)
 
     @property
     def has_siblings(self) -> bool:

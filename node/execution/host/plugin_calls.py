@@ -97,16 +97,16 @@ class RequestPermit(Call[bool], name="permit.ask"):
     priority: int = DEFAULT_PRIORITY
 
 
-class Turns(msgspec.Struct, frozen=True, kw_only=True):
-    """The turns that the first requests of a call get. All times are in seconds.
+class Reservations(msgspec.Struct, frozen=True, kw_only=True):
+    """The reservations that the first requests of a call get. All times are in seconds.
 
     Attributes:
         now: The time of the answer on the clock of the node that gave it.
-        delays: From `now` until each turn.
-        interval: The time between two turns of the key.
+        delays: From `now` until each reservation.
+        interval: The time between two reservations of the key.
         retry_after: When the other requests should ask again.
         is_closed: A rate limit has closed the key.
-        probe: If set, the only turn is a probe. The key stays closed until `ReportResponse` names this id.
+        probe: If set, the only reservation is a probe. The key stays closed until `ReportResponse` names this id.
 
     """
 
@@ -118,11 +118,11 @@ class Turns(msgspec.Struct, frozen=True, kw_only=True):
     probe: str = ""
 
 
-class RequestTurns(Call[Turns], name="rate.ask"):
-    """Ask for `count` turns, each for `amount` requests. `priority`: that of their tasks.
+class RequestReservations(Call[Reservations], name="rate.ask"):
+    """Ask for `count` reservations, each for `amount` requests. `priority`: that of their tasks.
 
     `rate`: the rate of the tasks, used if the settings have none for the key. `needs_rate`: False if the key may
-    limit only concurrency. Without a rate, all requests get a turn at once, unless the key is closed.
+    limit only concurrency. Without a rate, all requests get a reservation at once, unless the key is closed.
     """
 
     key: str
@@ -134,7 +134,7 @@ class RequestTurns(Call[Turns], name="rate.ask"):
 
 
 class ReportResponse(Call[None], name="rate.report"):
-    """Report a response with a rate limit, or the end of a probe. See `Turns.probe`, and `Permit` for the rest."""
+    """Report a response with a rate limit, or the end of a probe. See `Reservations.probe` and `Permit`."""
 
     key: str
     probe: str

@@ -29,7 +29,7 @@ class Unlimited:
 class RateLimiter:
     """Allows at most `rate` units per second, without bursts.
 
-    Taking `amount` units delays the next turn by `amount / rate` seconds. So any window of T seconds holds at
+    Taking `amount` units delays the next reservation by `amount / rate` seconds. So any window of T seconds holds at
     most `rate * T` units plus one `take`. `clock`: monotonic seconds. `sleep`: waits that many seconds. Tests
     replace both.
     """

@@ -20,8 +20,8 @@ from node.execution.host.plugin_calls import (
     ReadKeyLimits,
     ReportResponse,
     RequestPermit,
-    RequestTurns,
-    Turns,
+    RequestReservations,
+    Reservations,
 )
 from node.execution.host.plugin_context import Unlimited
 from node.problems import Refused
@@ -56,8 +56,8 @@ def explain_missing_limit(key: str) -> str:
     return f"the key {key!r} has no limit; an admin sets one with `collect config set concurrency.{key} '{{max = 4}}'`"
 
 
-class _TurnKind(NamedTuple):
-    """The fields of `RequestTurns` that the requests of one call have in common."""
+class _ReservationKind(NamedTuple):
+    """The fields of `RequestReservations` that the requests of one call have in common."""
 
     amount: float
     rate: float | None
@@ -65,11 +65,11 @@ class _TurnKind(NamedTuple):
     needs_rate: bool
 
 
-class _Turn(NamedTuple):
-    """The answer for one request. `at`: the time of its turn on this host's clock; None if it has got none."""
+class _Reservation(NamedTuple):
+    """The answer for one request. `at`: the time of its reservation on this host's clock; None if it has got none."""
 
     at: float | None
-    answer: Turns
+    answer: Reservations
 
 
 class KeyClient:
@@ -79,11 +79,11 @@ class KeyClient:
         self.ask = ask
         self.key = key
         self.waiting_count = 0
-        """Requests that have asked for a turn and were not sent yet."""
+        """Requests that have asked for a reservation and were not sent yet."""
         self._limits = (False, False)
         self._limits_until = -math.inf
         self._reading_limits: asyncio.Task[None] | None = None
-        self._batches: dict[_TurnKind, list[asyncio.Future[_Turn]]] = {}
+        self._batches: dict[_ReservationKind, list[asyncio.Future[_Reservation]]] = {}
         self._calls: set[asyncio.Task[None]] = set()
         self._clock_offset = math.inf
         """This host's clock minus the coordinator's, plus the shortest time that an answer has taken."""
@@ -102,37 +102,37 @@ class KeyClient:
         finally:
             self._reading_limits = None
 
-    def request_turn(self, kind: _TurnKind) -> Awaitable[_Turn]:
-        """Ask for one turn. The result raises Refused."""
+    def request_reservation(self, kind: _ReservationKind) -> Awaitable[_Reservation]:
+        """Ask for one reservation. The result raises Refused."""
         if kind not in self._batches:
             self._batches[kind] = []
             call = asyncio.create_task(self._send_batch(kind))
             self._calls.add(call)
             call.add_done_callback(self._calls.discard)
-        turn: asyncio.Future[_Turn] = asyncio.get_running_loop().create_future()
-        self._batches[kind].append(turn)
-        return turn
+        reservation: asyncio.Future[_Reservation] = asyncio.get_running_loop().create_future()
+        self._batches[kind].append(reservation)
+        return reservation
 
-    async def _send_batch(self, kind: _TurnKind) -> None:
-        turns = self._batches.pop(kind)
+    async def _send_batch(self, kind: _ReservationKind) -> None:
+        reservations = self._batches.pop(kind)
         sent_at = read_boottime()
         try:
-            answer = await self.ask(RequestTurns(self.key, len(turns), *kind))
+            answer = await self.ask(RequestReservations(self.key, len(reservations), *kind))
         except Exception as error:  # noqa: BLE001 -- each request raises it
-            for turn in turns:
-                if not turn.done():
-                    turn.set_exception(error)
+            for reservation in reservations:
+                if not reservation.done():
+                    reservation.set_exception(error)
             return
 
         answered_at = self._convert_time(answer.now, sent_at)
         delays = iter(answer.delays)
-        for turn in turns:
-            if not turn.done():  # otherwise its job was stopped
+        for reservation in reservations:
+            if not reservation.done():  # otherwise its job was stopped
                 delay = next(delays, None)
-                turn.set_result(_Turn(None if delay is None else answered_at + delay, answer))
+                reservation.set_result(_Reservation(None if delay is None else answered_at + delay, answer))
 
     def _convert_time(self, answered_at: float, sent_at: float) -> float:
-        """Convert the time of an answer to this host's clock. An answer that was held up then delays no turn."""
+        """Convert the time of an answer to this host's clock. An answer that was held up then delays no reservation."""
         is_other_clock = answered_at + self._clock_offset < sent_at
         offset = read_boottime() - answered_at
         if is_other_clock or offset < self._clock_offset:
@@ -151,9 +151,9 @@ def ensure_key_client(clients: dict[str, KeyClient], ask: Ask, key: str) -> KeyC
 
 @dataclasses.dataclass
 class _Request:
-    """One request to the server. `probe`: see `Turns`. `waited`: seconds for which it has waited for a closed key."""
+    """One request to the server. `probe`: see `Reservations`. `waited`: seconds spent waiting for a closed key."""
 
-    kind: _TurnKind
+    kind: _ReservationKind
     probe: str = ""
     waited: float = 0.0
 
@@ -176,12 +176,12 @@ class SharedRate:
         self._rate = rate
         self._priority = priority
         self.refusal: Refused | None = None
-        """Why the last request for turns was refused."""
+        """Why the last request for reservations was refused."""
 
     async def take(self, amount: float = 1) -> None:
         await self._shard_budget.take(amount)
-        request = _Request(_TurnKind(amount, self._rate, self._priority, needs_rate=True))
-        await self._wait_for_turn(request)
+        request = _Request(_ReservationKind(amount, self._rate, self._priority, needs_rate=True))
+        await self._wait_for_reservation(request)
         if request.probe:  # the caller cannot report its response, so the other requests must not wait for it
             await self._report_response(request, Permit())
 
@@ -193,10 +193,10 @@ class SharedRate:
         if not (limited or rated or self._rate):
             raise Retryable(explain_missing_limit(self._key), code="rate")
 
-        request = _Request(_TurnKind(1, self._rate, self._priority, needs_rate=not limited))
+        request = _Request(_ReservationKind(1, self._rate, self._priority, needs_rate=not limited))
         async with self._hold_permit() if limited else contextlib.nullcontext(Permit()) as permit:
             try:
-                await self._wait_for_turn(request)
+                await self._wait_for_reservation(request)
                 yield permit
             finally:
                 # Report before the permit is released, so that its next holder finds the key closed.
@@ -250,16 +250,16 @@ class SharedRate:
                     raise Retryable(f"no turn for the rate_key {self._key}: {refused}", code="rate") from None
                 await asyncio.sleep(RETRY_DELAY)
 
-    async def _wait_for_turn(self, request: _Request) -> None:
+    async def _wait_for_reservation(self, request: _Request) -> None:
         self._client.waiting_count += 1
         try:
-            await self._retry_until_granted(lambda: self._request_turn(request))
+            await self._retry_until_granted(lambda: self._request_reservation(request))
         finally:
             self._client.waiting_count -= 1
 
-    async def _request_turn(self, request: _Request) -> bool:
+    async def _request_reservation(self, request: _Request) -> bool:
         """Wait for one answer. Returns whether the request may be sent now. Raises Refused, or Retryable."""
-        at, answer = await self._client.request_turn(request.kind)
+        at, answer = await self._client.request_reservation(request.kind)
         if at is None:
             if answer.is_closed:
                 self._count_closed_wait(request, answer.retry_after)

@@ -31,7 +31,7 @@ WINDOW = 0.6
 Shorter: tokens go unused on a busy node, where a task is slow to start. Longer: more places are taken by waiting tasks.
 """
 MIN_WINDOW = 2
-"""The same in tasks, for low limits: one that has its turn, and the next."""
+"""The same in tasks, for low limits: one that has its reservation, and the next."""
 MAX_START_TIME = 2.0
 """The most seconds for which an admitted task is expected to make its first request. It may never make one."""
 POLL_TIMEOUT = 1.0
@@ -182,9 +182,9 @@ class AdmissionControl:
             gate.patience = STARVED_AFTER
             return jobs
 
-        # At a low rate, a long wait is only the wait for the next turn.
-        turn_time = (MIN_WINDOW + 1) / rate if rate else 0.0
-        if now > gate.waiting_since + gate.patience + turn_time:
+        # At a low rate, a long wait is only the wait for the next reservation.
+        reservation_time = (MIN_WINDOW + 1) / rate if rate else 0.0
+        if now > gate.waiting_since + gate.patience + reservation_time:
             gate.patience = min(2 * gate.patience, MAX_STARVED_AFTER)
             return 1
         return 0

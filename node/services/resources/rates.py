@@ -30,7 +30,7 @@ from node.calls import Call, R, handles
 from node.clock import read_boottime, read_wall_ms
 from node.config.setting import Setting, drop_qualified_value
 from node.core.scheduling.closed_keys import PROBE_POLL_INTERVAL, KeyClosure
-from node.execution.host.plugin_calls import ReportResponse, RequestTurns, Turns
+from node.execution.host.plugin_calls import ReportResponse, RequestReservations, Reservations
 from node.problems import Refused, build_refusal
 from node.runtime.calls import NoAnswer
 from node.runtime.locks import describe_lock_holder, find_lock_holder
@@ -53,16 +53,16 @@ LOCK_WAIT = GRANT_AHEAD / 2
 RETRY_LATENCY = 0.1
 """Seconds by which a request that got no token may be late to ask again, and still counts as waiting."""
 USABLE_SHARE = 0.975
-"""The share of a rate that is used. Requests arrive less evenly than their turns: see `make bench ONLY=rate-limits`."""
+"""The used share of a rate. Requests arrive less evenly than they are reserved: see `make bench ONLY=rate-limits`."""
 LOCK_TENANT = "_rates"
 """The tenant of the mesh locks. No real tenant has such a name. The locks of a region have its name after an `@`."""
-TURN_TOLERANCE = 0.02
-"""The part of a turn by which a token may come early, so that a rounding error does not skip the turn."""
+RESERVATION_TOLERANCE = 0.02
+"""The part of an interval by which a token may come early, so that a rounding error does not skip a reservation."""
 MAX_CLOCK_JITTER = 0.01
-"""Seconds by which two readings of the time of day may disagree before the turns follow the new one."""
+"""Seconds by which two readings of the time of day may disagree before the reservations follow the new one."""
 
 
-class GiveTurns(RequestTurns, name="rate.give-many"):
+class GrantReservations(RequestReservations, name="rate.give-many"):
     """The node of a shard -> the coordinator of the key."""
 
 
@@ -136,7 +136,7 @@ class TokenSchedule:
         self._measured = (now, self.granted)
         self.per_second = round((self.granted - granted) / (now - then), 1)
 
-    def take_tokens(self, call: RequestTurns, rate: float, now: float) -> tuple[list[float], float]:
+    def take_tokens(self, call: RequestReservations, rate: float, now: float) -> tuple[list[float], float]:
         """Return the seconds until each token that is granted, and until the other requests ask again.
 
         `rate` is that of the whole key. Raises Refused 503 if the lock ends before the first token.
@@ -161,23 +161,23 @@ class TokenSchedule:
         return delays, retry_after
 
     def _find_next_token(self, amount: float, rate: float, now: float) -> float:
-        """Return the time of the next token. Turns are numbered from the epoch, so that all regions agree on them."""
+        """Return the time of the next token. Reservations are numbered from the epoch, so all regions agree."""
 
-        def find_first_turn(not_before: float) -> int:
-            return math.ceil((not_before + self.clock_offset) * rate - TURN_TOLERANCE)
+        def find_first_reservation(not_before: float) -> int:
+            return math.ceil((not_before + self.clock_offset) * rate - RESERVATION_TOLERANCE)
 
         share = self.locks.share
         if share.is_whole:
             start = max(now, self.last + amount / rate)
-            if self.locks.enlarged_at > now - 1 / rate:  # the other side may have used the turn that is still running
-                start = max(start, find_first_turn(self.locks.enlarged_at) / rate - self.clock_offset)
+            if self.locks.enlarged_at > now - 1 / rate:  # the other side may have used the current reservation
+                start = max(start, find_first_reservation(self.locks.enlarged_at) / rate - self.clock_offset)
             return start
 
-        turn = share.find_turn(find_first_turn(now))
+        reservation = share.find_reservation(find_first_reservation(now))
         last = max(self.last, self.locks.unknown_until)
         if last > -math.inf:
-            turn = max(turn, share.find_turn(find_first_turn(last) + 1, math.ceil(amount)))
-        return max(now, turn / rate - self.clock_offset)
+            reservation = max(reservation, share.find_reservation(find_first_reservation(last) + 1, math.ceil(amount)))
+        return max(now, reservation / rate - self.clock_offset)
 
 
 def _choose_retry_delay() -> float:
@@ -209,11 +209,11 @@ class SharedRates:
         return self._closures.get(key) or KeyClosure()
 
     @handles
-    async def request_turns(self, call: RequestTurns) -> Turns:
-        """Get turns for the shards of a process on this node."""
-        return await self.call_coordinator(call.key, GiveTurns(*msgspec.structs.astuple(call)))
+    async def request_reservations(self, call: RequestReservations) -> Reservations:
+        """Get reservations for the shards of a process on this node."""
+        return await self.call_coordinator(call.key, GrantReservations(*msgspec.structs.astuple(call)))
 
-    def _find_rate(self, call: RequestTurns) -> float | None:
+    def _find_rate(self, call: RequestReservations) -> float | None:
         if call.needs_rate:
             return self.get_rate(call.key, call.rate)
         return self._host.settings.get(RATES, call.key) or call.rate
@@ -261,7 +261,7 @@ class SharedRates:
         return self.holds_lock(key) or self._find_coordinator(key) == self._host.core.me
 
     async def call_coordinator(self, key: str, call: Call[R], *, timeout: float = GRANT_AHEAD) -> R:
-        """Call the node that gives the turns of the key. Raises Refused."""
+        """Call the node that gives the reservations of the key. Raises Refused."""
         try:
             return await self._call_node(self._find_coordinator(key), key, call, timeout)
         except Refused as refused:
@@ -290,7 +290,7 @@ class SharedRates:
             self._last_answers[key] = (substitute, read_boottime())
 
     @handles
-    async def give_turns(self, call: GiveTurns) -> Turns:
+    async def grant_reservations(self, call: GrantReservations) -> Reservations:
         """Raises Refused 409 if the key has no rate, and 503 without its lock."""
         rate = self._find_rate(call)
         schedule = await self.require_lock(call.key)
@@ -298,19 +298,23 @@ class SharedRates:
 
         closure = self._closures.get(call.key)
         if closure is None or not closure.is_closed(now):
-            return self._grant_turns(call, schedule, rate, now)
+            return self._grant_reservations(call, schedule, rate, now)
         if wait := closure.compute_wait(now):
-            return Turns(now=now, retry_after=wait, is_closed=True)
+            return Reservations(now=now, retry_after=wait, is_closed=True)
 
-        turns = self._grant_turns(msgspec.structs.replace(call, count=min(call.count, 1)), schedule, rate, now)
-        probe = closure.start_probe(now) if turns.delays else ""
-        return msgspec.structs.replace(turns, retry_after=PROBE_POLL_INTERVAL, is_closed=True, probe=probe)
+        reservations = self._grant_reservations(
+            msgspec.structs.replace(call, count=min(call.count, 1)), schedule, rate, now
+        )
+        probe = closure.start_probe(now) if reservations.delays else ""
+        return msgspec.structs.replace(reservations, retry_after=PROBE_POLL_INTERVAL, is_closed=True, probe=probe)
 
-    def _grant_turns(self, call: GiveTurns, schedule: TokenSchedule, rate: float | None, now: float) -> Turns:
+    def _grant_reservations(
+        self, call: GrantReservations, schedule: TokenSchedule, rate: float | None, now: float
+    ) -> Reservations:
         if rate is None:
-            return Turns(now=now, delays=[0.0] * call.count)
+            return Reservations(now=now, delays=[0.0] * call.count)
         delays, retry_after = schedule.take_tokens(call, rate * USABLE_SHARE, now)
-        return Turns(now=now, delays=delays, interval=1 / rate, retry_after=retry_after)
+        return Reservations(now=now, delays=delays, interval=1 / rate, retry_after=retry_after)
 
     @handles
     async def record_response(self, call: RecordResponse) -> None:

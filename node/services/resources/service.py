@@ -15,7 +15,7 @@ from node.services.resources.permits import KEY_CONCURRENCY, SharedPermits
 from node.services.resources.rates import RATES, SharedRates
 from node.services.resources.status import ResourceStatus
 from node.spec.effective import decode_spec, may_have_key
-from plugins.traits import takes_turns_with_key
+from plugins.traits import reserves_with_rate_key
 
 
 class ResourceService(Service):
@@ -42,7 +42,7 @@ class ResourceService(Service):
                     self._rates.get_rate(name, spec.limits.rate)
                 source = spec.source["plugin"]
                 source_class = self.host.registry.find_source(source) or Source
-                if not (source_class.limits_own_rate or takes_turns_with_key(spec.source)):
+                if not (source_class.limits_own_rate or reserves_with_rate_key(spec.source)):
                     raise build_refusal(
                         422,
                         "invalid",
@@ -51,10 +51,10 @@ class ResourceService(Service):
                     )
 
     async def collect_metrics(self) -> Iterable[Metric]:
-        turns_help = "Requests that this node has allowed for a rate_key."
+        reservations_help = "Requests that this node has allowed for a rate_key."
         limit_help = "Requests that this node allows at once for a rate_key."
         return [
-            Metric("collect_rate_turns_total", "counter", turns_help, schedule.granted, {"key": key})
+            Metric("collect_rate_turns_total", "counter", reservations_help, schedule.granted, {"key": key})
             for key, schedule in self._rates.schedules.items()
         ] + [
             Metric("collect_target_allowed_requests", "gauge", limit_help, permits.compute_limit(setting), {"key": key})

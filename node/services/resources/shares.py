@@ -13,8 +13,9 @@ more than the limit.
 - A mesh with one region has only the *mesh lock*, which stands for the whole key. So has version 3.4.0. While any node
   may rely on that lock alone, a coordinator needs it in addition to the regions' locks. Nodes may stop needing it at
   different times, because the regions' locks keep them apart in either case.
-- The time of day is cut into turns of the rate, which belong to the regions in rotation. A coordinator that lacks a
-  share grants only the turns of its own shares. Otherwise both sides could send their request of "1/min" at once.
+- The time of day is cut into reservations of the rate, which belong to the regions in rotation. A coordinator that
+  lacks a share grants only the reservations of its own shares. Otherwise both sides could send their request of "1/min"
+  at once.
 - A coordinator cannot ask what a node beyond the partition has granted. If it takes a key over, it assumes a token at
   the last possible moment, and that all permits are in use for `MAX_REQUEST_TIME`. If it had the key before, it keeps
   counting for that long the permits that are no longer renewed.
@@ -26,7 +27,7 @@ The limits of this:
 - A request that is open when the partition begins, and lasts longer than `MAX_REQUEST_TIME`, is not counted on the
   other side. The same holds if a partition moves a share between two sides that stay apart. The permits of API clients
   are always counted, because every node renews them.
-- If the clocks of two sides differ, their requests may be closer to each other than a turn. The mean rate holds.
+- If the clocks of two sides differ, their requests may be closer together than the rate allows. The mean rate holds.
 - Each side divides the limit that it knows, so a limit that is lowered during a partition applies to one side only.
 - The sides divide by different numbers if a partition begins while a region is being removed, or if an operator forgets
   nodes that still run. Nodes of 3.4.0 keep the whole rate if the other side takes the upgrade for final without them.
@@ -97,8 +98,8 @@ class Share:
         each, remainder = divmod(concurrency, len(self.regions))
         return each * len(self.held) + len(self.held.intersection(self.regions[:remainder]))
 
-    def find_turn(self, first: int, count: int = 1) -> int:
-        """Return the number of the `count`-th turn that belongs to this share, from the turn `first` on."""
+    def find_reservation(self, first: int, count: int = 1) -> int:
+        """Return the number of the `count`-th reservation that belongs to this share, from the number `first` on."""
         period = len(self.regions)
         distances = sorted((self.regions.index(region) - first) % period for region in self.held)
         periods, index = divmod(count - 1, len(distances))

@@ -12,7 +12,7 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
 from node.core.scheduling.closed_keys import PROBE_TIMEOUT, KeyClosure
-from node.execution.host.plugin_calls import ReportResponse, RequestTurns
+from node.execution.host.plugin_calls import ReportResponse, RequestReservations
 from tests.node.running import RunningNode, wait_for_task, wait_until_ready
 from tests.scenarios import mesh
 from tests.support.waiting import NEVER, wait_until
@@ -88,8 +88,8 @@ async def submit(client: AsyncClient, source: dict[str, Any], key: str, tenant: 
 
 
 def is_closed(node: RunningNode, key: str) -> bool:
-    """Ask for no turn, so that the question does not become the probe."""
-    return node.run(node.app.driver.rpc.call_local(RequestTurns(key, 0))).is_closed
+    """Ask for no reservation, so that the question does not become the probe."""
+    return node.run(node.app.driver.rpc.call_local(RequestReservations(key, 0))).is_closed
 
 
 async def wait_for_closed_key(client: AsyncClient, task: str, key: str) -> None:
@@ -192,7 +192,7 @@ async def test_only_a_rate_limit_closes_the_key(client: AsyncClient, node: Runni
 
 
 @pytest.mark.costly
-async def test_api_clients_get_no_turn_of_a_closed_key(client: AsyncClient, node: RunningNode) -> None:
+async def test_api_clients_get_no_reservation_of_a_closed_key(client: AsyncClient, node: RunningNode) -> None:
     await set_limit(client, "rates.mixed", "50/s")
     node.run(node.app.driver.rpc.call_local(ReportResponse("mixed", "", is_rate_limited=True, retry_after=600)))
 

@@ -12,7 +12,13 @@ from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.core.protocol import messages
 from node.core.quorum.quorum import LeaseConfig
-from node.execution.host.plugin_calls import ListResources, ReportResponse, RequestPermit, RequestTurns, Turns
+from node.execution.host.plugin_calls import (
+    ListResources,
+    ReportResponse,
+    RequestPermit,
+    RequestReservations,
+    Reservations,
+)
 from node.runtime.calls import Rpc
 from node.runtime.health import INITIAL_SYNC_TIMEOUT
 from node.service import ServiceHost, make_services
@@ -56,11 +62,11 @@ class Trio:
         for host in self.hosts.values():
             await host.settings.update({key: value}, who="test")
 
-    async def ask(self, node: NodeId, rate: float = 100) -> Turns:
-        return await self.hosts[node].rpc.call_local(RequestTurns(KEY, 1, rate=rate))
+    async def ask(self, node: NodeId, rate: float = 100) -> Reservations:
+        return await self.hosts[node].rpc.call_local(RequestReservations(KEY, 1, rate=rate))
 
     async def use_key(self, *nodes: NodeId) -> NodeId:
-        """Get a turn on each of these nodes at the first try, and return the coordinator."""
+        """Get a reservation on each of these nodes at the first try, and return the coordinator."""
         for node in nodes:
             assert (await self.ask(node)).delays
         loads = {node: await host.rpc.call_local(ReadKeyLoads()) for node, host in self.hosts.items()}

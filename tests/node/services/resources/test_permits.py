@@ -16,7 +16,7 @@ from msgspec.json import encode
 
 from collect_node import AsyncClient
 from collect_node.schema.cluster import ResourceUse
-from node.execution.host.plugin_calls import RequestTurns, Turns
+from node.execution.host.plugin_calls import RequestReservations, Reservations
 from node.execution.host.plugin_context import Unlimited
 from node.execution.host.shared_rate import KeyClient, SharedRate
 from node.services.resources.adaptive_limit import AdaptiveLimit
@@ -199,7 +199,7 @@ async def test_the_limit_falls_when_a_real_target_answers_503(
 
 async def test_a_permit_leaves_no_task_to_the_garbage_collector() -> None:
     async def ask(call: Any) -> Any:
-        return Turns(now=0, delays=[0]) if isinstance(call, RequestTurns) else (True, False)
+        return Reservations(now=0, delays=[0]) if isinstance(call, RequestReservations) else (True, False)
 
     before = asyncio.all_tasks()
     async with SharedRate(KeyClient(ask, "key"), Unlimited()).acquire_permit():

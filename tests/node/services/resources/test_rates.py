@@ -1,4 +1,4 @@
-"""Tasks with one `rate_key` share its turns. `make bench ONLY=rate-limits` measures them under faults."""
+"""Tasks with one `rate_key` share its reservations. `make bench ONLY=rate-limits` measures them under faults."""
 
 import asyncio
 from contextlib import closing
@@ -11,7 +11,7 @@ from aiohttp.test_utils import RawTestServer
 from msgspec.json import encode
 
 from collect_node import AsyncClient, ProblemError
-from node.execution.host.plugin_calls import ReadKeyLimits, RequestTurns, Turns
+from node.execution.host.plugin_calls import ReadKeyLimits, RequestReservations, Reservations
 from node.execution.host.plugin_context import Unlimited
 from node.execution.host.shared_rate import KeyClient, SharedRate
 from node.problems import Refused
@@ -22,16 +22,16 @@ from tests.support.waiting import wait_until
 
 
 def test_tokens_are_evenly_spaced_and_end_with_the_lock() -> None:
-    turns = TokenSchedule(KeyLocks(until=10.0))
-    assert turns.take_tokens(RequestTurns("key", 1), 2, 0) == ([0], 0)
-    delays, retry_after = turns.take_tokens(RequestTurns("key", 3, priority=7), 2, 0)
+    reservations = TokenSchedule(KeyLocks(until=10.0))
+    assert reservations.take_tokens(RequestReservations("key", 1), 2, 0) == ([0], 0)
+    delays, retry_after = reservations.take_tokens(RequestReservations("key", 3, priority=7), 2, 0)
     assert delays == [0.5, 1]
     assert retry_after > 0
-    assert [turns.waiting.count_from(priority, 0) for priority in (5, 7, 8)] == [3, 3, 0]
+    assert [reservations.waiting.count_from(priority, 0) for priority in (5, 7, 8)] == [3, 3, 0]
 
-    assert turns.take_tokens(RequestTurns("key", 3), 2, 9)[0] == [0, 0.5], "idle time is not saved up"
+    assert reservations.take_tokens(RequestReservations("key", 3), 2, 9)[0] == [0, 0.5], "idle time is not saved up"
     with pytest.raises(Refused):
-        turns.take_tokens(RequestTurns("key", 1), 2, 9)
+        reservations.take_tokens(RequestReservations("key", 1), 2, 9)
 
 
 async def test_an_expired_token_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,9 +39,9 @@ async def test_an_expired_token_is_not_used(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("node.execution.host.shared_rate.read_boottime", lambda: clock[0])
 
     async def ask(*_: Any) -> Any:
-        turns = Turns(now=clock[0] + 7000, delays=[0], interval=0.02)
+        reservations = Reservations(now=clock[0] + 7000, delays=[0], interval=0.02)
         clock[0] += delays.pop()
-        return turns
+        return reservations
 
     rate = SharedRate(KeyClient(ask, "key"), Unlimited())
     await rate.take()
@@ -49,12 +49,12 @@ async def test_an_expired_token_is_not_used(monkeypatch: pytest.MonkeyPatch) -> 
     assert delays == []
 
 
-async def test_turns_follow_the_clock_of_a_new_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reservations_follow_the_clock_of_a_new_coordinator(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("node.execution.host.shared_rate.read_boottime", lambda: 100.0)
     clocks = [7000.0, 3.0, 9000.0]
 
     async def ask(*_: Any) -> Any:
-        return Turns(now=clocks.pop(), delays=[0], interval=0.02)
+        return Reservations(now=clocks.pop(), delays=[0], interval=0.02)
 
     rate = SharedRate(KeyClient(ask, "key"), Unlimited())
     for _ in range(3):
@@ -67,7 +67,7 @@ async def test_requests_that_are_ready_together_share_their_calls() -> None:
 
     async def ask(call: Any) -> Any:
         calls.append(call)
-        return (False, True) if isinstance(call, ReadKeyLimits) else Turns(now=0, delays=[0] * call.count)
+        return (False, True) if isinstance(call, ReadKeyLimits) else Reservations(now=0, delays=[0] * call.count)
 
     async def send_request() -> None:
         async with SharedRate(client, Unlimited()).acquire_permit():
@@ -75,7 +75,7 @@ async def test_requests_that_are_ready_together_share_their_calls() -> None:
 
     client = KeyClient(ask, "key")
     await asyncio.gather(*(send_request() for _ in range(20)))
-    assert calls == [ReadKeyLimits("key"), RequestTurns("key", 20)]
+    assert calls == [ReadKeyLimits("key"), RequestReservations("key", 20)]
 
 
 @pytest.mark.costly

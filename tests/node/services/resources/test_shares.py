@@ -17,7 +17,7 @@ from gossip.identity import NodeId
 from gossip.member import Member, MemberState
 from node.core.quorum.electorate import Electorate
 from node.core.quorum.quorum import LeaseConfig
-from node.execution.host.plugin_calls import ListResources, RequestPermit, RequestTurns
+from node.execution.host.plugin_calls import ListResources, RequestPermit, RequestReservations
 from node.problems import Refused
 from node.service import ServiceHost, make_services
 from node.services.resources.key_locks import LOCK_TTL
@@ -44,8 +44,10 @@ def test_the_shares_of_all_sides_add_up_to_the_limit(sides: list[int], limit: in
     ]
     assert sum(share.divide_concurrency(limit) for share in shares) == limit
     assert sum(share.divide_rate(limit) for share in shares) == pytest.approx(limit)
-    turns = [share.find_turn(first, 1 + index) for share in shares for index in range(limit * len(share.held))]
-    assert sorted(turns) == list(range(first, first + limit * len(regions)))
+    reservations = [
+        share.find_reservation(first, 1 + index) for share in shares for index in range(limit * len(share.held))
+    ]
+    assert sorted(reservations) == list(range(first, first + limit * len(regions)))
 
 
 def test_a_small_concurrency_goes_to_the_first_regions_by_name() -> None:
@@ -123,8 +125,8 @@ class Regions(FakeRpcNetwork):
             await self.deliver()
 
     async def take_tokens(self, name: str) -> None:
-        turns = await self.hosts[name].rpc.call_local(RequestTurns(KEY, 10))
-        self.tokens += [(turns.now + delay, name) for delay in turns.delays]
+        reservations = await self.hosts[name].rpc.call_local(RequestReservations(KEY, 10))
+        self.tokens += [(reservations.now + delay, name) for delay in reservations.delays]
 
     async def measure_rates(self, nodes: str = "") -> Counter[str]:
         """Let the locks settle, and return the tokens of each node in the following twelve seconds."""
@@ -229,7 +231,7 @@ async def test_a_token_just_before_a_cut_or_its_end_counts_on_the_other_side(reg
 
 
 @pytest.mark.costly
-async def test_the_first_token_of_a_connected_mesh_waits_for_no_turn(regions: Regions) -> None:
+async def test_the_first_token_of_a_connected_mesh_waits_for_no_reservation(regions: Regions) -> None:
     await regions.change_setting(f"rates.{KEY}", "1/h")
     await regions.run(2, regions.take_tokens)
     assert len(regions.tokens) == 1
