@@ -348,7 +348,7 @@ class NodeApp(LocalNode):
             self._plane.disconnect(member.id)
         elif before not in LIVE and members != self._greeted_members:
             self._greeted_members = members
-            self.health.broadcast_facts()
+            self.health.broadcast_node_info()
 
     async def _monitor_health(self) -> None:
         """Gossip this node's health, and stop the node if it must not continue."""

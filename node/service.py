@@ -22,7 +22,7 @@ from node.config.config import Config
 from node.config.setting import Setting
 from node.core.machine import Core
 from node.core.protocol.jobs import Job, JobReport
-from node.core.protocol.messages import NodeFacts
+from node.core.protocol.messages import NodeInfo
 from node.core.scheduling.results import RunCounters
 from node.execution.host.roots import FolderRoots
 from node.execution.host.secrets import Secrets
@@ -134,9 +134,9 @@ class ServiceHost:
         return self.core.steward.results.counters
 
     @property
-    def node_facts(self) -> Mapping[NodeId, NodeFacts]:
+    def node_info(self) -> Mapping[NodeId, NodeInfo]:
         """What each node last reported about itself: its plugins, secrets and roots."""
-        return self.core.scheduler.node_facts
+        return self.core.scheduler.node_info
 
     async def ask_live_nodes(self, call: Call[T]) -> dict[NodeId, T | None]:
         """Send a call to all live nodes. The answer is None for a node that refuses, or takes more than a second."""

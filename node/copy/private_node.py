@@ -218,7 +218,7 @@ class PrivateNode(LocalNode):
         meta = self.health.build_gossip_meta()
         member = Member(self.me, self._boot, 0, MemberState.ALIVE, "", meta, read_boottime())
         self.driver.update_members({self.me: member})
-        self.health.broadcast_facts()
+        self.health.broadcast_node_info()
 
     def _on_notice(self, notice: Notice) -> None:  # noqa: ARG002 -- the task is read again
         self.changed.set()

@@ -10,10 +10,10 @@ from node.copy.call import CopyCall
 from node.copy.messages import CopyFailed
 from node.copy.reconcile import reconcile_streams
 from node.copy.report import describe_sink
-from node.copy.start_facts import explain_generation_conflict, gather_bookmark_facts, gather_folder_facts
+from node.copy.start_inputs import explain_generation_conflict, gather_bookmark_inputs, gather_folder_inputs
 from node.core.starts.answers import StartAction, StartReason, TableStart
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import CursorState, KnownPast, LastRun, PlanFacts, SourceState
+from node.core.starts.inputs import CursorState, KnownPast, LastRun, PlanInputs, SourceState
 from node.execution.jobs.inspection import InspectedStream
 from node.execution.pipeline.bookmarks import SavedState
 from node.terminal.failures import UsageError
@@ -52,7 +52,7 @@ def plan_copy_start(call: CopyCall) -> CopyStart:
     """Decide how the call begins, and note in its streams from where. Raises UsageError or CopyFailed if refused."""
     if call.has_cursors_in_sink and not call.options.full_refresh:
         return _plan_from_bookmarks(call)
-    return _plan_from_folder(call, gather_folder_facts(call))
+    return _plan_from_folder(call, gather_folder_inputs(call))
 
 
 def plan_after_source_change(call: CopyCall) -> CopyStart:
@@ -65,15 +65,15 @@ def plan_after_source_change(call: CopyCall) -> CopyStart:
         source=SourceState.SAME,
         last_run=LastRun.OUTDATED,
     )
-    facts = {name: replace(known, past=past) for name, known in gather_folder_facts(call).items()}
-    return _plan_from_folder(call, facts)
+    inputs = {name: replace(known, past=past) for name, known in gather_folder_inputs(call).items()}
+    return _plan_from_folder(call, inputs)
 
 
 def _plan_from_bookmarks(call: CopyCall) -> CopyStart:
     """Plan an incremental copy whose sink stores its cursors. It keeps the state folder, or has it rebuilt."""
     # The state folder can also resume an interrupted run, so it stays as long as every table keeps its cursor.
     if reconcile_streams(call.node.find_task(), call.streams):
-        starts = _decide_tables(call, gather_bookmark_facts(call, uses_folder=True))
+        starts = _decide_tables(call, gather_bookmark_inputs(call, uses_folder=True))
         if all(start.keeps_cursor for start in starts.values()):
             for sink in call.list_sinks():
                 sink.has_cursor = True
@@ -81,7 +81,7 @@ def _plan_from_bookmarks(call: CopyCall) -> CopyStart:
 
     # The folder is missing, as in a fresh container, or disagrees with the sink, or a table must be read from its
     # beginning. Decide again for a folder that is rebuilt from the `saved` state of the streams.
-    starts = _decide_tables(call, gather_bookmark_facts(call, uses_folder=False))
+    starts = _decide_tables(call, gather_bookmark_inputs(call, uses_folder=False))
     if _join_actions(starts.values()) is StartAction.ROLL_BACK:
         # A refresh has failed. The caller withdraws it, and then asks for a new plan.
         return CopyStart(action=StartAction.ROLL_BACK)
@@ -99,8 +99,8 @@ def _plan_from_bookmarks(call: CopyCall) -> CopyStart:
     return CopyStart(action=StartAction.CONTINUE, restores=True, obstacle=obstacle, warnings=warnings)
 
 
-def _plan_from_folder(call: CopyCall, facts: dict[str, PlanFacts]) -> CopyStart:
-    starts = _decide_tables(call, facts)
+def _plan_from_folder(call: CopyCall, inputs: dict[str, PlanInputs]) -> CopyStart:
+    starts = _decide_tables(call, inputs)
     warnings = _list_warnings(call, starts)
 
     # One of several tables can start over by itself. The only table of a task has no name, and cannot.
@@ -114,8 +114,8 @@ def _plan_from_folder(call: CopyCall, facts: dict[str, PlanFacts]) -> CopyStart:
     return CopyStart(action=action, obstacle=explain_generation_conflict(call), warnings=warnings)
 
 
-def _decide_tables(call: CopyCall, facts: dict[str, PlanFacts]) -> dict[str, TableStart]:
-    starts = {name: decide_start(known) for name, known in facts.items()}
+def _decide_tables(call: CopyCall, inputs: dict[str, PlanInputs]) -> dict[str, TableStart]:
+    starts = {name: decide_start(known) for name, known in inputs.items()}
     for stream in call.streams:
         start = starts[stream.name]
         if start.action is StartAction.REFUSE:

@@ -26,7 +26,7 @@ from node.core.protocol.wire import unpack_bundle, unpack_job, unpack_report
 from node.core.quorum.permit import RunPermits
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from node.core.quorum.request import LeaseResult
-from node.core.scheduling.eligibility import FactsRecipients, hash_node_facts
+from node.core.scheduling.eligibility import NodeInfoRecipients, hash_node_info
 from node.core.scheduling.executor import Credit, Executor
 from node.core.scheduling.sides import InspectPlugin, PluginUse
 from node.core.scheduling.state import SchedulerState
@@ -161,7 +161,7 @@ class Core:
         )
         self.steward.eligibility.inspect_plugin = inspect_plugin
 
-        self._facts_recipients = FactsRecipients(me)
+        self._info_recipients = NodeInfoRecipients(me)
         self.name_conflicts = NameConflicts(self.scheduler, self.find_steward)
         self.replication_lag = ReplicationLag(self.replicator)
         self.listeners: list[Callable[[int, list[FactChange], Writer], None]] = []
@@ -371,13 +371,13 @@ class Core:
             ranked = [candidate._replace(weight=1.0) for candidate in ranked]
         return Placement(ranked, replicas=self.config.replicas, slots=self.config.slots)
 
-    def update_own_facts(self, facts: messages.NodeFacts) -> list[NodeId]:
+    def update_own_info(self, info: messages.NodeInfo) -> list[NodeId]:
         """Record what this node offers. Returns the peers to which the caller must send it.
 
-        Call it when the facts change, when a node joins, and every few seconds, which repeats what was lost.
+        Call it when the info changes, when a node joins, and every few seconds, which repeats what was lost.
         """
-        self.scheduler.node_facts[self.me] = facts
-        return self._facts_recipients.choose_peers(facts, self.ownership.members)
+        self.scheduler.node_info[self.me] = info
+        return self._info_recipients.choose_peers(info, self.ownership.members)
 
     def handle_message(self, sender: NodeId, message: ReplicaMessage, now: float, wall_ms: int) -> None:
         self._set_time(now, wall_ms)
@@ -432,11 +432,13 @@ class Core:
                 self.copies.handle_reply(sender, message)
             case messages.Heads(slots, answer):
                 self._handle_heads(sender, slots, answer=answer)
-            case messages.NodeFacts():
-                self.scheduler.node_facts[sender] = message
-                self.scheduler.effects.append(Send(sender, messages.FactsReceived(self.boot, hash_node_facts(message))))
-            case messages.FactsReceived():
-                self._facts_recipients.record_receipt(sender, message)
+            case messages.NodeInfo():
+                self.scheduler.node_info[sender] = message
+                self.scheduler.effects.append(
+                    Send(sender, messages.NodeInfoReceived(self.boot, hash_node_info(message)))
+                )
+            case messages.NodeInfoReceived():
+                self._info_recipients.record_receipt(sender, message)
             case _:
                 self.replicator.handle_message(sender, message, self.now)
 

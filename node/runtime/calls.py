@@ -222,8 +222,8 @@ class SlotRouter:
         first = make_slot(self.core.config.region, 0)
         foreign = ledgers.keys() - range(first, first + self.core.config.slots)
         regions.update(get_region(slot) for slot in foreign if ledgers[slot].heads)
-        for facts in self.core.scheduler.node_facts.values():
-            regions.update(facts.holds)
+        for info in self.core.scheduler.node_info.values():
+            regions.update(info.holds)
         return sorted(regions)
 
     def list_other_regions(self) -> list[str]:

@@ -55,7 +55,7 @@ FLAP_WINDOW = 120.0
 GOSSIP_SILENCE_LIMIT = 6.0
 """Seconds; in the slowest profile a member is probed every five seconds."""
 WORK_SILENCE_LIMIT = 12.0
-"""Seconds. Each member sends its facts to a few others every five seconds. The value exceeds that interval plus
+"""Seconds. Each member sends its `NodeInfo` to a few others every five seconds. The value exceeds that interval plus
 `GOSSIP_SILENCE_LIMIT`, so that a partitioned node is not mistaken for a deaf one.
 """
 
@@ -251,7 +251,7 @@ MAX_REPLICATION_LAG = 5000
 REPLICATION_LAG_GRACE = 3.0
 """Seconds for which a node may lack over `MAX_REPLICATION_LAG` envelopes. Full load causes far fewer."""
 MAX_REASON_BYTES = 100
-"""Gossip allows 512 bytes for all facts together."""
+"""Gossip allows 512 bytes for all that a node says about itself."""
 
 
 INITIAL_SYNC_TIMEOUT = 5.0
@@ -261,7 +261,7 @@ MAX_CATCH_UP_TIME = 60.0
 
 
 class NodeHealth:
-    """The health of this node, and the facts that it reports.
+    """The health of this node, and the `NodeInfo` that it reports.
 
     `url`: the URL of this node's API. `members`: lists the entries of the roster. `synced`: whether this node has
     compared its state with its peers since it started. `roots`: name -> (shared, fingerprint) of this node's folders.
@@ -359,10 +359,10 @@ class NodeHealth:
         offers = self.programs.list_offers()
         return frozenset(name for name in offers if name.removesuffix(COMPONENTS_SUFFIX) not in self.outdated_programs)
 
-    def build_node_facts(self) -> messages.NodeFacts:
+    def build_node_info(self) -> messages.NodeInfo:
         """Return what peers need to know to lease to this node, and to show it."""
         node = self._config.node
-        return messages.NodeFacts(
+        return messages.NodeInfo(
             name=node.name,
             roots=self.roots,
             plugins=self._registry.list_versions() | {PROGRAM_PREFIX + name: "" for name in self.list_programs()},
@@ -382,23 +382,23 @@ class NodeHealth:
     def find_peer_roots(self) -> dict[str, tuple[bool, str]]:
         """Return the roots that this node lacks, if all other nodes that have them see the same folder."""
         views: dict[str, set[tuple[bool, str]]] = {}
-        for facts in self._core.scheduler.node_facts.values():
-            for name in facts.roots.keys() - self.roots.keys():
-                views.setdefault(name, set()).add(facts.roots[name])
+        for info in self._core.scheduler.node_info.values():
+            for name in info.roots.keys() - self.roots.keys():
+                views.setdefault(name, set()).add(info.roots[name])
         return {name: view for name, (view, *others) in views.items() if view[1] and not others}
 
     def build_spec_context(self) -> SpecContext:
         """Return what the validation of a spec needs to know about this node and the mesh."""
         live = self._core.ownership.get_live_nodes()
-        live_facts = [facts for node, facts in self._core.scheduler.node_facts.items() if node in live]
+        live_info = [info for node, info in self._core.scheduler.node_info.items() if node in live]
         members = self._core.ownership.members
         names = [members[node].meta.name for node in live]
 
         roots = {name: shared for name, (shared, _) in (self.find_peer_roots() | self.roots).items()}
-        present = {secret for facts in live_facts for secret in facts.secrets} | self._secrets.list_names()
+        present = {secret for info in live_info for secret in info.secrets} | self._secrets.list_names()
         secrets = frozenset(name for name in present if "@" not in name)  # the others are connections
-        bindings = {binding for facts in live_facts for binding in facts.bindings.items()}
-        programs = _extract_program_names(frozenset().union(*(facts.plugins for facts in live_facts)))
+        bindings = {binding for info in live_info for binding in info.bindings.items()}
+        programs = _extract_program_names(frozenset().union(*(info.plugins for info in live_info)))
         regions = self._core.ownership.regions.known
         voters_in = self._core.count_voters
 
@@ -424,11 +424,11 @@ class NodeHealth:
         """Return the connections of the mesh, and those in this node's environment, by their keys."""
         return self.secret_catalog.list_connections() | self._secrets.list_connections()
 
-    def broadcast_facts(self) -> None:
+    def broadcast_node_info(self) -> None:
         """Send what this node offers to the live nodes that do not know it yet."""
-        facts = self.build_node_facts()
-        for node in self._core.update_own_facts(facts):
-            self._driver.send(node, facts)
+        info = self.build_node_info()
+        for node in self._core.update_own_info(info):
+            self._driver.send(node, info)
 
     def build_gossip_meta(self) -> Meta:
         """Return what gossip reports about this node."""

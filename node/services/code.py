@@ -130,8 +130,8 @@ class CodeService(Service):
     def _list_offers(self, node: NodeId) -> list[str]:
         if node == self.host.core.me:
             return self._store.list_offers()
-        facts = self.host.node_facts.get(node)
-        return [name.removeprefix(PROGRAM_PREFIX) for name in facts.plugins] if facts else []
+        info = self.host.node_info.get(node)
+        return [name.removeprefix(PROGRAM_PREFIX) for name in info.plugins] if info else []
 
     @handles
     async def _store_here(self, call: StoreCode) -> None:
@@ -146,7 +146,7 @@ class CodeService(Service):
             self._write_error = f"cannot store the code of {call.bundle.function}: {error.strerror}"
             raise build_refusal(503, "unanswered", self._write_error) from None
         self._write_error = ""
-        self.host.health.broadcast_facts()
+        self.host.health.broadcast_node_info()
 
     @handles
     async def _read_here(self, call: FetchCode) -> CodeBundle:
@@ -201,7 +201,7 @@ class CodeService(Service):
                 self._store.remove_bundle(code_id)
                 log.info("unused code was removed", id=code_id)
         if expired:
-            self.host.health.broadcast_facts()
+            self.host.health.broadcast_node_info()
 
     def _may_miss_tasks(self) -> bool:
         """Check whether a task may be known only to nodes that are down, or beyond a network partition."""

@@ -228,8 +228,8 @@ class ConnectorService(Service):
         """Ask the nodes that offer the program. Raises Refused if none of them answers."""
         failure = None
         for node in self._list_live_nodes():
-            facts = self.host.node_facts.get(node)
-            if node == self.host.core.me or (facts is not None and PROGRAM_PREFIX + name in facts.plugins):
+            info = self.host.node_info.get(node)
+            if node == self.host.core.me or (info is not None and PROGRAM_PREFIX + name in info.plugins):
                 try:
                     if details := await self.host.rpc.call_node(node, DescribeConnector(name), timeout=CALL_TIMEOUT):
                         return details
@@ -325,10 +325,10 @@ class ConnectorService(Service):
         """Tell the other nodes at once if the programs of this node have changed."""
         health = self.host.health
         health.outdated_programs = frozenset(self._list_pending())
-        facts = self.host.node_facts.get(self.host.core.me)
-        known = {name for name in facts.plugins if name.startswith(PROGRAM_PREFIX)} if facts else None
+        info = self.host.node_info.get(self.host.core.me)
+        known = {name for name in info.plugins if name.startswith(PROGRAM_PREFIX)} if info else None
         if known is not None and known != {PROGRAM_PREFIX + name for name in health.list_programs()}:
-            health.broadcast_facts()
+            health.broadcast_node_info()
 
     async def run(self) -> None:
         while True:

@@ -305,23 +305,23 @@ class DoctorService(Service):
     @handles
     async def _examine_node(self, _: ExamineNode) -> Examination:
         host = self.host
-        facts = self.host.health.build_node_facts()
+        info = self.host.health.build_node_info()
 
         # A secret that is limited to some nodes is meant to be missing on the others.
-        unlimited_secrets = frozenset(name for name in facts.secrets if not self._is_limited_secret(name))
-        shared_roots = {name: root_id for name, (shared, root_id) in facts.roots.items() if shared and root_id}
+        unlimited_secrets = frozenset(name for name in info.secrets if not self._is_limited_secret(name))
+        shared_roots = {name: root_id for name, (shared, root_id) in info.roots.items() if shared and root_id}
         examination = Examination(
-            name=facts.name,
+            name=info.name,
             version=host.version,
             free_bytes=shutil.disk_usage(host.data).free,
             most_files=read_open_file_limits()[0] or 0,
             certificate_days=_count_days_left(host.config.http.tls_cert),
             finds_others=host.config.mesh.mdns or bool(host.config.mesh.seeds),
             # Each node decides for itself whether it accepts code, and then fetches it.
-            plugins=frozenset(name for name in facts.plugins if not (name.endswith(CODE_OFFER) or is_sent_offer(name))),
+            plugins=frozenset(name for name in info.plugins if not (name.endswith(CODE_OFFER) or is_sent_offer(name))),
             secrets=unlimited_secrets,
             shared_roots=shared_roots,
-            root_errors=facts.root_errors,
+            root_errors=info.root_errors,
             missing_modules=find_missing_modules(),
             blocked=list(map(self._newcomers.explain_blocked_node, self._newcomers.blocked)),
         )

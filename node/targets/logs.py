@@ -14,13 +14,13 @@ from collect_node.plugin.changes import ChangePosition
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, Job, JobKind
 from node.core.starts.answers import StartAction, StartReason
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import (
+from node.core.starts.inputs import (
     CursorState,
     Intent,
     KnownPast,
     LastRun,
     Owner,
-    PlanFacts,
+    PlanInputs,
     Reading,
     Request,
     SourceState,
@@ -81,7 +81,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
     generation = 0
     names = job.names
     if (identity := await read_identity(scoped)) is not None:
-        start = decide_start(_gather_log_facts(scoped, identity, state))
+        start = decide_start(_gather_log_inputs(scoped, identity, state))
         if start.action is StartAction.REFUSE:
             raise _build_stop(scoped.facts, identity, _explain_refusal(scoped.facts, start.reason))
         generation = start.generation
@@ -122,11 +122,11 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
     # A temporary replication slot ends with its connection, so the tables are loaded again. Unless the user has asked
     # for a refresh, the sink must then keep the rows that it keeps after a delete.
     if scoped.facts.spec.source.get("temporary_slot"):
-        solo.buffer_facts.is_reload = not _asks_for_refresh(job)
+        solo.buffer_status.is_reload = not _asks_for_refresh(job)
     return solo
 
 
-def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogState) -> PlanFacts:
+def _gather_log_inputs(scoped: JobPlugins, identity: TaskIdentity, state: LogState) -> PlanInputs:
     """Compare the `state` of this run with the one in the `identity` of the sink."""
     job = scoped.facts.job
     assert job.past is not None
@@ -140,7 +140,7 @@ def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogStat
     if stored is None or not is_own:
         is_edited = is_own and bool(job.generation)  # an edit has made it follow the log
         refreshes = is_asked or is_edited
-        return PlanFacts(
+        return PlanInputs(
             intent=_describe_intent(refreshes=refreshes, accepts_sink=False),
             past=None,
             owner=Owner.THIS_JOB if refreshes else Owner.NAMESAKE,
@@ -164,7 +164,7 @@ def _gather_log_facts(scoped: JobPlugins, identity: TaskIdentity, state: LogStat
         # has decided then whether the checkpoints stay.
         has_moved = state.address != stored.address and state.template == stored.template
         past = _describe_past(identity, CursorState.ADVANCED, SourceState.MOVED if has_moved else SourceState.SAME)
-    return PlanFacts(
+    return PlanInputs(
         intent=intent,
         past=past,
         owner=Owner.THIS_JOB,

@@ -1,6 +1,6 @@
 """Describes one table of a target to `decide_start`, and words its answer.
 
-`stream_starts` has already planned the table as it would for any task. This module adds the facts that only the sink
+`stream_starts` has already planned the table as it would for any task. This module adds the inputs that only the sink
 knows, because a target has no steward that would have seen its address change, and no user whom it could ask.
 """
 
@@ -16,13 +16,13 @@ from collect_node.plugin.remedies import RemedyPart
 from node.core.protocol.jobs import REGION_UNREACHABLE
 from node.core.starts.answers import StartAction, StartReason, TableStart
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import (
+from node.core.starts.inputs import (
     CursorState,
     Intent,
     KnownPast,
     LastRun,
     Owner,
-    PlanFacts,
+    PlanInputs,
     Reading,
     Request,
     SourceState,
@@ -96,15 +96,15 @@ class KnownTable:
 
     def plan_start(self) -> StreamPlan:
         """Return the plan with which the table is read. Raises Permanent if its start is refused."""
-        facts = self._gather_facts()
-        start = decide_start(facts)
+        inputs = self._gather_inputs()
+        start = decide_start(inputs)
         stream = self._stream
 
         # The reload of a task is due until a run has published the table, so a refusal would stop that for good.
         if start.reason is StartReason.WOULD_DOUBLE and not self._facts.job.run_policy.keeps_state_in_sink:
             self._warn(f"it has no key, so it was not reloaded; to replace its rows, {self._facts.suggest_rerun()}")
-            intent = dataclasses.replace(facts.intent, request=Request.NOTHING)
-            start = decide_start(dataclasses.replace(facts, intent=intent))
+            intent = dataclasses.replace(inputs.intent, request=Request.NOTHING)
+            start = decide_start(dataclasses.replace(inputs, intent=intent))
             stream = self._read_from(replace(stream, reload=self.before.stream.plan.reload), self.before.stream.cursor)
 
         if start.action is StartAction.REFUSE:
@@ -125,9 +125,9 @@ class KnownTable:
     def _upserts(self) -> bool:
         return narrow_spec(self._facts.spec, self._stream, self._facts.registry).sink[0].get("mode") == "upsert"
 
-    # ---- the facts
+    # ---- the inputs
 
-    def _gather_facts(self) -> PlanFacts:
+    def _gather_inputs(self) -> PlanInputs:
         """Compare the plan of this run with the state that the last one has left in the sink."""
         job = self._facts.job
         stream = self._stream
@@ -161,7 +161,7 @@ class KnownTable:
             source=SourceState.MOVED if has_moved else SourceState.SAME,  # an altered one has failed the plan
             last_run=LastRun.FINISHED,  # the id of an interrupted run shows whether it can be continued; see `tables`
         )
-        return PlanFacts(
+        return PlanInputs(
             intent=intent,
             past=past,
             owner=Owner.NAMESAKE if self._name_other_copy() else Owner.THIS_JOB,

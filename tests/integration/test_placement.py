@@ -49,7 +49,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Runnin
 @pytest.fixture
 async def client(nodes: dict[str, RunningNode]) -> AsyncIterator[AsyncClient]:
     async def know_each_other() -> bool:
-        return all(len(node.app.core.scheduler.node_facts) == 2 for node in nodes.values())
+        return all(len(node.app.core.scheduler.node_info) == 2 for node in nodes.values())
 
     await wait_until(know_each_other, "the nodes have exchanged their facts")
     async with AsyncClient([nodes["a"].url]) as opened:

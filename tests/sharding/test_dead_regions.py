@@ -6,7 +6,7 @@ import pytest
 from collect_node.schema.spec import PlacementSpec
 from gossip.identity import NodeId
 from gossip.member import Member, MemberState
-from node.core.protocol.messages import NodeFacts
+from node.core.protocol.messages import NodeInfo
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from sharding.ownership import NO_TOKEN, Ownership, OwnershipConfig, RegionTracker
 from sharding.placement import Candidate, Placement
@@ -85,9 +85,9 @@ def test_the_node_with_the_copy_stewards_the_slots_of_a_dead_region() -> None:
 
 
 def test_a_task_stays_in_its_region_unless_it_names_another_place() -> None:
-    facts = NodeFacts(name="u1", roots={}, plugins={}, secrets=[], labels={}, http="", version="1", region="us")
+    info = NodeInfo(name="u1", roots={}, plugins={}, secrets=[], labels={}, http="", version="1", region="us")
     needs = TaskRequirements()
-    assert explain_ineligible_node(NodeId("u1"), facts, needs, "us") == []
-    assert explain_ineligible_node(NodeId("u1"), facts, needs, "eu") == ["is in region us; the task stays in region eu"]
+    assert explain_ineligible_node(NodeId("u1"), info, needs, "us") == []
+    assert explain_ineligible_node(NodeId("u1"), info, needs, "eu") == ["is in region us; the task stays in region eu"]
     for placement in (PlacementSpec(region="us"), PlacementSpec(nodes=["u1"])):
-        assert explain_ineligible_node(NodeId("u1"), facts, TaskRequirements(placement=placement), "eu") == []
+        assert explain_ineligible_node(NodeId("u1"), info, TaskRequirements(placement=placement), "eu") == []

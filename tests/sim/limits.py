@@ -31,7 +31,7 @@ from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
 from node.core.protocol.effects import RunJobs, SavePromises
 from node.core.protocol.jobs import DoneReport, Job
-from node.core.scheduling.eligibility import hash_node_facts
+from node.core.scheduling.eligibility import hash_node_info
 from node.core.user_facts import SubmitOrigin, build_submit_facts, split_submit
 from node.services.cluster.overview import HISTORY_STEP
 from sharding.slots import DEFAULT_REGION, SLOTS, digest_to_slot, hash_task_name
@@ -75,7 +75,7 @@ class Bench:
         )  # fmt: skip
         self.now, self.sent, self.bytes, self.log = 0.0, 0, 0, list[bytes]()
         self.jobs: list[Job] = []
-        self._next_facts_at = 0.0
+        self._next_info_at = 0.0
         for data in log:
             self.core.load_envelope(data)
         self.core.executor.set_paused(paused=True)
@@ -90,7 +90,7 @@ class Bench:
         """Apply the changes, then find the stewards of all slots, as the next task list would."""
         self.members = self.members | {member.id: member for member in changed}
         self.core.update_members(self.members, *self.time)
-        self._broadcast_facts()
+        self._broadcast_node_info()
         self.flush()
         self.core.list_region_stewards(self.core.config.region)
 
@@ -117,7 +117,7 @@ class Bench:
         for number, name in enumerate(itertools.islice(own, HOURLY_TASKS)):
             self.submit_tasks([_make_spec(number, name=name, schedule="0 * * * *")], name, name)
         self.core.executor.set_paused(paused=False)
-        self._broadcast_facts()
+        self._broadcast_node_info()
         self.run(1.0)
 
         ended = 0
@@ -135,9 +135,9 @@ class Bench:
         for _ in range(round(seconds / TICK)):
             self.now += TICK
             self.core.tick(*self.time)
-            if self.now >= self._next_facts_at:
-                self._next_facts_at = self.now + HISTORY_STEP
-                self._broadcast_facts()
+            if self.now >= self._next_info_at:
+                self._next_info_at = self.now + HISTORY_STEP
+                self._broadcast_node_info()
             self.flush()
             while self.core.scheduler.woken:  # a real node does not pause between these ticks
                 self.core.tick(*self.time)
@@ -163,11 +163,11 @@ class Bench:
                 elif isinstance(effect, Send):
                     self._send_message(effect.to, effect.message)
 
-    def _broadcast_facts(self) -> None:
+    def _broadcast_node_info(self) -> None:
         paused = self.core.executor.paused
-        facts = messages.NodeFacts(self.core.me, {}, PLUGINS, [], {}, "", "1", paused=paused, region=DEFAULT_REGION)
-        for peer in self.core.update_own_facts(facts):
-            self._send_message(peer, facts)
+        info = messages.NodeInfo(self.core.me, {}, PLUGINS, [], {}, "", "1", paused=paused, region=DEFAULT_REGION)
+        for peer in self.core.update_own_info(info):
+            self._send_message(peer, info)
 
     def _send_message(self, peer: NodeId, message: messages.ReplicaMessage) -> None:
         data = messages.encode_message(message)
@@ -184,8 +184,8 @@ def _make_replies(message: messages.ReplicaMessage, boot: Boot) -> list[messages
             return [message]
         case messages.ElectorateDigest(asks=True):
             return [message, replace(message, asks=False, settled=True)]
-        case messages.NodeFacts():
-            return [message, messages.FactsReceived(boot, hash_node_facts(message))]
+        case messages.NodeInfo():
+            return [message, messages.NodeInfoReceived(boot, hash_node_info(message))]
         case messages.HeldJobs() | messages.HeldJobsQuery():
             return [messages.HeldJobs([]), messages.Reports([], (0, 0))]
         case messages.Envelopes(items):

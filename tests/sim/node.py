@@ -22,7 +22,7 @@ from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
 from node.core.protocol.effects import Effect, RunJobs, SavePromises, StopJob
 from node.core.protocol.jobs import BundleReport, JobKey, JobReport
-from node.core.protocol.messages import NodeFacts
+from node.core.protocol.messages import NodeInfo
 from node.core.user_facts import FactWrite
 from node.runtime.task_index import TaskIndex
 from node.security.keys import compute_boot_floor
@@ -173,7 +173,7 @@ class SimNode:
         for contact in contacts:
             self._handle_gossip_event(Contact(*contact))
         self._ready_at = self.now + 5.0
-        self._broadcast_facts()
+        self._broadcast_node_info()
         self._tick_core(self.life)
         self._gossip_tick(self.life)
 
@@ -316,7 +316,7 @@ class SimNode:
                     pass
         if changed:
             self.core.update_members(dict(self.swim.members), self.now, self.wall)
-            self._broadcast_facts()
+            self._broadcast_node_info()
             self.flush()
 
     def _consider_ready(self) -> None:
@@ -328,8 +328,8 @@ class SimNode:
         if self.swim.members[self.name].meta != self._build_meta():
             self._handle_gossip_event(SetMeta(self._build_meta()))
 
-    def _broadcast_facts(self) -> None:
-        facts = NodeFacts(
+    def _broadcast_node_info(self) -> None:
+        info = NodeInfo(
             name=self.name,
             roots={},
             plugins=PLUGINS,
@@ -343,8 +343,8 @@ class SimNode:
         if self.config.protocol >= Later.since:
             peers = sorted(self.core.ownership.get_live_nodes() - {self.name})
             self.core.replicator._effects += [Send(peer, Later()) for peer in peers]
-        for peer in self.core.update_own_facts(facts):
-            self.send(peer, facts)
+        for peer in self.core.update_own_info(info):
+            self.send(peer, info)
 
     def _on_report(self, report: JobReport | BundleReport) -> None:
         if isinstance(report, JobReport):

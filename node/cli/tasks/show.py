@@ -426,7 +426,7 @@ def format_progress(run: Run | None) -> str | None:
     return None if run is None or run.progress is None else f"{run.progress:.0%}"
 
 
-_ROW_FACTS = ("mode", "run read", "run written", "run skipped", "run dead", "run rate", "run shards")
+_ROW_PROPERTIES = ("mode", "run read", "run written", "run skipped", "run dead", "run rate", "run shards")
 """The lines of `format_task` that say nothing about a task of steps alone."""
 
 
@@ -434,7 +434,9 @@ def format_task(task: Task, names: NodeNames) -> str:
     """Format a task as lines of names and values. `names`: node id -> name."""
     head = _describe_task(task, names) | _describe_forecast(task) | _describe_changes(task.changes)
     if task.has_only_steps:
-        head = {name: value for name, value in head.items() if name not in _ROW_FACTS} | {"steps": describe_steps(task)}
+        head = {name: value for name, value in head.items() if name not in _ROW_PROPERTIES} | {
+            "steps": describe_steps(task)
+        }
     pairs = format_pairs(head, colour=should_use_colour())
     if failures := list_other_host_failures(task):
         pairs = "\n".join([pairs, "", *map(sanitize_text, failures)])

@@ -49,8 +49,8 @@ MIN_COMPRESS_BYTES = 512
 MAX_DECOMPRESSED_BYTES = 32 << 20
 
 
-class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
-    """Any node -> any node, at first contact and on change: what this node offers. Answer: FactsReceived.
+class NodeInfo(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
+    """Any node -> any node, at first contact and on change: what this node offers. Answer: NodeInfoReceived.
 
     The receiver uses it to decide which tasks the node can run, and to display the node.
 
@@ -81,12 +81,12 @@ class NodeFacts(ReplicaMessage, frozen=True, array_like=True, tag="Facts"):
     root_errors: dict[str, str] = {}
 
 
-class FactsReceived(ReplicaMessage, frozen=True, array_like=True):
-    """The answer to NodeFacts, which confirms that they have arrived.
+class NodeInfoReceived(ReplicaMessage, frozen=True, array_like=True, tag="FactsReceived"):
+    """The answer to NodeInfo, which confirms that it has arrived.
 
     Attributes:
         boot: The boot of the node that answers.
-        digest: A hash of the NodeFacts that it has received.
+        digest: A hash of the NodeInfo that it has received.
 
     """
 
@@ -345,8 +345,8 @@ AnyMessage = (
     | Heads
     | ArchivedRows
     | SnapshotChunk
-    | NodeFacts
-    | FactsReceived
+    | NodeInfo
+    | NodeInfoReceived
     | LeaseJobs
     | LeaseBundle
     | BundleSucceeded

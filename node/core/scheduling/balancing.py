@@ -93,8 +93,8 @@ class LoadBalancer:
             self._flow_credit = 0
 
     def _get_credit(self, node: NodeId) -> Credit:
-        facts = self._scheduler.node_facts.get(node)
-        if facts is not None and not facts.collects:
+        info = self._scheduler.node_info.get(node)
+        if info is not None and not info.collects:
             return Credit(0, 0)
         if self._flow_credit:
             return Credit(0 if node == self._scheduler.me and self._executor.paused else self._flow_credit, 0)

@@ -9,7 +9,7 @@ import msgspec
 from collect_node.schema.spec import PlacementSpec, TaskSpec
 from gossip.identity import NodeId
 from gossip.member import LIVE, Member, PeerRotation
-from node.core.protocol.messages import FactsReceived, NodeFacts
+from node.core.protocol.messages import NodeInfo, NodeInfoReceived
 from node.spec.functions import CODE_OFFER, DIGEST_MARK, is_sent_offer
 
 PROGRAM_PREFIX = "program:"
@@ -17,8 +17,8 @@ PROGRAM_PREFIX = "program:"
 _ANYWHERE = PlacementSpec()
 NO_FOLDER = "?"
 """A root fingerprint that matches no folder of any node."""
-FACTS_REPEATED_PER_TURN = 8
-"""The number of peers per turn that get this node's `NodeFacts` again, although they have confirmed them."""
+INFO_REPEATS_PER_TURN = 8
+"""The number of peers per turn that get this node's `NodeInfo` again, although they have confirmed it."""
 
 
 class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,7 +45,7 @@ class TaskRequirements(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def explain_ineligible_node(
-    node: NodeId, facts: NodeFacts, needs: TaskRequirements, region: str = "", *, drained: bool = False
+    node: NodeId, info: NodeInfo, needs: TaskRequirements, region: str = "", *, drained: bool = False
 ) -> list[str]:
     """Return human-readable reasons why a node cannot run a task. The list is empty if it can.
 
@@ -55,56 +55,56 @@ def explain_ineligible_node(
 
     """
     reasons = []
-    if not facts.collects:
+    if not info.collects:
         reasons.append("does not have the role collect")
-    if facts.paused:
+    if info.paused:
         remedy = f"`collect cluster drain {node} --cancel` undoes that"
         reasons.append(f"is drained ({remedy})" if drained else "is paused")
 
-    if missing := needs.plugins.difference(facts.plugins):
-        reasons += [_explain_missing_plugin(name, facts) for name in sorted(missing)]
+    if missing := needs.plugins.difference(info.plugins):
+        reasons += [_explain_missing_plugin(name, info) for name in sorted(missing)]
     if needs.secrets:
         reasons += [
             # A connection is stored as a secret with the name NAME@TENANT.
             f"has no connection {name.partition('@')[0]}" if "@" in name else f"has no secret {name}"
-            for name in sorted(needs.secrets.difference(facts.secrets))
+            for name in sorted(needs.secrets.difference(info.secrets))
         ]
 
     mismatches = []
     if needs.placement is not None and needs.placement != _ANYWHERE:
-        mismatches = explain_placement_mismatch(node, facts, needs.placement)
+        mismatches = explain_placement_mismatch(node, info, needs.placement)
     if needs.roots:
-        reasons += explain_missing_roots(node, facts, needs, is_excluded=bool(mismatches))
+        reasons += explain_missing_roots(node, info, needs, is_excluded=bool(mismatches))
 
     placed = needs.placement is not None and (needs.placement.region or needs.placement.nodes)
-    if region and facts.region not in ("", region) and not placed:
-        reasons.append(f"is in region {facts.region}; the task stays in region {region}")
+    if region and info.region not in ("", region) and not placed:
+        reasons.append(f"is in region {info.region}; the task stays in region {region}")
     return reasons + mismatches
 
 
-def _explain_missing_plugin(name: str, facts: NodeFacts) -> str:
+def _explain_missing_plugin(name: str, info: NodeInfo) -> str:
     offer, is_function, _ = name.rpartition(DIGEST_MARK)
     if not is_function:
         return f"has no {name.replace(':', ' ')}"
     function = offer.removeprefix(PROGRAM_PREFIX)
     if is_sent_offer(name):
-        if PROGRAM_PREFIX + CODE_OFFER not in facts.plugins:
+        if PROGRAM_PREFIX + CODE_OFFER not in info.plugins:
             return f"does not accept the code of {function} (start it with --accept-code)"
         return f"lacks the code of {function} (an admin sends it with `collect task apply FILE`)"
-    if any(other.startswith(offer + DIGEST_MARK) and not is_sent_offer(other) for other in facts.plugins):
+    if any(other.startswith(offer + DIGEST_MARK) and not is_sent_offer(other) for other in info.plugins):
         return f"has other code for {function} (restore the file, or adopt it with `collect task apply FILE`)"
     return f"does not allow the function {function}, or cannot read its file"
 
 
 def explain_missing_roots(
-    node: NodeId, facts: NodeFacts, needs: TaskRequirements, *, is_excluded: bool = False
+    node: NodeId, info: NodeInfo, needs: TaskRequirements, *, is_excluded: bool = False
 ) -> list[str]:
     """Return why a node cannot reach the task's folders. `is_excluded` says that the placement already rules it out."""
     reasons = []
     for name, wanted in sorted(needs.roots.items()):
-        shared, fingerprint = facts.roots.get(name, (False, ""))
+        shared, fingerprint = info.roots.get(name, (False, ""))
         if not fingerprint:
-            cause = facts.root_errors.get(name)
+            cause = info.root_errors.get(name)
             reasons.append(f"has no root {name}" + (f" ({cause})" if cause else ""))
         elif is_excluded and wanted in ("", NO_FOLDER):
             continue  # the task has no folder yet, so none can differ from it
@@ -114,18 +114,18 @@ def explain_missing_roots(
     return reasons
 
 
-def explain_placement_mismatch(node: NodeId, facts: NodeFacts, placement: PlacementSpec) -> list[str]:
+def explain_placement_mismatch(node: NodeId, info: NodeInfo, placement: PlacementSpec) -> list[str]:
     reasons = []
-    if placement.region and facts.region != placement.region:
-        reasons.append(f"is in region {facts.region}")
-    if placement.zone and facts.zone != placement.zone:
-        reasons.append(f"is in zone {facts.zone or '(none)'}")
-    if placement.nodes and node not in placement.nodes and facts.name not in placement.nodes:
+    if placement.region and info.region != placement.region:
+        reasons.append(f"is in region {info.region}")
+    if placement.zone and info.zone != placement.zone:
+        reasons.append(f"is in zone {info.zone or '(none)'}")
+    if placement.nodes and node not in placement.nodes and info.name not in placement.nodes:
         reasons.append("is not among placement.nodes")
     reasons.extend(
-        f"has label {key}={facts.labels.get(key, '(none)')}"
+        f"has label {key}={info.labels.get(key, '(none)')}"
         for key, value in sorted(placement.labels.items())
-        if facts.labels.get(key) != value
+        if info.labels.get(key) != value
     )
     return reasons
 
@@ -144,28 +144,28 @@ def find_secret_names(values: list[Any]) -> frozenset[str]:
     return frozenset(names)
 
 
-def hash_node_facts(facts: NodeFacts) -> bytes:
-    return hashlib.blake2b(msgspec.msgpack.encode(facts), digest_size=8).digest()
+def hash_node_info(info: NodeInfo) -> bytes:
+    return hashlib.blake2b(msgspec.msgpack.encode(info), digest_size=8).digest()
 
 
-class FactsRecipients:
-    """Decides which peers are sent this node's `NodeFacts`.
+class NodeInfoRecipients:
+    """Decides which peers are sent this node's `NodeInfo`.
 
-    All peers that have not confirmed them get them. A few others get them in turn, which repairs the effects of
+    All peers that have not confirmed it get it. A few others get it in turn, which repairs the effects of
     reordered messages.
     """
 
     def __init__(self, me: NodeId) -> None:
         self._me = me
-        self._rotation = PeerRotation(me, FACTS_REPEATED_PER_TURN)
-        self._receipts: dict[NodeId, FactsReceived] = {}
+        self._rotation = PeerRotation(me, INFO_REPEATS_PER_TURN)
+        self._receipts: dict[NodeId, NodeInfoReceived] = {}
 
-    def record_receipt(self, peer: NodeId, receipt: FactsReceived) -> None:
+    def record_receipt(self, peer: NodeId, receipt: NodeInfoReceived) -> None:
         self._receipts[peer] = receipt
 
-    def choose_peers(self, facts: NodeFacts, members: Mapping[NodeId, Member]) -> list[NodeId]:
-        """Return the live peers that should get these facts now."""
-        digest = hash_node_facts(facts)
+    def choose_peers(self, info: NodeInfo, members: Mapping[NodeId, Member]) -> list[NodeId]:
+        """Return the live peers that should get this `NodeInfo` now."""
+        digest = hash_node_info(info)
         boots = {node: member.boot for node, member in members.items() if member.state in LIVE and node != self._me}
         self._receipts = {
             peer: receipt

@@ -28,7 +28,7 @@ class EligibleNodes:
 
     def __init__(self, scheduler: SchedulerState) -> None:
         self._scheduler = scheduler
-        self._node_facts = scheduler.node_facts
+        self._node_info = scheduler.node_info
         self.inspect_plugin: InspectPlugin = lambda _role, _table: PluginUse()
 
     def list_eligible_nodes(self, needs: TaskRequirements) -> list[NodeId]:
@@ -49,13 +49,13 @@ class EligibleNodes:
         live = self._scheduler.ownership.get_live_nodes()
         return [
             node
-            for node in sorted(self._node_facts)
-            if node in live and not explain_ineligible_node(node, self._node_facts[node], needs, self._scheduler.region)
+            for node in sorted(self._node_info)
+            if node in live and not explain_ineligible_node(node, self._node_info[node], needs, self._scheduler.region)
         ]
 
     def split_needs(self, needs: TaskRequirements) -> list[TaskRequirements]:
         """Split the needs of a task into the needs of its source, followed by the needs of each sink."""
-        return derive_sides(needs, self._node_facts, self.inspect_plugin)
+        return derive_sides(needs, self._node_info, self.inspect_plugin)
 
     def list_sink_nodes(self, needs: TaskRequirements) -> list[list[NodeId]]:
         """List the nodes that can run each sink of a task by itself, for work that needs no source."""
@@ -70,11 +70,11 @@ class EligibleNodes:
         """Return `Job.sink_nodes` for a job on this node. Jobs with different seeds are spread over the candidates."""
 
         def is_local(side: TaskRequirements) -> bool:
-            if (facts := self._node_facts.get(node)) is None:
+            if (info := self._node_info.get(node)) is None:
                 return not needs.has_placed_sides
-            if facts.paused:  # it finishes its jobs
-                facts = msgspec.structs.replace(facts, paused=False)
-            return not explain_ineligible_node(node, facts, side, self._scheduler.region)
+            if info.paused:  # it finishes its jobs
+                info = msgspec.structs.replace(info, paused=False)
+            return not explain_ineligible_node(node, info, side, self._scheduler.region)
 
         def choose_remote(side: TaskRequirements) -> str:
             nodes = select(self.list_matching_nodes(side))
@@ -109,13 +109,13 @@ class EligibleNodes:
         drained = {node for node, member in members.items() if not member.meta.weight}
         return {
             node: ([] if node in live else ["is not alive"])
-            + explain_ineligible_node(node, facts, needs, self._scheduler.region, drained=node in drained)
-            for node, facts in sorted(self._node_facts.items())
+            + explain_ineligible_node(node, info, needs, self._scheduler.region, drained=node in drained)
+            for node, info in sorted(self._node_info.items())
         }
 
     def explain_no_node(self, needs: TaskRequirements) -> str | None:
         """Say why no node can run a task with these needs. Returns None if a node can."""
-        if not self._node_facts or self.list_eligible_nodes(needs):
+        if not self._node_info or self.list_eligible_nodes(needs):
             return None
 
         sides = self.split_needs(needs)
@@ -128,7 +128,7 @@ class EligibleNodes:
             reason = "; ".join(labels[index] + part for index, part in zip(blocked, parts, strict=True))
 
         # If only the task's placement blocks these sides, a placement for each side would help.
-        unplaced = (remove_placement(sides[index], needs, self._node_facts) for index in blocked)
+        unplaced = (remove_placement(sides[index], needs, self._node_info) for index in blocked)
         if not needs.has_placed_sides and has_open_side and all(map(self.list_matching_nodes, unplaced)):
             reason += "; to read and write on different nodes, set placement in [source] or [sink]"
         return f"{NO_NODE}: {reason}"
@@ -136,7 +136,7 @@ class EligibleNodes:
     def _summarize_objections(self, needs: TaskRequirements) -> str:
         names: dict[str, list[str]] = {}
         for node, reasons in self._explain_nodes(needs).items():
-            names.setdefault(" and ".join(reasons), []).append(self._node_facts[node].name)
+            names.setdefault(" and ".join(reasons), []).append(self._node_info[node].name)
         return ", and ".join(
             f"node {min(nodes)}{f' (and {len(nodes) - 1} more)' if len(nodes) > 1 else ''} {reasons}"
             for reasons, nodes in sorted(names.items())

@@ -115,8 +115,8 @@ class LeaseReclaimer:
         scheduler.effects += [Send(node, messages.HeldJobsQuery()) for node in sorted(nodes)]
 
     def _takes_jobs(self, node: NodeId) -> bool:
-        facts = self._scheduler.node_facts.get(node)
-        return facts is not None and facts.collects and not facts.paused
+        info = self._scheduler.node_info.get(node)
+        return info is not None and info.collects and not info.paused
 
     def _collect_lease_holders(self) -> set[NodeId | None]:
         runs = (task.run for task in self._scheduler.tasks.values() if task.run is not None)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from collect_node.schema.spec import PlacementSpec, PluginTable
 from gossip.identity import NodeId
-from node.core.protocol.messages import NodeFacts
+from node.core.protocol.messages import NodeInfo
 from node.core.scheduling.eligibility import NO_FOLDER, TaskRequirements, explain_placement_mismatch
 from node.core.scheduling.task import derive_requirements
 from node.spec.effective import get_placement
@@ -37,7 +37,7 @@ InspectPlugin = Callable[[str, PluginTable], PluginUse]
 
 
 def derive_sides(
-    needs: TaskRequirements, nodes: Mapping[NodeId, NodeFacts], inspect: InspectPlugin
+    needs: TaskRequirements, nodes: Mapping[NodeId, NodeInfo], inspect: InspectPlugin
 ) -> list[TaskRequirements]:
     """Return the needs of the node that gets the job, followed by the needs of each sink that it may reach remotely."""
     if (spec := needs.spec) is None or spec.targets:
@@ -76,7 +76,7 @@ def _derive_step_side(
 
 
 def remove_placement(
-    side: TaskRequirements, needs: TaskRequirements, nodes: Mapping[NodeId, NodeFacts]
+    side: TaskRequirements, needs: TaskRequirements, nodes: Mapping[NodeId, NodeInfo]
 ) -> TaskRequirements:
     """Return what one side of a task would need without a placement, which also limits the choice of its folders."""
     roots = {name: choose_folder(name, needs, PlacementSpec(), nodes) for name in side.roots}
@@ -84,7 +84,7 @@ def remove_placement(
 
 
 def choose_folder(
-    root: str, needs: TaskRequirements, placement: PlacementSpec, nodes: Mapping[NodeId, NodeFacts]
+    root: str, needs: TaskRequirements, placement: PlacementSpec, nodes: Mapping[NodeId, NodeInfo]
 ) -> str:
     """Return the fingerprint of the folder that a root means for one side. All jobs must see the same folder.
 
@@ -96,9 +96,9 @@ def choose_folder(
         return submitted
 
     folders = {
-        node: facts.roots[root][1]
-        for node, facts in nodes.items()
-        if facts.roots.get(root, (False, ""))[1] and not explain_placement_mismatch(node, facts, placement)
+        node: info.roots[root][1]
+        for node, info in nodes.items()
+        if info.roots.get(root, (False, ""))[1] and not explain_placement_mismatch(node, info, placement)
     }
     if submitted and submitted in folders.values():
         return submitted

@@ -13,7 +13,7 @@ from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import DEFAULT_ATTEMPTS, PluginTable, Retry
 from gossip.identity import NodeId
 from node.core.protocol.effects import Effect, Notice
-from node.core.protocol.messages import NodeFacts
+from node.core.protocol.messages import NodeInfo
 from node.core.protocol.run_policy import COPY_POLICY, TASK_POLICY, RunPolicy
 from node.core.scheduling.queue import Backlog, BacklogItem, BulkGroup
 from node.core.scheduling.task import LiveTask, LiveTaskIndex, TaskKey
@@ -77,7 +77,7 @@ class SchedulerState:
         self.is_region_empty = is_region_empty
         self.owned_slots = owned_slots
         self.catch_up = CatchUpTracker(replicator.synced)
-        self.node_facts: dict[NodeId, NodeFacts] = {}
+        self.node_info: dict[NodeId, NodeInfo] = {}
         self.now = 0.0
         self.wall_ms = 0
 
@@ -139,8 +139,8 @@ class SchedulerState:
 
     def get_node_name(self, node: NodeId) -> str:
         """Return the name of a node, or its id if the node has not introduced itself yet."""
-        facts = self.node_facts.get(node)
-        return facts.name if facts else node
+        info = self.node_info.get(node)
+        return info.name if info else node
 
     def trim_spec_cache(self, slot: int) -> None:
         """Drop the decoded specs of the slot if many submissions wait."""

@@ -1,6 +1,6 @@
 """The rules for the start of a run. The first one that applies gives the answer.
 
-Invariants, which the tests check for every combination of facts:
+Invariants, which the tests check for every combination of inputs:
 
 - Rows are replaced only if the user has asked for that, or if none is lost that the write mode keeps. The exception is
   a change stream without a position, which its caller must have confirmed.
@@ -9,7 +9,7 @@ Invariants, which the tests check for every combination of facts:
 """
 
 from node.core.starts.answers import Acceptance, StartAction, StartReason, TableStart
-from node.core.starts.facts import (
+from node.core.starts.inputs import (
     BookmarkState,
     CursorState,
     HistoryState,
@@ -17,80 +17,80 @@ from node.core.starts.facts import (
     LastRun,
     NewestRows,
     Owner,
-    PlanFacts,
+    PlanInputs,
     Reading,
     Request,
     RowLoss,
-    SinkFacts,
+    SinkInputs,
     SourceState,
     TableContent,
 )
 
 
-def decide_start(facts: PlanFacts | SinkFacts) -> TableStart:
+def decide_start(inputs: PlanInputs | SinkInputs) -> TableStart:
     """Decide how a run begins in one table. Each run asks when it is planned, and again with its sink open."""
-    if isinstance(facts, SinkFacts):
-        return _decide_with_sink(facts)
-    return _decide_plan(facts)
+    if isinstance(inputs, SinkInputs):
+        return _decide_with_sink(inputs)
+    return _decide_plan(inputs)
 
 
 # ---- when the run is planned
 
 
-def _decide_plan(facts: PlanFacts) -> TableStart:
+def _decide_plan(inputs: PlanInputs) -> TableStart:
     """Decide where the run begins to read, and in which generation it writes.
 
     Only a command has inspected its sink by now, so `content` is None for a task or a target.
     """
-    intent = facts.intent
-    past = facts.past
-    content = facts.content
+    intent = inputs.intent
+    past = inputs.past
+    content = inputs.content
 
-    if other_writer := _find_other_writer(facts):
+    if other_writer := _find_other_writer(inputs):
         return TableStart(StartAction.REFUSE, other_writer)
     # A refresh is the way out of the refusals below, such as a changed key, so it comes before them.
     if intent.request is Request.REFRESH:
-        return _start_over(facts, StartReason.REQUESTED)
-    if refusal := _find_refusal(facts):
+        return _start_over(inputs, StartReason.REQUESTED)
+    if refusal := _find_refusal(inputs):
         return TableStart(StartAction.REFUSE, refusal)
-    if content and _must_roll_back(facts, content):
+    if content and _must_roll_back(inputs, content):
         return TableStart(StartAction.ROLL_BACK, StartReason.FAILED_REFRESH)
 
     # This is the first run, or the state of the earlier ones is lost, as when their state folder was deleted.
     if past is None or past.cursor is CursorState.LOST:
-        return _start_without_cursor(facts)
+        return _start_without_cursor(inputs)
     # Somebody has dropped or emptied the table. Continuing at the cursor would leave the earlier rows missing.
     if content and _is_copy_gone(past, content):
-        return _start_without_loss(facts, content, StartReason.COPY_GONE)
-    if _is_superseded(facts, past):
-        return _start_without_cursor(facts)
+        return _start_without_loss(inputs, content, StartReason.COPY_GONE)
+    if _is_superseded(inputs, past):
+        return _start_without_cursor(inputs)
 
     # A plain `collect copy` makes a new copy each time, so it has no earlier rows for a reload to keep.
     if intent.request is Request.RELOAD and intent.is_one_off:
-        return _start_over(facts, StartReason.REQUESTED)
+        return _start_over(inputs, StartReason.REQUESTED)
     if intent.request is Request.RELOAD:
-        return _keep_rows(facts, StartAction.RELOAD, StartReason.REQUESTED)
-    return _follow_last_run(facts, past)
+        return _keep_rows(inputs, StartAction.RELOAD, StartReason.REQUESTED)
+    return _follow_last_run(inputs, past)
 
 
-def _find_other_writer(facts: PlanFacts) -> StartReason | None:
+def _find_other_writer(inputs: PlanInputs) -> StartReason | None:
     """Return why the rows are not this job's to replace, even by a refresh or an edit; None if they are."""
-    if facts.is_ahead and not facts.intent.accepts_sink:
+    if inputs.is_ahead and not inputs.intent.accepts_sink:
         return StartReason.SINK_AHEAD
-    if facts.owner is Owner.NAMESAKE and not facts.intent.states_mode:
+    if inputs.owner is Owner.NAMESAKE and not inputs.intent.states_mode:
         return StartReason.OTHER_COPY
     return None
 
 
-def _find_refusal(facts: PlanFacts) -> StartReason | None:
+def _find_refusal(inputs: PlanInputs) -> StartReason | None:
     """Return why the run can neither keep the rows of the table nor replace them unasked; None if it can go on."""
-    intent = facts.intent
+    intent = inputs.intent
     reloads = intent.request is Request.RELOAD
-    source = facts.past.source if facts.past else SourceState.SAME
+    source = inputs.past.source if inputs.past else SourceState.SAME
 
     if reloads and intent.appends:
         return StartReason.WOULD_DOUBLE
-    if facts.owner is Owner.SUCCESSOR:
+    if inputs.owner is Owner.SUCCESSOR:
         return StartReason.HANDED_OVER
     if source is SourceState.ALTERED:
         return StartReason.KEY_OR_CURSOR_LOST
@@ -100,16 +100,16 @@ def _find_refusal(facts: PlanFacts) -> StartReason | None:
     return None
 
 
-def _must_roll_back(facts: PlanFacts, content: TableContent) -> bool:
+def _must_roll_back(inputs: PlanInputs, content: TableContent) -> bool:
     """Check whether a failed refresh must be withdrawn, so that the state from before it counts again.
 
     A refresh that was only interrupted is finished instead.
     """
-    intent = facts.intent
+    intent = inputs.intent
     if not content.has_failed_refresh or intent.is_one_off or intent.reading is Reading.LOG:
         return False
-    past = facts.past
-    is_interrupted = past is not None and past.last_run is not LastRun.FINISHED and past.generation >= facts.generation
+    past = inputs.past
+    is_interrupted = past is not None and past.last_run is not LastRun.FINISHED and past.generation >= inputs.generation
     return intent.request is Request.RELOAD or not is_interrupted
 
 
@@ -117,145 +117,145 @@ def _is_copy_gone(past: KnownPast, content: TableContent) -> bool:
     return past.cursor is CursorState.ADVANCED and not (content.has_rows or content.is_consumed)
 
 
-def _is_superseded(facts: PlanFacts, past: KnownPast) -> bool:
+def _is_superseded(inputs: PlanInputs, past: KnownPast) -> bool:
     """Check whether the table has started over since the known runs, which voids their cursor."""
-    return past.is_published and past.generation < facts.generation
+    return past.is_published and past.generation < inputs.generation
 
 
-def _start_without_cursor(facts: PlanFacts) -> TableStart:
+def _start_without_cursor(inputs: PlanInputs) -> TableStart:
     """Decide whether a run without a cursor, which reads all rows, replaces the rows of the table or adds to them."""
-    intent = facts.intent
-    content = facts.content
+    intent = inputs.intent
+    content = inputs.content
     reason = StartReason.NO_CURSOR
 
     # A plain `collect copy` replaces the rows in any case, and so does `--write-mode replace`. In that mode, an empty
     # table has nothing to replace, and starts by the rules below like any other empty table.
     if intent.is_one_off or (content and content.is_replaced and content.has_rows):
-        return _start_over(facts, reason)
+        return _start_over(inputs, reason)
     if intent.request is Request.RELOAD:
-        return _keep_rows(facts, StartAction.RELOAD, reason)
+        return _keep_rows(inputs, StartAction.RELOAD, reason)
 
     # A change stream without a position needs a new generation. The exception is its first load with a stated write
     # mode, such as `--write-mode upsert`, which keeps the rows that others have put into the table.
     if intent.reading is Reading.LOG:
-        joins_table = intent.states_mode and facts.owner is Owner.NOBODY
-        return _keep_rows(facts, StartAction.RELOAD, reason) if joins_table else _start_over(facts, reason)
+        joins_table = intent.states_mode and inputs.owner is Owner.NOBODY
+        return _keep_rows(inputs, StartAction.RELOAD, reason) if joins_table else _start_over(inputs, reason)
 
     if content is None:  # a task or a target: no user is there to confirm that an append stores the rows twice
         if intent.appends:
             return TableStart(StartAction.REFUSE, reason)
-        return _keep_rows(facts, StartAction.RELOAD, reason)
+        return _keep_rows(inputs, StartAction.RELOAD, reason)
 
     # Starting over loses nothing here, for example because the table is empty or holds a plain copy of this source.
     # A full append or upsert reads all rows each time, so it normally gains nothing from a new generation.
     if content.is_expendable and (intent.reading is Reading.INCREMENTAL or content.has_generation_conflict):
-        return _start_without_loss(facts, content, reason)
+        return _start_without_loss(inputs, content, reason)
     # The user has set `incremental.start` to the table's highest cursor value, so that no row is appended twice.
     if intent.appends and content.ends_at_start:
-        return _keep_rows(facts, StartAction.CONTINUE, StartReason.GIVEN_START)
-    return _keep_rows(facts, StartAction.RELOAD, reason)
+        return _keep_rows(inputs, StartAction.CONTINUE, StartReason.GIVEN_START)
+    return _keep_rows(inputs, StartAction.RELOAD, reason)
 
 
-def _follow_last_run(facts: PlanFacts, past: KnownPast) -> TableStart:
+def _follow_last_run(inputs: PlanInputs, past: KnownPast) -> TableStart:
     """Decide whether to finish the last run or to begin the next, once the known runs agree with the table."""
-    intent = facts.intent
+    intent = inputs.intent
     accepts_new = intent.request is Request.ACCEPT_NEW
 
     # Only a new run can accept what was held back.
     if past.last_run is LastRun.INTERRUPTED and not accepts_new:
-        return _keep_rows(facts, StartAction.RESUME, StartReason.ORDINARY)
+        return _keep_rows(inputs, StartAction.RESUME, StartReason.ORDINARY)
 
     if intent.is_one_off:
         if accepts_new:
-            return _start_over(facts, StartReason.REQUESTED)
+            return _start_over(inputs, StartReason.REQUESTED)
         if past.last_run is LastRun.OUTDATED:
-            return _start_over(facts, StartReason.SOURCE_CHANGED)
+            return _start_over(inputs, StartReason.SOURCE_CHANGED)
         if intent.reading is not Reading.COMPARED:
-            return _start_over(facts, StartReason.ORDINARY)
-    return _keep_rows(facts, StartAction.CONTINUE, StartReason.ORDINARY)
+            return _start_over(inputs, StartReason.ORDINARY)
+    return _keep_rows(inputs, StartAction.CONTINUE, StartReason.ORDINARY)
 
 
 # ---- the generation of a plan
 
 
-def _keep_rows(facts: PlanFacts, action: StartAction, reason: StartReason) -> TableStart:
+def _keep_rows(inputs: PlanInputs, action: StartAction, reason: StartReason) -> TableStart:
     """Return a start that keeps the rows of the table, by staying in the newest generation."""
-    return TableStart(action, reason, _find_newest_generation(facts))
+    return TableStart(action, reason, _find_newest_generation(inputs))
 
 
-def _start_over(facts: PlanFacts, reason: StartReason) -> TableStart:
+def _start_over(inputs: PlanInputs, reason: StartReason) -> TableStart:
     """Begin a generation above all others. The sink then refuses every earlier run that is still writing."""
-    generation = max(_find_newest_generation(facts) + 1, facts.intent.min_generation)
+    generation = max(_find_newest_generation(inputs) + 1, inputs.intent.min_generation)
     return TableStart(StartAction.START_OVER, reason, generation)
 
 
-def _start_without_loss(facts: PlanFacts, content: TableContent, reason: StartReason) -> TableStart:
+def _start_without_loss(inputs: PlanInputs, content: TableContent, reason: StartReason) -> TableStart:
     """Start over just above the published rows. Two calls that overlap thus share a generation, and one bookmark."""
     above_published = 0 if content.published_generation is None else content.published_generation + 1
-    generation = max(above_published, facts.generation, facts.intent.min_generation)
+    generation = max(above_published, inputs.generation, inputs.intent.min_generation)
     return TableStart(StartAction.START_OVER, reason, generation)
 
 
-def _find_newest_generation(facts: PlanFacts) -> int:
-    known = facts.past.generation if facts.past else facts.intent.min_generation
-    return max(known, facts.generation)
+def _find_newest_generation(inputs: PlanInputs) -> int:
+    known = inputs.past.generation if inputs.past else inputs.intent.min_generation
+    return max(known, inputs.generation)
 
 
 # ---- with the sink open
 
 
-def _decide_with_sink(facts: SinkFacts) -> TableStart:
-    if facts.owner is Owner.OTHER_TASK:
+def _decide_with_sink(inputs: SinkInputs) -> TableStart:
+    if inputs.owner is Owner.OTHER_TASK:
         return TableStart(StartAction.REFUSE, StartReason.TAKEN)
-    if facts.owner is Owner.DELETED_TASK:  # its rows may be a history, so only a confirmed refresh takes them
-        action = StartAction.TAKE_OVER if facts.run.may_take_over else StartAction.REFUSE
+    if inputs.owner is Owner.DELETED_TASK:  # its rows may be a history, so only a confirmed refresh takes them
+        action = StartAction.TAKE_OVER if inputs.run.may_take_over else StartAction.REFUSE
         return TableStart(action, StartReason.ABANDONED)
-    if conflict := _find_unknown_writes(facts):
-        return _refuse_unless_accepted(facts, conflict)
+    if conflict := _find_unknown_writes(inputs):
+        return _refuse_unless_accepted(inputs, conflict)
 
-    if facts.run.is_full:
+    if inputs.run.is_full:
         return TableStart(StartAction.CONTINUE, StartReason.ORDINARY)
     # The newest rows tell more than the history: they show whether a gap matters, and where it begins.
-    if facts.rows and (recovery := _recover_rows(facts.rows)):
+    if inputs.rows and (recovery := _recover_rows(inputs.rows)):
         return recovery
-    if gap := _find_gap(facts):
-        return _refuse_unless_accepted(facts, gap)
+    if gap := _find_gap(inputs):
+        return _refuse_unless_accepted(inputs, gap)
     return TableStart(StartAction.CONTINUE, StartReason.ORDINARY)
 
 
-def _find_unknown_writes(facts: SinkFacts) -> StartReason | None:
+def _find_unknown_writes(inputs: SinkInputs) -> StartReason | None:
     """Return the conflict if the sink has writes that were unknown when the run was planned; None if there is none."""
-    run = facts.run
+    run = inputs.run
     # A run that continues a bookmark has read its cursor from the sink, so the cursor fits the rows there. It does not
     # matter who wrote them, such as an earlier `collect copy` in another container. But a newer generation that has
     # begun there voids the bookmark.
-    if facts.bookmark is BookmarkState.CONTINUED and facts.history is not HistoryState.LATER_VERSION:
+    if inputs.bookmark is BookmarkState.CONTINUED and inputs.history is not HistoryState.LATER_VERSION:
         return None
 
     # Two calls of one command have overlapped, and the other has published the rows after this run's cursor. A full run
     # has no cursor to be overtaken.
-    if facts.bookmark is BookmarkState.MOVED and not run.is_full:
+    if inputs.bookmark is BookmarkState.MOVED and not run.is_full:
         return StartReason.OVERTAKEN
-    if facts.owner is Owner.NAMESAKE:  # for example, the task was deleted and then submitted again
+    if inputs.owner is Owner.NAMESAKE:  # for example, the task was deleted and then submitted again
         return StartReason.OTHER_COPY
-    if facts.history is HistoryState.LATER_VERSION:
+    if inputs.history is HistoryState.LATER_VERSION:
         return StartReason.SINK_AHEAD
-    if facts.history is HistoryState.MISSED_EDIT:
+    if inputs.history is HistoryState.MISSED_EDIT:
         return StartReason.MISSED_EDIT
     # The mesh has forgotten a run, as after a restore of the mesh. Repeating it does harm only if its rows would be
     # stored twice.
-    if facts.history is HistoryState.AHEAD and not (run.is_full or run.deduplicates):
+    if inputs.history is HistoryState.AHEAD and not (run.is_full or run.deduplicates):
         return StartReason.UNKNOWN_RUN
     return None
 
 
-def _find_gap(facts: SinkFacts) -> StartReason | None:
+def _find_gap(inputs: SinkInputs) -> StartReason | None:
     """Return why the cursor is past rows that the sink lacks; None if it has them all."""
-    if facts.history is HistoryState.BEHIND:
+    if inputs.history is HistoryState.BEHIND:
         return StartReason.SINK_BEHIND
-    if facts.history is HistoryState.GONE:
-        return None if facts.run.is_consumed else StartReason.NO_TRACE
-    return StartReason.ROWS_MISSING if facts.lacks_rows else None
+    if inputs.history is HistoryState.GONE:
+        return None if inputs.run.is_consumed else StartReason.NO_TRACE
+    return StartReason.ROWS_MISSING if inputs.lacks_rows else None
 
 
 def _recover_rows(rows: NewestRows) -> TableStart | None:
@@ -291,23 +291,23 @@ def _recover_restored_table(rows: NewestRows) -> TableStart:
     return TableStart(action, StartReason.RESTORED)
 
 
-def _refuse_unless_accepted(facts: SinkFacts, reason: StartReason) -> TableStart:
-    acceptance = _choose_acceptance(facts, reason)
-    if acceptance and facts.run.accepts_sink:
+def _refuse_unless_accepted(inputs: SinkInputs, reason: StartReason) -> TableStart:
+    acceptance = _choose_acceptance(inputs, reason)
+    if acceptance and inputs.run.accepts_sink:
         return TableStart(StartAction.CONTINUE, StartReason.ACCEPTED)
     return TableStart(StartAction.REFUSE, reason, acceptance=acceptance)
 
 
-def _choose_acceptance(facts: SinkFacts, reason: StartReason) -> Acceptance | None:
+def _choose_acceptance(inputs: SinkInputs, reason: StartReason) -> Acceptance | None:
     """Return what accepting the sink would do to its rows; None if the user cannot accept it."""
-    run = facts.run
+    run = inputs.run
     # The sink lacks the runs since the task started over, as after a restore from an earlier backup. This run would
     # replace the older rows without collecting them again. So require a full refresh, if the source allows one.
-    if facts.has_older_generation and run.follows_run and not run.is_full:
+    if inputs.has_older_generation and run.follows_run and not run.is_full:
         return None if run.is_replayable else Acceptance.DELETES_OLDER_ROWS
 
     # The sink itself would refuse a run of an older generation, or one whose bookmark has moved.
-    if facts.history is HistoryState.LATER_VERSION or reason is StartReason.OVERTAKEN:
+    if inputs.history is HistoryState.LATER_VERSION or reason is StartReason.OVERTAKEN:
         return None
     # The mesh never recorded the run with the other transforms, so the refresh has got the same generation, and would
     # keep that run's rows. A refresh counts as accepting the sink, so it must be stopped here.
@@ -315,6 +315,6 @@ def _choose_acceptance(facts: SinkFacts, reason: StartReason) -> Acceptance | No
         return None
 
     # Publishing deletes the rows of an older generation, and a full run is taken to replace the earlier result.
-    if facts.has_older_generation or run.is_full:
+    if inputs.has_older_generation or run.is_full:
         return Acceptance.REPLACES_ROWS
     return Acceptance.KEEPS_ROWS

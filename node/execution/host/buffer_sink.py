@@ -26,7 +26,7 @@ from collect_node.plugin.exact_json import from_json, to_json
 from node.calls import Ask, Call, R
 from node.core.protocol.jobs import FixedPlan, hash_position
 from node.execution.host import buffer_calls as calls
-from node.execution.host.facts import BufferFacts, JobFacts
+from node.execution.host.facts import BufferStatus, JobFacts
 from node.problems import PROBLEM_TYPE_PREFIX, Refused
 from node.remote.deliveries import SiteRun, Write
 from node.remote.streams import encode_frame
@@ -48,9 +48,9 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
 
     typed = True
 
-    def __init__(self, facts: JobFacts, buffer_facts: BufferFacts, ask: Ask | None) -> None:
+    def __init__(self, facts: JobFacts, buffer_status: BufferStatus, ask: Ask | None) -> None:
         self._job = job = facts.job
-        self._facts = buffer_facts
+        self._status = buffer_status
         self._ask = ask
         table = facts.spec.sink[0]
         self._shard = calls.BufferedShard(
@@ -101,9 +101,9 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
 
         self._stored = stored = opened.state
         self._commit_bytes = opened.buffer_bytes // _COMMITS_IN_BUFFER
-        self._facts.is_reload = opened.is_reload
-        self._facts.is_unpublished = opened.is_unpublished
-        self._facts.mask_keys = {(used.table, used.secret): used for used in opened.mask_keys}
+        self._status.is_reload = opened.is_reload
+        self._status.is_unpublished = opened.is_unpublished
+        self._status.mask_keys = {(used.table, used.secret): used for used in opened.mask_keys}
         return Checkpoint(self._decode_position(stored.position), stored.records, from_json(stored.max_cursor))
 
     def _decode_position(self, stored: bytes) -> Position:
@@ -170,7 +170,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         await self._commit_entry(replace(self._pending, to=state))
 
     async def _commit_entry(self, commit: calls.BufferCommit) -> None:
-        commit = replace(commit, expected=self._stored.position, mask_keys=list(self._facts.mask_keys.values()))
+        commit = replace(commit, expected=self._stored.position, mask_keys=list(self._status.mask_keys.values()))
         call = calls.AppendBuffer(self._shard, self._entry, self._offset, bytes(self._frames), commit)
         answer = await self._call_node(call)
         self._begin_entry()

@@ -49,7 +49,7 @@ class UsedKey(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclass
-class BufferFacts:
+class BufferStatus:
     """What a job has learned from `OpenedShard`. It adds to `mask_keys`, by table and secret; a commit stores them."""
 
     is_reload: bool = False

@@ -40,7 +40,7 @@ from node.execution.host.change_rules import build_change_context, locate_change
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.endpoint_source import EndpointSource
-from node.execution.host.facts import BufferFacts, JobFacts, read_job_facts
+from node.execution.host.facts import BufferStatus, JobFacts, read_job_facts
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, PluginSettings, SinkOwner, TenantCache
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
@@ -107,7 +107,7 @@ async def _check_run_reading(ask: Ask, job: JobKey) -> bool:
 
 
 @dataclass
-class _SinkFacts:
+class _SinkStatus:
     """What the streams of a job find out once about their only sink. None: it has not been asked."""
 
     is_other_place: bool | None = None
@@ -137,13 +137,13 @@ class JobPlugins:
         self.credentials = JobCredentials(facts, host, used or UsedCredentials())
         self.notices = JobNotices(facts, host, self.credentials.secret_values)
         self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
-        self.buffer_facts = BufferFacts()
+        self.buffer_status = BufferStatus()
         self.source_findings = SourceFindings()
         self.provenances: dict[int, Provenance] = {}
         """By the index of each sink that upserts, once it has been checked."""
         self.source_server = SourceZone()
         self._time_zones: dict[int, JobTimeZones] = {}
-        self._sink_facts = _SinkFacts()
+        self._sink_status = _SinkStatus()
         self._binder: NameBinder | None = None
         self._names: tuple[TaskSpec, TaskNames] | None = None
         """The last result of `_get_names`, with its spec. Finding it in `prepared` means encoding that spec."""
@@ -172,10 +172,10 @@ class JobPlugins:
             plugins.is_run_reading = self.is_run_reading
         if is_same_target or job.key.task == self.notices.key.task:  # a comparison derives those of another task
             plugins._binder = self.binder
-            plugins._sink_facts = self._sink_facts
+            plugins._sink_status = self._sink_status
             plugins.source_server = self.source_server
             if plugins.facts.stream_name == self.facts.stream_name:
-                plugins.buffer_facts = self.buffer_facts
+                plugins.buffer_status = self.buffer_status
                 plugins.source_findings = self.source_findings
         return plugins
 
@@ -285,7 +285,7 @@ class JobPlugins:
         if "function" in self.facts.spec.source:
             context = msgspec.structs.replace(context, hides_values=hides_values(self.facts.task_spec))
         if TRAITS[self.facts.source].is_api or is_download(self.facts.spec.source):
-            context = self._add_http_facts(context)
+            context = self._add_http_settings(context)
 
         limits = self.facts.spec.limits
         if limits.concurrency or CONCURRENCY_HINT in self.facts.job.hints:
@@ -304,7 +304,7 @@ class JobPlugins:
             context = msgspec.structs.replace(context, budget=shared, permit=shared.acquire_permit, http=http)
         return plugin_class, context
 
-    def _add_http_facts(self, context: PluginContext) -> PluginContext:
+    def _add_http_settings(self, context: PluginContext) -> PluginContext:
         """Tell a source what it needs to know of the task to send requests and to understand the responses."""
         facts = self.facts
         load_ms = facts.job.load_ms
@@ -346,7 +346,7 @@ class JobPlugins:
         if self.facts.writes_to_buffer:
             from node.execution.host.buffer_sink import BufferSink  # only a site needs it
 
-            return BufferSink(self.facts, self.buffer_facts, self.process_host.ask)
+            return BufferSink(self.facts, self.buffer_status, self.process_host.ask)
         plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
         if not self.facts.spec.has_one_result:  # `TargetReader` checks each target
             await self.refuse_own_tables(table, asks_databases=self.facts.job.key.kind != JobKind.SHARD)
@@ -398,7 +398,7 @@ class JobPlugins:
         from plugins.sql.connection import SqlOptions
         from plugins.sql.identity import is_other_place, is_same_table
 
-        if self._sink_facts.is_other_place:
+        if self._sink_status.is_other_place:
             return False
 
         is_shared_by_streams = self.facts.stream_name and len(self.facts.spec.sink) == 1
@@ -407,8 +407,8 @@ class JobPlugins:
             _, sink_context = self._prepare_sink_table(sink)
             if not isinstance(source_context.options, SqlOptions):
                 continue
-            if is_shared_by_streams and self._sink_facts.is_other_place is None:
-                self._sink_facts.is_other_place = await is_other_place(source_context, sink_context)
+            if is_shared_by_streams and self._sink_status.is_other_place is None:
+                self._sink_status.is_other_place = await is_other_place(source_context, sink_context)
             if await is_same_table(source_context, sink_context, (read, written), schema):
                 return True
         return False
@@ -550,13 +550,13 @@ class JobPlugins:
 
     def _build_change_context(self) -> ChangeContext:
         changes = build_change_context(self.facts.job, self.facts.spec, self.facts.registry)
-        earlier = self.facts.job.earlier_tables if self.buffer_facts.is_reload else None
+        earlier = self.facts.job.earlier_tables if self.buffer_status.is_reload else None
         return msgspec.structs.replace(
             changes,
             admit_table=self.binder.admit_table,
             explain_unmasking=self.binder.explain_unmasking,
             list_names=self.binder.list_saved_names,
-            is_reload=self.buffer_facts.is_reload,
+            is_reload=self.buffer_status.is_reload,
             earlier_tables=msgspec.convert(earlier or {}, dict[str, TableState]),
         )
 

@@ -11,13 +11,13 @@ from collect_node.plugin import Permanent
 from node.core.protocol.jobs import Job
 from node.core.starts.answers import StartAction
 from node.core.starts.decide import decide_start
-from node.core.starts.facts import (
+from node.core.starts.inputs import (
     CursorState,
     Intent,
     KnownPast,
     LastRun,
     Owner,
-    PlanFacts,
+    PlanInputs,
     Reading,
     Request,
     SourceState,
@@ -38,7 +38,7 @@ def plan_stream_start(facts: JobFacts, stream: StreamPlan, state: StreamState | 
         Permanent: If the start is refused.
 
     """
-    start = decide_start(_gather_stream_facts(facts.job, stream, state))
+    start = decide_start(_gather_stream_inputs(facts.job, stream, state))
     if start.action is StartAction.REFUSE:
         assert state is not None
         raise _build_refusal(facts, stream, state.plan)
@@ -60,7 +60,7 @@ def continue_only_stream(facts: JobFacts, stream: StreamPlan, before: StreamPlan
     return _keep_settings(stream, before)
 
 
-def _gather_stream_facts(job: Job, stream: StreamPlan, state: StreamState | None) -> PlanFacts:
+def _gather_stream_inputs(job: Job, stream: StreamPlan, state: StreamState | None) -> PlanInputs:
     """Describe a stream by its state alone. `verify_sink` compares that with the sinks before the run writes."""
     past = None
     if state:
@@ -81,7 +81,7 @@ def _gather_stream_facts(job: Job, stream: StreamPlan, state: StreamState | None
         accepts_sink=False,
         min_generation=job.generation,
     )
-    return PlanFacts(
+    return PlanInputs(
         intent=intent,
         past=past,
         owner=Owner.THIS_JOB if state else Owner.NOBODY,

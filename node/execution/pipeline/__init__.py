@@ -9,7 +9,7 @@
     sinks              writes to the sinks of a shard and tracks the position of each
     task_identity      the document with which a task marks a sink as its own
     sink_check         checks that a sink and the mesh agree about the earlier runs and the finished shards
-    sink_facts         gathers what a sink says about a table, for `decide_start`
+    sink_inputs        gathers what a sink says about a table, for `decide_start`
     sink_conflicts     words the refusals of that decision, and names their remedies
     failed_refresh     returns a sink to its state before a refresh that was never published
     lost_rows          goes on after rows of the sink were erased, or its table was restored

@@ -1,6 +1,6 @@
 """Lets an incremental run go on if somebody has erased rows of its table, or has restored it from a backup.
 
-`TableReview` looks at a sink that `TracksNewestRows` for `gather_sink_facts`, and then carries out what was decided.
+`TableReview` looks at a sink that `TracksNewestRows` for `gather_sink_inputs`, and then carries out what was decided.
 
 The sink is checked after the source was planned, so that small tables can share their statements. If the run must
 begin at a lower value, `RewindNeeded` therefore makes its job plan again. The cursor itself never moves back.
@@ -21,7 +21,7 @@ from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.spelling import spell_like
 from node.core.protocol.jobs import Job
 from node.core.starts.answers import StartReason, TableStart
-from node.core.starts.facts import NewestRows, RowLoss
+from node.core.starts.inputs import NewestRows, RowLoss
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.highest_value import find_highest_value
 from node.spec.effective import compute_lower_bound, deletes_rows, has_keys_in_all_sinks
@@ -123,7 +123,7 @@ class TableReview:
             self._warn_of_erased_rows()
         return None
 
-    # ---- the facts
+    # ---- the inputs
 
     async def _inspect_table(self) -> RowLoss:
         """Return what the table has lost, and set `_highest` if it was restored.

@@ -124,7 +124,7 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
 
         if facts.writes_to_buffer and not buffered:
             check_value = _compute_check_value(key, _derive_salt(facts))
-            plugins.buffer_facts.mask_keys[table, secret] = UsedKey(table, secret, reset, check_value)
+            plugins.buffer_status.mask_keys[table, secret] = UsedKey(table, secret, reset, check_value)
         if _keeps_rows(facts) and not of_table:
             _bind_table_key(plugins, table, secret, key, reset)
         if job.replay and not facts.follows_log:  # the sink then names the replay as its published run
@@ -257,7 +257,7 @@ def _select_of_table(known: Sequence[KeyBinding], generation: int, reset: int) -
 
 
 def _select_of_buffer(plugins: JobPlugins, table: str, secret: str, reset: int) -> list[KeyBinding]:
-    used = plugins.buffer_facts.mask_keys.get((table, secret))
+    used = plugins.buffer_status.mask_keys.get((table, secret))
     if used is None or used.reset < reset:
         return []
     return [KeyBinding(secret=secret, salt=_derive_salt(plugins.facts), check_value=used.check_value, run="")]
@@ -267,7 +267,7 @@ def _select_before_reload(plugins: JobPlugins, known: Sequence[KeyBinding], rese
     """A site that has lost its buffer reloads in a new generation, but its sink keeps the rows of the last one."""
     generations = [binding.generation for binding in known if binding.generation is not None]
     earlier = [generation for generation in generations if generation < plugins.facts.job.generation]
-    if not (earlier and plugins.buffer_facts.is_reload and _keeps_rows(plugins.facts)):
+    if not (earlier and plugins.buffer_status.is_reload and _keeps_rows(plugins.facts)):
         return []
     return _select_of_table(known, max(earlier), reset)
 

@@ -1,8 +1,8 @@
 """Checks that a sink and the mesh agree about the past of a task, and then marks the sink as the task's own.
 
 The mesh keeps a task's cursor and the sink keeps its records, so either can go back in time without the other. Every
-run therefore calls `verify_sink` twice: before it stores anything, and again before it is published. `sink_facts`
-gathers the facts, `decide_start` judges them, and `sink_conflicts` words a refusal.
+run therefore calls `verify_sink` twice: before it stores anything, and again before it is published. `sink_inputs`
+gathers the inputs, `decide_start` judges them, and `sink_conflicts` words a refusal.
 
 Because every run checks before it publishes, it is enough to compare the last published run. The cost does not grow
 with the number of runs.
@@ -54,13 +54,13 @@ from node.execution.pipeline.provenance import (
     suspect_added_rows,
 )
 from node.execution.pipeline.sink_conflicts import build_sink_conflict, explain_lost_commits
-from node.execution.pipeline.sink_facts import (
+from node.execution.pipeline.sink_inputs import (
     SinkFindings,
     SinkState,
     compare_with_sink,
     deduplicates_rows,
     find_pending_reread,
-    gather_sink_facts,
+    gather_sink_inputs,
     has_later_run,
 )
 from node.execution.pipeline.task_identity import (
@@ -150,12 +150,12 @@ async def _settle_start(
     plugins: JobPlugins, index: int, sink: Verifiable, task: str, *, may_rewind: bool
 ) -> tuple[SinkFindings, TableStart]:
     """Raise SinkConflict unless the run may write to the sink. It may first take the sink over from deleted tasks."""
-    findings = await gather_sink_facts(plugins, index, sink, task, may_rewind=may_rewind, has_taken_over=False)
-    start = decide_start(findings.facts)
+    findings = await gather_sink_inputs(plugins, index, sink, task, may_rewind=may_rewind, has_taken_over=False)
+    start = decide_start(findings.inputs)
     if start.action is StartAction.TAKE_OVER:
         await sink.take_over(task)
-        findings = await gather_sink_facts(plugins, index, sink, task, may_rewind=may_rewind, has_taken_over=True)
-        start = decide_start(findings.facts)
+        findings = await gather_sink_inputs(plugins, index, sink, task, may_rewind=may_rewind, has_taken_over=True)
+        start = decide_start(findings.inputs)
 
     if start.action is StartAction.REFUSE:
         raise build_sink_conflict(plugins.facts, index, findings, start)
@@ -169,7 +169,7 @@ async def _choose_reread(job: Job, findings: SinkFindings, start: TableStart) ->
 
     # This run has not looked at the rows, so it leaves them to one that does.
     pending = find_pending_reread(job, findings.state.history, findings.state.identity)
-    if pending is None or findings.facts.run.accepts_sink:
+    if pending is None or findings.inputs.run.accepts_sink:
         return None
     return msgspec.structs.replace(pending, run="")
 

@@ -10,7 +10,7 @@ from node.core.protocol.jobs import REGION_UNREACHABLE, Job
 from node.core.starts.answers import Acceptance, StartReason, TableStart
 from node.execution.host.facts import JobFacts
 from node.execution.pipeline.other_writers import OtherOwners
-from node.execution.pipeline.sink_facts import SinkFindings
+from node.execution.pipeline.sink_inputs import SinkFindings
 from node.execution.pipeline.task_identity import TaskIdentity, is_exclusive
 
 _TAKE_OVER = "take it over and replace its records"

@@ -43,7 +43,7 @@ from node.spec.effective import deletes_rows, keeps_rows
 
 _CHANGED_KEY = "(a transform changes the key)"
 _REPEATED_KEY = "(several rows have the same key)"
-"""The names by which `BoundNames` remembers these facts for a stream."""
+"""The names by which `BoundNames` remembers these properties for a stream."""
 _PLAIN_CLASSES = (int, str, UUID)
 """Every sink gives such values back as they were written."""
 
@@ -72,7 +72,7 @@ class FilteredRows:
         await self._transforms.open()
         if self._facts.job.replaces:
             histories = [await read_sink_history(self._plugins, index) for index in self.indexes]
-            buffer = self._plugins.buffer_facts
+            buffer = self._plugins.buffer_status
             if buffer.is_reload or buffer.is_unpublished or any(map(self._may_have_rows, histories)):
                 self._starts_empty = False
 

@@ -77,8 +77,8 @@ class AlertSteward:
         needed = {name for receiver in self._settings.get_all_values(RECEIVERS).values() for name in receiver.secrets}
 
         def rank_node(node: NodeId) -> tuple[int, NodeId]:
-            facts = self._host.node_facts.get(node)
-            return len(needed.difference(facts.secrets if facts else ())), node
+            info = self._host.node_info.get(node)
+            return len(needed.difference(info.secrets if info else ())), node
 
         return min(core.ownership.get_live_nodes() | {core.me}, key=rank_node)
 

@@ -229,7 +229,7 @@ class NodeControl:
         else:
             self._core.executor.set_paused(paused=order.action == "pause")
         self._host.driver.flush_soon()
-        self._host.health.broadcast_facts()
+        self._host.health.broadcast_node_info()
         return await self.overview.report_status(ReadNodeStatus())
 
     def _retire_node(self, node: NodeId) -> None:

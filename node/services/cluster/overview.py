@@ -199,7 +199,7 @@ class ClusterOverview:
 
     def _build_node(self, node: NodeId, answer: NodeStatus | None, slot_counts: Mapping[NodeId | None, int]) -> Node:
         member = self.core.ownership.members[node]
-        facts = self._host.node_facts.get(node)
+        info = self._host.node_info.get(node)
         roles = member.meta.roles or NODE_ROLES
         drain = answer.drain if answer else None
 
@@ -217,10 +217,10 @@ class ClusterOverview:
             slots=slot_counts.get(node, 0),
             version=member.meta.version,
             boot=member.boot,
-            plugins=dict(facts.plugins) if facts else {},
+            plugins=dict(info.plugins) if info else {},
             weight=member.meta.weight,
             ready=member.meta.ready,
-            paused=facts.paused if facts else False,
+            paused=info.paused if info else False,
             reason=reason,
             draining=is_draining,
             roles=list(roles),

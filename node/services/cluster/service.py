@@ -57,7 +57,7 @@ class ClusterService(Service):
 
     async def run(self) -> None:
         while True:
-            self.host.health.broadcast_facts()
+            self.host.health.broadcast_node_info()
             self._nodes.run_checks()
             self._tenants.record_sample()
             self._measure_history()

@@ -65,15 +65,15 @@ class ConnectionTester:
 
     def _list_eligible_nodes(self, info: ConnectionInfo) -> list[NodeId]:
         """List the live nodes that have the connection and take work, this one first. If none takes work, list all."""
-        facts = self._host.node_facts
+        nodes = self._host.node_info
         key = make_connection_key(info.tenant, info.name)
         live = self._host.core.ownership.get_live_nodes()
-        holders = [node for node in live if node in facts and key in facts[node].secrets]
+        holders = [node for node in live if node in nodes and key in nodes[node].secrets]
         if not holders:
             raise build_refusal(409, "no-node", f"no live node has the connection {info.name!r}; add it again")
 
-        collectors = [node for node in holders if facts[node].collects]
-        working = [node for node in collectors if not facts[node].paused]
+        collectors = [node for node in holders if nodes[node].collects]
+        working = [node for node in collectors if not nodes[node].paused]
         return sorted(working or collectors or holders, key=lambda node: (node != self._host.core.me, node))
 
     async def _ask_nodes(self, nodes: Sequence[NodeId], call: ProbeConnection) -> list[_Outcome]:

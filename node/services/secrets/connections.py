@@ -129,7 +129,7 @@ class ConnectionRoutes:
     def _add_holders(self, info: ConnectionInfo) -> ConnectionInfo:
         key = make_connection_key(info.tenant, info.name)
         live = self._host.core.ownership.get_live_nodes()
-        names = (facts.name for node, facts in self._host.node_facts.items() if node in live and key in facts.secrets)
+        names = (peer.name for node, peer in self._host.node_info.items() if node in live and key in peer.secrets)
         return replace(info, nodes=tuple(sorted(names)))
 
     @put(
@@ -243,7 +243,7 @@ class ConnectionRoutes:
                 f"a credential has fewer than {MIN_LENGTH_IN_DATA} characters, so it is not masked if the server "
                 "repeats it in its data; use a longer one"
             )
-        known_nodes = {facts.name for facts in self._host.node_facts.values()}.union(self._host.list_dead_nodes())
+        known_nodes = {peer.name for peer in self._host.node_info.values()}.union(self._host.list_dead_nodes())
         if unknown := ", ".join(sorted(set(info.limited_to) - known_nodes)):
             warnings.append(f"the mesh has no node named {unknown}; one that joins with that name gets the connection")
         warnings += await self._host.rpc.call_local(CheckConnectionAddress(info))

@@ -249,7 +249,7 @@ class SecretDistribution:
         else:
             limit = self.get_limit(name)
             if self.catalog.get(name.encode()) is None:  # the operator has put its file on some nodes
-                holders = (facts.name for facts in host.node_facts.values() if name in facts.secrets)
+                holders = (info.name for info in host.node_info.values() if name in info.secrets)
                 limit = tuple(sorted({host.config.node.name, *holders}))
             hosts = host.secrets.read_hosts(name)
             value = SecretValue(call.value, None if hosts is None else list(hosts))
@@ -364,7 +364,7 @@ class SecretDistribution:
         except OSError as error:
             raise build_refusal(507, "not-durable", f"it cannot write to its disk: {error.strerror}") from None
         finally:
-            self._host.health.broadcast_facts()
+            self._host.health.broadcast_node_info()
 
     # ---- deleted tenants
 
@@ -470,7 +470,7 @@ class SecretDistribution:
     async def _fetch_value(self, version: SecretVersion) -> SecretValue | None:
         host = self._host
         for node in sorted(host.core.ownership.get_live_nodes() - {host.core.me}):
-            if (facts := host.node_facts.get(node)) is not None and version.name in facts.secrets:
+            if (info := host.node_info.get(node)) is not None and version.name in info.secrets:
                 with contextlib.suppress(NoAnswer, Refused):
                     if value := await host.rpc.call_node(node, FetchSecret(version), timeout=TIMEOUT):
                         return value

@@ -103,10 +103,10 @@ class SecretService(Service):
         policy = self.host.quotas.get_policy(caller.tenant or "") or TenantPolicy()
         live = self.host.core.ownership.get_live_nodes()
         holders = group_pairs(
-            ((name, facts.bindings.get(name)), facts.name)
-            for node, facts in self.host.node_facts.items()
+            ((name, info.bindings.get(name)), info.name)
+            for node, info in self.host.node_info.items()
             if node in live
-            for name in facts.secrets
+            for name in info.secrets
         )
 
         secrets = []
@@ -151,7 +151,7 @@ class SecretService(Service):
 
     def list_owned(self, tenant: str) -> Mapping[str, Sequence[str]]:
         names = {version.name for version in self._distribution.catalog.list_versions() if not version.deleted}
-        names = names.union(*(facts.secrets for facts in self.host.node_facts.values()))
+        names = names.union(*(info.secrets for info in self.host.node_info.values()))
         owned = [name for name in names if parse_secret_owner(name) == tenant]
         secrets = [name for name in owned if "@" not in name]
         connections = [name.partition("@")[0] for name in owned if "@" in name]

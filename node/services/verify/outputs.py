@@ -231,8 +231,8 @@ class SlotInspector:
         needs = reader.live_task.needs
         sinks = self.core.steward.eligibility.split_needs(msgspec.structs.replace(needs, steps=None))[1:] or [needs]
         eligible = []
-        for node, facts in self.core.scheduler.node_facts.items():
-            if node in live and not any(explain_missing_roots(node, facts, sink) for sink in sinks):
+        for node, info in self.core.scheduler.node_info.items():
+            if node in live and not any(explain_missing_roots(node, info, sink) for sink in sinks):
                 eligible.append(node)
         return sorted(eligible, key=lambda node: (node != self.core.me, node))
 

@@ -34,7 +34,7 @@ from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
 from node.execution.pipeline.sink_check import describe_stale_rows
-from node.execution.pipeline.sink_facts import describe_missing_rows
+from node.execution.pipeline.sink_inputs import describe_missing_rows
 from node.execution.pipeline.sinks import ShardSink
 from node.remote import deliveries as wire
 from node.remote.streams import FrameReader, SessionEnd

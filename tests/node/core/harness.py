@@ -20,7 +20,7 @@ from node.core.machine import Core, CoreConfig
 from node.core.protocol import messages
 from node.core.protocol.effects import Notice, RunJobs, SavePromises, SetRate, StopJob
 from node.core.protocol.jobs import Job, JobBundle, JobCounts, JobKey
-from node.core.protocol.messages import NodeFacts
+from node.core.protocol.messages import NodeInfo
 from node.core.protocol.wire import WireReport, unpack_report
 from node.core.task_rows import SubmissionRows
 from node.core.task_view import TaskReader
@@ -41,9 +41,9 @@ def make_spec(plugin: str = "solo", **fields: Any) -> bytes:
     return json.dumps({"source": {"plugin": plugin}, "sink": [{"plugin": "s", "key": ["id"]}], **fields}).encode()
 
 
-def make_node_facts(name: str, **fields: Any) -> NodeFacts:
+def make_node_info(name: str, **fields: Any) -> NodeInfo:
     plugins = {"source:solo": "1", "source:many": "1", "sink:s": "1", "transform:t": "1"}
-    return NodeFacts(name=name, roots={}, plugins=plugins, secrets=[], labels={}, http="", version="1", **fields)
+    return NodeInfo(name=name, roots={}, plugins=plugins, secrets=[], labels={}, http="", version="1", **fields)
 
 
 def make_member(
@@ -99,7 +99,7 @@ class CoreHarness:
             self.core.start(self.now, self.wall)
         self.core.update_members({m.id: m for m in members or (make_member(self.name),)}, self.now, self.wall)
         for m in members or (make_member(self.name),):
-            self.core.handle_message(m.id, make_node_facts(m.id), self.now, self.wall)
+            self.core.handle_message(m.id, make_node_info(m.id), self.now, self.wall)
         self.flush()
 
     def flush(self) -> None:

@@ -21,7 +21,7 @@ from node.core.protocol.messages import (
     Digest,
     ElectorateSync,
     Envelopes,
-    NodeFacts,
+    NodeInfo,
     PermitReply,
     PermitRequest,
     decode_message,
@@ -30,7 +30,7 @@ from node.core.protocol.messages import (
 from node.core.quorum.quorum import LeaseConfig, QuorumLeases
 from state.replication.messages import Send
 
-FACTS = NodeFacts(
+NODE_INFO = NodeInfo(
     name="a", roots={}, plugins={}, secrets=[], labels={}, http="", version="1", region="eu", holds=["us"]
 )
 MAPS = ElectorateSync(1, False, [[("a", 1.0, "eu/z1"), ("b", 0.5, "")]], True)
@@ -41,10 +41,10 @@ MAPS = ElectorateSync(1, False, [[("a", 1.0, "eu/z1"), ("b", 0.5, "")]], True)
 )
 def test_an_invalid_region_is_refused(name: str) -> None:
     """Each listing was answered 500 while a member said that it has tasks of such a region."""
-    assert decode_message(encode_message(FACTS)) == FACTS
+    assert decode_message(encode_message(NODE_INFO)) == NODE_INFO
     for facts in ({"holds": ["us", name]}, {"region": name or "-"}):
         with pytest.raises(BadMessage):
-            decode_message(encode_message(msgspec.structs.replace(FACTS, **facts)))
+            decode_message(encode_message(msgspec.structs.replace(NODE_INFO, **facts)))
     with pytest.raises(Malformed):
         decode_meta(encode_meta(Meta("a", region=name)))
 

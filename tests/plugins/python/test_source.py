@@ -293,7 +293,7 @@ def test_an_applied_edit_keeps_the_state(route: Route, running: RunningNode) -> 
     digest = route.client.get_task(route.name).spec["source"]["digest"]
     (draft := running.root / "edited.new").write_text(EDITED.replace("old", "new"))
     draft.replace(running.root / "edited.py")  # the node must never offer the digest of an empty file
-    asyncio.run(wait_until(lambda: digest not in repr(running.app.core.scheduler.node_facts)))
+    asyncio.run(wait_until(lambda: digest not in repr(running.app.core.scheduler.node_info)))
     route.client.start_run(route.name)
     asyncio.run(wait_until(lambda: "has other code" in str(route.client.get_task(route.name).reason)))
     route.client.apply(route.build_spec("edited.py:read", mode="incremental"))

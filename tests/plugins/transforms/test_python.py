@@ -382,8 +382,8 @@ def test_edited_code_does_not_add_to_the_rows_of_the_old_code(route: Route, node
     assert stored is not None
     with pytest.raises(ClientError, match="the code of edited"):
         route.client.try_task(spec | {"transform": stored["transform"]})
-    facts = node.app.core.scheduler.node_facts
-    asyncio.run(wait_until(lambda: stored["transform"][0]["digest"] not in repr(facts)))
+    info = node.app.core.scheduler.node_info
+    asyncio.run(wait_until(lambda: stored["transform"][0]["digest"] not in repr(info)))
     route.client.start_run(route.name)
     asyncio.run(wait_until(lambda: "has other code" in str(route.client.get_task(route.name).reason)))
     assert route.read_copy() == [(1, "one"), (2, "one"), (3, "one")]

@@ -16,7 +16,7 @@ import msgspec
 from collect_node.schema.spec import PlacementSpec, TaskSpec
 from gossip.identity import NodeId
 from node.core.machine import Core
-from node.core.protocol.messages import NodeFacts
+from node.core.protocol.messages import NodeInfo
 from node.core.scheduling.eligibility import NO_FOLDER, TaskRequirements, explain_placement_mismatch
 from node.core.scheduling.sides import choose_folder
 from node.core.task_view import TaskReader
@@ -67,13 +67,13 @@ class PathLocator:
     health: NodeHealth
 
     @property
-    def nodes(self) -> Mapping[NodeId, NodeFacts]:
+    def nodes(self) -> Mapping[NodeId, NodeInfo]:
         """The nodes that this one has heard from since it started, including those that have died since."""
-        return self.core.scheduler.node_facts
+        return self.core.scheduler.node_info
 
     def has_separate_hosts(self) -> bool:
         """Check whether a path can mean different files on two nodes of the mesh."""
-        if any(facts.roots != self.health.roots for facts in self.nodes.values()):
+        if any(info.roots != self.health.roots for info in self.nodes.values()):
             return True
         return any(node not in self.nodes for node in self.core.ownership.members if node != self.core.me)
 
@@ -117,7 +117,7 @@ class PathLocator:
         folder = choose_folder(root, needs, placement, self.nodes)
         if folder == NO_FOLDER:
             return None
-        holders = [node for node, facts in self.nodes.items() if facts.roots.get(root, (False, ""))[1] == folder]
+        holders = [node for node, info in self.nodes.items() if info.roots.get(root, (False, ""))[1] == folder]
         # Without a holder, the home is down, or its folder was created again and has a new fingerprint.
         return min(holders) if holders and needs.origin not in holders else NodeId(needs.origin)
 
@@ -128,9 +128,9 @@ class PathLocator:
             names = {path.host, self.name_node(path.host)}
             return placement == ANYWHERE or not names.isdisjoint(placement.nodes or ())
 
-        for node, facts in self.nodes.items():
-            is_in_region = placement.region or placement.nodes or facts.region in ("", self.core.config.region)
-            may_run = facts.collects and is_in_region and not explain_placement_mismatch(node, facts, placement)
+        for node, info in self.nodes.items():
+            is_in_region = placement.region or placement.nodes or info.region in ("", self.core.config.region)
+            may_run = info.collects and is_in_region and not explain_placement_mismatch(node, info, placement)
             if may_run and self.is_on_node(path, node):
                 return True
         return False

@@ -133,9 +133,9 @@ class TaskPreviews:
     def _add_placement(self, plan: SubmitPlan, checked: CheckedSpec, home: Home) -> None:
         """Add the nodes, the number of shards and the limits. The source is not contacted."""
         spec = checked.spec
-        facts = self._host.node_facts
+        info = self._host.node_info
         eligible, reasons = self._list_eligible_nodes(checked, home)
-        plan.nodes = sorted(facts[node].name for node in eligible)
+        plan.nodes = sorted(info[node].name for node in eligible)
         if not eligible:
             plan.warnings.append(_describe_no_node(reasons))
         source = self._host.registry.find_source(spec.source["plugin"])
@@ -221,9 +221,9 @@ class TaskPreviews:
         reasons = []
         explained = core.steward.eligibility.explain_node_eligibility(self._derive_needs(checked, home))
         for node in sorted(core.ownership.get_live_nodes(), key=lambda node: (node != core.me, node)):
-            if (facts := core.scheduler.node_facts.get(node)) is not None:
+            if (info := core.scheduler.node_info.get(node)) is not None:
                 if objections := explained[node]:
-                    reasons.append(f"{facts.name} {objections[0]}")
+                    reasons.append(f"{info.name} {objections[0]}")
                 else:
                     eligible.append(node)
         return eligible, reasons

@@ -14,7 +14,7 @@ from node.api.request import PathId
 from node.api.route import get
 from node.calls import TaskSearch, handles
 from node.core.machine import Core
-from node.core.protocol.messages import NodeFacts
+from node.core.protocol.messages import NodeInfo
 from node.core.scheduling.eligibility import TaskRequirements, explain_ineligible_node
 from node.core.scheduling.task import derive_requirements, derive_step_requirements
 from node.core.task_view import TaskReader
@@ -113,15 +113,15 @@ def _list_working_nodes(core: Core) -> frozenset[NodeId]:
     return ownership.get_live_nodes() | cut_off
 
 
-def _list_able_nodes(side: TaskRequirements, nodes: dict[NodeId, NodeFacts], region: str) -> list[NodeId]:
-    return [node for node, facts in nodes.items() if not explain_ineligible_node(node, facts, side, region)]
+def _list_able_nodes(side: TaskRequirements, nodes: dict[NodeId, NodeInfo], region: str) -> list[NodeId]:
+    return [node for node, info in nodes.items() if not explain_ineligible_node(node, info, side, region)]
 
 
-def _list_missing_items(side: TaskRequirements, others: dict[NodeId, NodeFacts], region: str) -> list[str]:
+def _list_missing_items(side: TaskRequirements, others: dict[NodeId, NodeInfo], region: str) -> list[str]:
     """Name the secrets, connections, plugins and programs that the nodes of the same placement lack."""
     placed = [others[node] for node in _list_able_nodes(TaskRequirements(placement=side.placement), others, region)]
-    secrets = {name for facts in placed for name in side.secrets.difference(facts.secrets)}
-    plugins = {name for facts in placed for name in side.plugins.difference(facts.plugins)}
+    secrets = {name for info in placed for name in side.secrets.difference(info.secrets)}
+    plugins = {name for info in placed for name in side.plugins.difference(info.plugins)}
     # A connection is stored as a secret with the name NAME@TENANT.
     items = [f"the connection {name.partition('@')[0]}" if "@" in name else f"the secret {name}" for name in secrets]
     items += ["the " + name.partition(DIGEST_MARK)[0].replace(":", " ", 1) for name in plugins]

@@ -358,7 +358,7 @@ class TaskReads:
         reader = self.store.open_task(call.id)
         eligibility = self.host.core.steward.eligibility
         nodes = [
-            NodeEligibility(node, self.host.core.scheduler.node_facts[node].name, not reasons, reasons)
+            NodeEligibility(node, self.host.core.scheduler.node_info[node].name, not reasons, reasons)
             for node, reasons in eligibility.explain_node_eligibility(reader.live_task.needs).items()
         ]
         running = [

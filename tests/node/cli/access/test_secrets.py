@@ -32,7 +32,7 @@ def test_a_piped_secret_is_stored_listed_and_deleted(
     mesh: RunningNode, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
     assert run_with_stdin(monkeypatch, f"{CANARY}\n", "set", "PIPED", *HOSTS) == OK
-    assert mesh.app.health.build_node_facts().bindings["PIPED"] == ("api.example.com", "*.example.org")
+    assert mesh.app.health.build_node_info().bindings["PIPED"] == ("api.example.com", "*.example.org")
     assert read_stored_secret(mesh, "PIPED") == CANARY
     assert run_command(["secrets", "list"]) == OK
     assert run_command(["secrets", "delete", "PIPED"]) == OK

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import Job
-from tests.node.core.harness import CoreHarness, deliver_messages, make_member, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, deliver_messages, make_member, make_node_info, make_spec
 
 PLACES = 8
 Answer = dict[str, Any] | None
@@ -50,9 +50,9 @@ class World:
     def _share_secrets(self) -> None:
         for node in self.nodes:
             for other in self.nodes:
-                facts = make_node_facts(other.name)
-                facts.secrets.extend(["KEY", "OTHER"])
-                node.core.scheduler.node_facts[make_member(other.name).id] = facts
+                info = make_node_info(other.name)
+                info.secrets.extend(["KEY", "OTHER"])
+                node.core.scheduler.node_info[make_member(other.name).id] = info
 
     def restart_first_node(self) -> None:
         worked = self.first.core.steward.outages.history.worked  # a real node keeps them in a file

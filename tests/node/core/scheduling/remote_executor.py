@@ -3,14 +3,14 @@
 from msgspec import structs
 
 from gossip.identity import NodeId
-from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_info, make_spec
 
 INCREMENTAL = {"mode": "incremental", "incremental": {"field": "id", "start": 0}}
 
 
 def lease_to_remote_executor(plugin: str, batch: str = "") -> tuple[CoreHarness, CoreHarness, str]:
     """A steward that has no plugin, an executor, and an incremental task whose first job has been leased."""
-    bare = structs.replace(make_node_facts("a"), plugins={})
+    bare = structs.replace(make_node_info("a"), plugins={})
     harnesses = [steward, executor] = [CoreHarness("a"), CoreHarness("b")]
     for harness in harnesses:
         harness.set_members(make_member("a"), make_member("b"))

@@ -23,7 +23,7 @@ from sharding.ids import parse_task_id
 from state.commands import COMMAND_TYPES
 from state.envelope import make_writer
 from state.facts import BoundNames
-from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_info, make_spec
 
 
 @pytest.fixture
@@ -216,10 +216,8 @@ def test_a_job_gets_the_job_of_a_live_task(more: dict[str, Any], monkeypatch: py
     def start_first_job() -> Job:
         harness = CoreHarness()
         harness.set_members()
-        facts = harness.core.scheduler.node_facts[harness.name]
-        harness.core.scheduler.node_facts[harness.name] = replace(
-            facts, plugins={**facts.plugins, "transform:fields": ""}
-        )
+        info = harness.core.scheduler.node_info[harness.name]
+        harness.core.scheduler.node_info[harness.name] = replace(info, plugins={**info.plugins, "transform:fields": ""})
         harness.submit(make_spec(**more))
         job = harness.started[0]
         key = job.checkpoint_key if "transform" in more else ""
@@ -275,7 +273,7 @@ def test_expected_records_and_allowed_errors_stay_in_a_bundle(harness: CoreHarne
     assert [(job.min_records, job.dead_budget) for job in bundle] == [(2, 7)] * 3
 
 
-def make_remote_bundle(count: int = 4, **facts: Any) -> tuple[CoreHarness, CoreHarness, list[str]]:
+def make_remote_bundle(count: int = 4, **info: Any) -> tuple[CoreHarness, CoreHarness, list[str]]:
     """Return a steward that cannot run its tasks, the node to which it has leased them, and the tasks."""
     harnesses = steward, other = CoreHarness("a"), CoreHarness("b", concurrency=16)
     members = make_member("a"), make_member("b")
@@ -283,8 +281,8 @@ def make_remote_bundle(count: int = 4, **facts: Any) -> tuple[CoreHarness, CoreH
         harness.set_members(*members)
     advance_all([*harnesses], 3.0)
     steward.core.steward.accept_handover(range(8))
-    steward.core.scheduler.node_facts[steward.name] = replace(
-        make_node_facts(steward.name), **facts or {"collects": False}
+    steward.core.scheduler.node_info[steward.name] = replace(
+        make_node_info(steward.name), **info or {"collects": False}
     )
     return steward, other, steward.submit(*[make_spec()] * count)
 
@@ -372,9 +370,9 @@ def test_the_bundle_of_a_dead_node_is_leased_again() -> None:
     assert len(steward.started) == 4
 
 
-@pytest.mark.parametrize(("facts", "seconds"), [({"collects": False}, 0.0), ({"plugins": {}}, 0.01)])
-def test_the_next_bundle_follows_at_once(facts: dict[str, Any], seconds: float) -> None:
-    steward, other, _ = make_remote_bundle(3000, **facts)
+@pytest.mark.parametrize(("info", "seconds"), [({"collects": False}, 0.0), ({"plugins": {}}, 0.01)])
+def test_the_next_bundle_follows_at_once(info: dict[str, Any], seconds: float) -> None:
+    steward, other, _ = make_remote_bundle(3000, **info)
     deliver_messages(steward, other)
     for number in range(3):
         report_success(other, other.bundles[number], list(other.bundles[number].specs))

@@ -5,7 +5,7 @@ import pytest
 
 from gossip.identity import NodeId
 from node.core.scheduling.eligibility import TaskRequirements
-from tests.node.core.harness import CoreHarness, make_member, make_node_facts
+from tests.node.core.harness import CoreHarness, make_member, make_node_info
 
 B = NodeId("b")
 
@@ -23,5 +23,5 @@ def test_a_drained_node_has_another_reason_than_a_paused_node(weight: float, pau
     seen = make_member("b")
     seen = msgspec.structs.replace(seen, meta=msgspec.structs.replace(seen.meta, weight=weight))
     harness.set_members(make_member("a"), seen)
-    harness.core.handle_message(B, make_node_facts("b", paused=paused), harness.now, harness.wall)
+    harness.core.handle_message(B, make_node_info("b", paused=paused), harness.now, harness.wall)
     assert harness.core.steward.eligibility.explain_node_eligibility(TaskRequirements())[B] == expected

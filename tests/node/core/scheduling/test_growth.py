@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from node.core.protocol.wire import pack_job
 from node.core.scheduling import steward
-from tests.node.core.harness import CoreHarness, make_member, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, make_member, make_node_info, make_spec
 
 
 def count_lines_per_shard(count: int) -> float:
@@ -107,7 +107,7 @@ def test_thousands_of_tasks_that_no_node_can_run_hold_up_no_others(tenant: str) 
     harness.advance(3)
     assert {job.key.task for job in harness.started} == {small, large}
     harness.core.handle_message(
-        harness.name, replace(make_node_facts("a"), labels={"disk": "ssd"}), harness.now, harness.wall
+        harness.name, replace(make_node_info("a"), labels={"disk": "ssd"}), harness.now, harness.wall
     )
     harness.advance(1)
     assert harness.started[-1].key.task in stuck

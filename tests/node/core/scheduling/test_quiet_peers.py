@@ -5,10 +5,10 @@ from msgspec.structs import replace
 from gossip.identity import NodeId
 from gossip.member import Member, PeerRotation
 from node.core.protocol import messages
-from node.core.protocol.messages import NodeFacts
-from node.core.scheduling.eligibility import FACTS_REPEATED_PER_TURN, FactsRecipients, hash_node_facts
+from node.core.protocol.messages import NodeInfo
+from node.core.scheduling.eligibility import INFO_REPEATS_PER_TURN, NodeInfoRecipients, hash_node_info
 from node.core.scheduling.executor import HOLDING_INTERVAL, Credit
-from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, advance_all, deliver_messages, make_member, make_node_info, make_spec
 
 BYSTANDERS = 200
 """So many that the turn of the steward does not come within a test."""
@@ -27,8 +27,8 @@ def start_pair(*, lose: type[messages.ReplicaMessage] | None = None) -> list[Cor
     pair = [CoreHarness("a"), CoreHarness("b")]
     for harness in pair:
         harness.set_members(*make_members())
-        facts = harness.core.scheduler.node_facts
-        facts |= {node: make_node_facts(node, collects=node == "b") for node in facts}
+        info = harness.core.scheduler.node_info
+        info |= {node: make_node_info(node, collects=node == "b") for node in info}
     advance_all(pair, 1.0, pace=0.5, lose=lose)
     return pair
 
@@ -68,33 +68,33 @@ def test_an_idle_steward_gets_only_the_first_report() -> None:
     assert sum(to == "a" and isinstance(message, messages.HeldJobs) for to, message in executor.outbox) == 1
 
 
-def test_facts_are_repeated_until_the_peer_confirms_them() -> None:
+def test_node_info_is_repeated_until_the_peer_confirms_it() -> None:
     sender, receiver = CoreHarness("b"), CoreHarness("a")
     members = make_members()
     receiver.set_members(*members)
     sender.set_members(*members)
-    sender.core._facts_recipients._rotation = PeerRotation(sender.name, 0)
+    sender.core._info_recipients._rotation = PeerRotation(sender.name, 0)
 
-    def send_facts(facts: NodeFacts, lose: type[messages.ReplicaMessage] | None = None) -> bool:
-        is_sent = receiver.name in sender.core.update_own_facts(facts)
+    def send_info(info: NodeInfo, lose: type[messages.ReplicaMessage] | None = None) -> bool:
+        is_sent = receiver.name in sender.core.update_own_info(info)
         receiver.outbox = []
-        sender.outbox = [(receiver.name, facts)] if is_sent else []
+        sender.outbox = [(receiver.name, info)] if is_sent else []
         deliver_messages(sender, receiver, lose=lose)
         return is_sent
 
-    first, changed = make_node_facts("b"), make_node_facts("b", paused=True)
-    assert [send_facts(first), send_facts(first)] == [True, False]
-    assert [send_facts(changed, lose=NodeFacts), send_facts(changed), send_facts(changed)] == [True, True, False]
-    assert receiver.core.scheduler.node_facts[sender.name] == changed
+    first, changed = make_node_info("b"), make_node_info("b", paused=True)
+    assert [send_info(first), send_info(first)] == [True, False]
+    assert [send_info(changed, lose=NodeInfo), send_info(changed), send_info(changed)] == [True, True, False]
+    assert receiver.core.scheduler.node_info[sender.name] == changed
 
     sender.set_members(make_member("a", boot=2), *members[1:])
-    assert send_facts(changed), "the peer has restarted"
+    assert send_info(changed), "the peer has restarted"
 
 
-def test_confirmed_facts_go_to_a_few_peers_in_turn() -> None:
-    members = {member.id: member for member in make_members()[: 1 + 3 * FACTS_REPEATED_PER_TURN]}
+def test_confirmed_node_info_goes_to_a_few_peers_in_turn() -> None:
+    members = {member.id: member for member in make_members()[: 1 + 3 * INFO_REPEATS_PER_TURN]}
     me, *peers = members
-    facts, recipients = make_node_facts(me), FactsRecipients(me)
+    info, recipients = make_node_info(me), NodeInfoRecipients(me)
     for peer in peers:
-        recipients.record_receipt(peer, messages.FactsReceived(1, hash_node_facts(facts)))
-    assert sorted(peer for _ in range(3) for peer in recipients.choose_peers(facts, members)) == sorted(peers)
+        recipients.record_receipt(peer, messages.NodeInfoReceived(1, hash_node_info(info)))
+    assert sorted(peer for _ in range(3) for peer in recipients.choose_peers(info, members)) == sorted(peers)

@@ -8,7 +8,7 @@ from node.core.protocol.jobs import DeadLetter, DoneReport, FailedReport, JobCou
 from node.core.task_view import TaskReader
 from sharding.ids import parse_task_id
 from state.facts import FIRST_RUN
-from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, make_node_info, make_spec
 from tests.node.core.scheduling.runs import RANGE, finish_run, plan_range_run
 
 
@@ -194,7 +194,7 @@ def test_a_record_set_aside_makes_the_run_partial(harness: CoreHarness) -> None:
 @pytest.mark.parametrize("plugin", ["solo", "many"])
 def test_a_leased_task_is_not_shown_as_blocked(harness: CoreHarness, plugin: str) -> None:
     (task,) = harness.submit(make_spec(plugin))
-    harness.core.handle_message(harness.core.me, make_node_facts(harness.name, paused=True), harness.now, harness.wall)
+    harness.core.handle_message(harness.core.me, make_node_info(harness.name, paused=True), harness.now, harness.wall)
     assert "is paused" not in (harness.get_reader(task).describe_task().reason or "")
 
 

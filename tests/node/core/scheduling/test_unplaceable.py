@@ -5,7 +5,7 @@ import pytest
 from node.core.scheduling import leasing
 from node.core.scheduling.queue import BulkGroup
 from node.core.scheduling.steward import UNPARK_INTERVAL
-from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, make_node_info, make_spec
 
 GROUPS = 20
 RETRIES = 2
@@ -15,8 +15,8 @@ def test_only_a_few_bulk_groups_are_retried_until_one_finds_a_node(monkeypatch: 
     monkeypatch.setattr(leasing, "MAX_UNPLACEABLE_RETRIES", RETRIES)
     harness = CoreHarness()
     harness.set_members()
-    facts = harness.core.scheduler.node_facts
-    facts[harness.core.me] = make_node_facts("a", paused=True)
+    info = harness.core.scheduler.node_info
+    info[harness.core.me] = make_node_info("a", paused=True)
     for _ in range(GROUPS):
         harness.submit(make_spec("solo"), make_spec("solo"))
     harness.advance(2.0)
@@ -32,7 +32,7 @@ def test_only_a_few_bulk_groups_are_retried_until_one_finds_a_node(monkeypatch: 
     harness.advance(1.0)
     assert 0 < len(tried) <= RETRIES / UNPARK_INTERVAL < GROUPS
 
-    facts[harness.core.me] = make_node_facts("a")
+    info[harness.core.me] = make_node_info("a")
     for _ in range(10):
         harness.advance()
         for job in harness.find_jobs("solo"):

@@ -16,7 +16,7 @@ from node.core.starts.answers import StartAction
 from node.core.starts.decide import decide_start
 from node.execution.host.facts import read_job_facts
 from node.execution.pipeline.sink_conflicts import build_sink_conflict
-from node.execution.pipeline.sink_facts import SinkFindings, SinkState, compare_with_sink
+from node.execution.pipeline.sink_inputs import SinkFindings, SinkState, compare_with_sink
 from node.execution.pipeline.task_identity import RESUBMIT_WINDOW_MS, TaskIdentity
 from plugins.files.formats.jsonl import JsonlSink
 from tests.node.execution import conftest, samples
@@ -54,7 +54,7 @@ def get_conflict_code(
     start = decide_start(compared)
     if start.action is not StartAction.REFUSE:
         return ""
-    findings = SinkFindings(facts=compared, state=state, owners=None, review=None)
+    findings = SinkFindings(inputs=compared, state=state, owners=None, review=None)
     return build_sink_conflict(facts, 0, findings, start).code
 
 

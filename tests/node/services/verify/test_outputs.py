@@ -15,7 +15,7 @@ from plugins.files.formats.jsonl import JsonlSink
 from plugins.files.writing.manifest import MANIFEST_FILE
 from plugins.registry import Registry
 from sharding.ids import parse_task_id
-from tests.node.core.harness import CoreHarness, make_node_facts, make_spec
+from tests.node.core.harness import CoreHarness, make_node_info, make_spec
 from tests.node.host import archive_submission, open_host
 from tests.support.file_sinks import R1, R2, ROWS, write_run
 
@@ -96,7 +96,7 @@ async def test_parts_are_counted_measured_and_hashed(tmp_path: Path) -> None:
 async def test_archived_tasks_are_checked_as_well(tmp_path: Path) -> None:
     harness = CoreHarness()
     harness.set_members()
-    able = msgspec.structs.replace(make_node_facts("a"), plugins={"source:solo": "1", "sink:jsonl": "1"})
+    able = msgspec.structs.replace(make_node_info("a"), plugins={"source:solo": "1", "sink:jsonl": "1"})
     harness.core.handle_message(harness.name, able, harness.now, harness.wall)
     (task,) = harness.submit(make_spec(sink=[{"plugin": "jsonl", "path": "out"}]))
     harness.end_job(harness.only_job("solo", task), written=7)

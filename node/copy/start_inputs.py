@@ -14,13 +14,13 @@ from node.copy.destinations import is_expendable
 from node.copy.run_errors import have_steps_failed, is_repairable
 from node.core.scheduling.bound_names import collect_bound_names
 from node.core.scheduling.stream_state import collect_stream_states
-from node.core.starts.facts import (
+from node.core.starts.inputs import (
     CursorState,
     Intent,
     KnownPast,
     LastRun,
     Owner,
-    PlanFacts,
+    PlanInputs,
     Reading,
     Request,
     SourceState,
@@ -32,12 +32,12 @@ from node.execution.jobs.inspection import InspectedSink, InspectedStream
 from node.execution.pipeline.bookmarks import SavedState
 
 
-def gather_bookmark_facts(call: CopyCall, *, uses_folder: bool) -> dict[str, PlanFacts]:
+def gather_bookmark_inputs(call: CopyCall, *, uses_folder: bool) -> dict[str, PlanInputs]:
     """Describe each table by its `saved` state. `uses_folder`: the state folder agrees with it, and stays."""
     last_run = _describe_last_run(call) if uses_folder else LastRun.FINISHED
     request = _find_request(call)
 
-    facts = {}
+    inputs = {}
     for stream in call.streams:
         past = None
         if saved := stream.saved:
@@ -53,11 +53,11 @@ def gather_bookmark_facts(call: CopyCall, *, uses_folder: bool) -> dict[str, Pla
         # In a sink such as Redis, a new generation would keep the rows, but void the bookmarks of other jobs.
         if not stream.sinks[0].can_replace:
             content = replace(content, is_expendable=False)
-        facts[stream.name] = _describe_table(call, stream, request, past, content)
-    return facts
+        inputs[stream.name] = _describe_table(call, stream, request, past, content)
+    return inputs
 
 
-def gather_folder_facts(call: CopyCall) -> dict[str, PlanFacts]:
+def gather_folder_inputs(call: CopyCall) -> dict[str, PlanInputs]:
     """Describe each table by the state folder."""
     last_run = _describe_last_run(call) if _is_folder_valid(call) else None
     request = _find_request(call)
@@ -66,7 +66,7 @@ def gather_folder_facts(call: CopyCall) -> dict[str, PlanFacts]:
     is_between_runs = last_run in (LastRun.FINISHED, LastRun.OUTDATED)
     advanced = _list_streams_with_cursor(call) if is_between_runs and call.is_incremental else set()
 
-    facts = {}
+    inputs = {}
     for stream in call.streams:
         past = None
         if last_run:
@@ -79,13 +79,13 @@ def gather_folder_facts(call: CopyCall) -> dict[str, PlanFacts]:
             )
 
         content = _describe_content(call, stream, has_generation_conflict=has_conflict)
-        facts[stream.name] = _describe_table(call, stream, request, past, content)
-    return facts
+        inputs[stream.name] = _describe_table(call, stream, request, past, content)
+    return inputs
 
 
 def _describe_table(
     call: CopyCall, stream: InspectedStream, request: Request, past: KnownPast | None, content: TableContent
-) -> PlanFacts:
+) -> PlanInputs:
     intent = Intent(
         request=request,
         reading=_describe_reading(call),
@@ -94,7 +94,7 @@ def _describe_table(
         accepts_sink=False,  # a command has no such option
         min_generation=0,
     )
-    return PlanFacts(
+    return PlanInputs(
         intent=intent,
         past=past,
         owner=_find_owner(call, stream),

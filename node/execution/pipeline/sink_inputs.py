@@ -1,7 +1,8 @@
-"""Gathers the `SinkFacts` of one table, in the same way for commands, tasks and targets.
+"""Gathers the `SinkInputs` of one table, in the same way for commands, tasks and targets.
 
-`gather_sink_facts` reads the history, the identity, the bookmarks, the other writers and the newest rows of a sink, and
-compares them with the past of the job. It decides nothing. Only a sink that is `Verifiable` can report these facts.
+`gather_sink_inputs` reads the history, the identity, the bookmarks, the other writers and the newest rows of a sink,
+and compares them with the past of the job. It decides nothing. Only a sink that is `Verifiable` can report these
+inputs.
 """
 
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from collect_node.plugin import Permanent, SinkHistory, Verifiable
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKind, TaskPast
-from node.core.starts.facts import BookmarkState, HistoryState, NewestRows, Owner, RunIntent, SinkFacts
+from node.core.starts.inputs import BookmarkState, HistoryState, NewestRows, Owner, RunIntent, SinkInputs
 from node.execution.host.change_rules import holds_mirror
 from node.execution.host.facts import JobFacts, decode_job_spec
 from node.execution.host.notices import JobNotices
@@ -67,7 +68,7 @@ class SinkState:
 
 @dataclass(frozen=True, kw_only=True)
 class SinkFindings:
-    """The `facts` for `decide_start`, and the details with which its answer is worded and carried out.
+    """The `inputs` for `decide_start`, and the details with which its answer is worded and carried out.
 
     Attributes:
         owners: Set if the table belongs to other tasks.
@@ -75,13 +76,13 @@ class SinkFindings:
 
     """
 
-    facts: SinkFacts
+    inputs: SinkInputs
     state: SinkState
     owners: OtherOwners | None
     review: TableReview | None
 
 
-async def gather_sink_facts(
+async def gather_sink_inputs(
     plugins: JobPlugins, index: int, sink: Verifiable, task: str, *, may_rewind: bool, has_taken_over: bool
 ) -> SinkFindings:
     """Read what `decide_start` must know about the sink `index`. The job must have a `past`.
@@ -123,19 +124,19 @@ async def gather_sink_facts(
 
     owners = None if has_taken_over else await find_other_owners(plugins, index, sink, task, history)
     review = None
-    if owners is None:  # otherwise the run is refused, or takes the table over and gathers the facts again
+    if owners is None:  # otherwise the run is refused, or takes the table over and gathers the inputs again
         await plugins.get_time_zones(index).adopt_history(history)  # the stored cursor values are in these zones
         if check:
             review = _begin_review(plugins, index, sink, state, check, may_rewind=may_rewind)
 
     rows = await review.describe_rows() if review else None
     compared = compare_with_sink(facts, index, state, owners=owners, rows=rows)
-    return SinkFindings(facts=compared, state=state, owners=owners, review=review)
+    return SinkFindings(inputs=compared, state=state, owners=owners, review=review)
 
 
 def compare_with_sink(
     facts: JobFacts, index: int, state: SinkState, *, owners: OtherOwners | None, rows: NewestRows | None
-) -> SinkFacts:
+) -> SinkInputs:
     """Compare what was read with the job's past. A commit of several small tables reads their state by itself."""
     job = facts.job
     past = job.past
@@ -150,7 +151,7 @@ def compare_with_sink(
         deduplicates=deduplicates_rows(facts, index),
         is_consumed=facts.spec.expect.consumed,
     )
-    return SinkFacts(
+    return SinkInputs(
         run=run,
         owner=_find_owner(facts, past, state, owners),
         history=_compare_history(facts, past, state),

@@ -1,6 +1,6 @@
-"""What is known about one table before a run: `PlanFacts` when the run is planned, and `SinkFacts` with its sink open.
+"""What is known about one table before a run: `PlanInputs` when it is planned, and `SinkInputs` with its sink open.
 
-No fact has a default, so a caller cannot forget one.
+No input has a default, so a caller cannot forget one.
 """
 
 import enum
@@ -133,7 +133,7 @@ class TableContent:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PlanFacts:
+class PlanInputs:
     """The inputs that decide the generation of a run, and where it begins to read. They are known when it is planned.
 
     Attributes:
@@ -235,7 +235,7 @@ class NewestRows:
 
 
 @dataclass(frozen=True, kw_only=True)
-class SinkFacts:
+class SinkInputs:
     """What is known with the sink open, before the run writes and again before it is published.
 
     Attributes:
