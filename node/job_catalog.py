@@ -9,7 +9,7 @@ from typing import assert_never
 
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import JobKind, JobReport
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.jobs import handlers
 from node.execution.jobs.job import JobHandler, JobRun
 from node.execution.jobs.shards import run_shard
@@ -24,34 +24,34 @@ _KINDS_OF_TARGET_RUNS = (JobKind.PLAN, JobKind.SHARD, JobKind.PUBLISH, JobKind.W
 async def handle_job(run: JobRun) -> JobReport:
     """Do the work of a job of any kind, and return its last report. Workers pass this handler to `JobRun.run`."""
     try:
-        return await find_handler(run.plugins.facts)(run)
+        return await find_handler(run.plugins.info)(run)
     except SinkConflict as conflict:
         await handlers.take_over_foreign_sink(run.plugins, [conflict.code])
         raise
 
 
-def find_handler(facts: JobFacts) -> JobHandler:
+def find_handler(info: JobInfo) -> JobHandler:
     """Return the handler of a job. Raises Permanent if its kind comes from a later version."""
-    job = facts.job
+    job = info.job
     try:
         kind = JobKind(job.key.kind)
     except ValueError:
         problem = f"this node cannot run jobs of kind {job.key.kind!r}; upgrade collect-node on it"
         raise Permanent(problem, code="kind") from None
 
-    if is_diff_task(facts.spec) and kind not in _SESSION_KINDS:
+    if is_diff_task(info.spec) and kind not in _SESSION_KINDS:
         from node.diff.jobs.job import compare_task
 
         return compare_task
 
-    if facts.spec.has_target_scopes and kind in _KINDS_OF_TARGET_RUNS:
+    if info.spec.has_target_scopes and kind in _KINDS_OF_TARGET_RUNS:
         from node.targets.jobs import run_targets_job
 
         return run_targets_job
 
     # Targets are not warmed up, and an empty list of them leaves the earlier result as it is.
     publishes_nothing = kind == JobKind.PUBLISH and job.results is not None and not job.results.shards
-    if facts.spec.has_one_result and (kind == JobKind.WARM or publishes_nothing):
+    if info.spec.has_one_result and (kind == JobKind.WARM or publishes_nothing):
         return handlers.skip_job
 
     return _find_kind_handler(kind)

@@ -53,7 +53,7 @@ IMPORT_ORDER = (
 """A folder or module may import those listed before it, never those after it."""
 
 UPWARD_IMPORTS = {
-    ("node.execution.host.facts", "node.targets.one_result.source"),
+    ("node.execution.host.job_info", "node.targets.one_result.source"),
     ("node.execution.host.plugins", "node.targets.one_result.source"),
     ("node.execution.jobs.trial", "node.targets.trial"),
 }
@@ -268,7 +268,7 @@ def test_the_pipeline_names_no_feature() -> None:
     basics |= {f"node.execution.host.{name}" for name in ("loop", "plugin_host", "records")}
     assert build_import_graph()["node.execution.pipeline.pipeline"] <= parts | basics
     words = set(re.findall("[a-z]+", (ROOT / "node/execution/pipeline/pipeline.py").read_text().lower()))
-    features = {"fact", "spec", "site", "buffer", "mask", "mirror", "quota", "replay", "filter", "sample", "transform"}
+    features = {"info", "spec", "site", "buffer", "mask", "mirror", "quota", "replay", "filter", "sample", "transform"}
     assert not {word.removesuffix("s") for word in words} & features
 
 
@@ -604,7 +604,7 @@ def test_the_node_does_not_compare_the_name_of_a_plugin(product: SyntaxNodes) ->
         f"{format_path(path)}:{node.lineno}"
         for path, node in nodes
         if any(names.intersection(list_literals(operand, constants)) for operand in list_compared(node))
-        if any(re.search(r"plugin|(facts|system)\.(source|sink)$", ast.unparse(each)) for each in list_compared(node))
+        if any(re.search(r"plugin|(info|system)\.(source|sink)$", ast.unparse(each)) for each in list_compared(node))
     ]
     assert not wrong, "\n".join(wrong)
 

@@ -15,7 +15,7 @@ from node.core.change_view import collect_mirror_counts, find_change_position
 from node.core.protocol.jobs import FailedReport
 from node.core.protocol.streams import list_proven_plans
 from node.core.scheduling.stream_state import collect_stream_states
-from node.execution.host.facts import get_task_source
+from node.execution.host.job_info import get_task_source
 from node.execution.jobs.inspection import InspectedSink, InspectedStream, InspectJob, SinkChange
 from node.execution.jobs.saved_logs import SavedLog
 from node.execution.pipeline.bookmarks import hash_parts

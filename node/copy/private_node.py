@@ -27,8 +27,8 @@ from node.core.protocol.jobs import ACCEPT_NEW_HINT, PRIVATE_MESH_ID, BookmarkDr
 from node.core.protocol.run_policy import COPY_POLICY
 from node.core.scheduling.past import hash_request
 from node.core.task_view import TaskReader
-from node.execution.host.facts import decode_job_spec
 from node.execution.host.job_calls import JobCall
+from node.execution.host.job_info import decode_job_spec
 from node.execution.host.notices import WAIT_EVENT
 from node.execution.host.plugin_calls import CheckRunReading, RaiseAlert
 from node.execution.host.roots import build_roots

@@ -179,10 +179,10 @@ async def _compare_copy(job: CopyJob, comparison: Comparison, rate: float | None
 async def _choose_streams(plugins: JobPlugins) -> dict[str, StreamState]:
     """Decide the keys and the destinations of the streams as a copy does. None stops for its write mode."""
     async with plugins.open_source() as source:
-        if collects_several_streams(plugins.facts, source):
+        if collects_several_streams(plugins.info, source):
             plans = await RunPlanner(plugins, JobControl(), lambda error, _: StreamFailure(str(error))).choose_streams(
                 source, replaced=set(await source.list_streams())
             )
         else:
-            plans = list(filter(None, [(await narrow_to_only_stream(plugins, source)).facts.job.stream]))
+            plans = list(filter(None, [(await narrow_to_only_stream(plugins, source)).info.job.stream]))
     return {plan.name: StreamState(plan, published="copy") for plan in plans if not plan.status}

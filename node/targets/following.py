@@ -64,9 +64,9 @@ class FollowedTarget:
     """The attempts at one target. `task`: the plugins of the shard. `due_at`: monotonic seconds of the next attempt."""
 
     def __init__(self, task: JobPlugins, target: Target, status: TargetStatus, *, is_endless: bool) -> None:
-        job = task.facts.job
+        job = task.info.job
         self.target = target
-        status = forget_earlier_run(task.facts, status)
+        status = forget_earlier_run(task.info, status)
         self.status = replace(status, run=job.key.run, attempt_ms=job.load_ms, rows=0, tables={"": ""})
         if task.process_host.policy.is_attended:  # the user waits until each target has caught up or has failed again
             self.status = replace(self.status, success_ms=0, error="", fault=None)
@@ -137,7 +137,7 @@ class FollowedTarget:
         if stopped:
             error = "; ".join(f"table {name} is stopped: {state.reason}" for name, state in stopped.items())
             fault = next(iter(stopped.values())).fault or Fault(code="table")
-            fault = replace(fault, host=self._task.facts.job.host)
+            fault = replace(fault, host=self._task.info.job.host)
             assert self._job is not None
             notices = self._job.plugins.notices
             self.status = replace(self.status, error=notices.mask_text(error), fault=fault.mask(notices.mask_text))
@@ -154,9 +154,9 @@ class FollowedTarget:
 
         A run without an end retries any error, because no later run does, and the source keeps its log.
         """
-        retry = self._task.facts.spec.retry
+        retry = self._task.info.spec.retry
         self.failures += 1
-        fault = replace(report.fault or Fault(code=report.code), host=self._task.facts.job.host)
+        fault = replace(report.fault or Fault(code=report.code), host=self._task.info.job.host)
         self.status = replace(self.status, error=report.error, fault=fault)
         self.due_at = math.inf
         if self._is_endless or (report.retryable and self.failures < (retry.attempts or DEFAULT_ATTEMPTS)):
@@ -176,7 +176,7 @@ class FollowedTarget:
         now = self._host.clock()
         if self._is_endless and now - self.status.moved_ms / 1000 > MOVE_MEMORY:
             self.status = replace(self.status, moves=0)
-        if should_move(self._task.facts, self.status):
+        if should_move(self._task.info, self.status):
             self.status = replace(self.status, moves=self.status.moves + 1, moved_ms=int(now * 1000))
             self.needs_other_host = True
 
@@ -198,11 +198,11 @@ class FollowingShard:
 
     def __init__(self, plugins: JobPlugins, control: JobControl, emit: Callable[[JobReport], None]) -> None:
         self._plugins = plugins
-        self._job = job = plugins.facts.job
+        self._job = job = plugins.info.job
         self._control = control
         self._emit = emit
         self._now = plugins.process_host.monotonic
-        self._is_endless = plugins.facts.spec.source.get("idle_timeout") == "never"
+        self._is_endless = plugins.info.spec.source.get("idle_timeout") == "never"
         self._store = TargetStore(plugins)
         self._listed: dict[str, ListedTarget] = {}
         self._saved: dict[str, TargetStatus] = {}

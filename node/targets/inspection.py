@@ -57,7 +57,7 @@ class InspectTargetsJob(JobCall[TargetInspection]):
 
 async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
     """Describe each table by the target that has written there last. Raises Permanent if a chosen one is not listed."""
-    call = InspectTargetsJob.from_job(plugins.facts.job)
+    call = InspectTargetsJob.from_job(plugins.info.job)
     stored = await TargetStore(plugins).read_targets()
     previous = [listed.target for listed, _ in stored if not listed.is_missing]
     leftovers = (
@@ -69,7 +69,7 @@ async def inspect_tables(plugins: JobPlugins) -> TargetInspection:
 
     stored.sort(key=lambda entry: (entry[1].success_ms, entry[1].rows), reverse=True)
     writers = group_pairs((table, listed.target.id) for listed, status in stored for table in status.tables.items())
-    spec = plugins.facts.spec
+    spec = plugins.info.spec
     return TargetInspection(
         [
             await _inspect_table(plugins, StreamPlan(name, label, mode=spec.mode), targets, count=call.count)
@@ -111,9 +111,9 @@ async def _inspect_table(plugins: JobPlugins, plan: StreamPlan, targets: list[st
 
     # An incremental copy upserts if its source has a key, and only the state of its last run knows that.
     state = decode_stored_state(content.history)
-    if state and state.stream.plan.mode == plan.mode == "incremental" and "mode" not in scoped.facts.spec.sink[0]:
-        scoped = scoped.derive_plugins(replace(scoped.facts.job, stream=replace(plan, sinks=state.stream.plan.sinks)))
-    sink = describe_sink_content(scoped.facts, 0, content, is_edited=False)
+    if state and state.stream.plan.mode == plan.mode == "incremental" and "mode" not in scoped.info.spec.sink[0]:
+        scoped = scoped.derive_plugins(replace(scoped.info.job, stream=replace(plan, sinks=state.stream.plan.sinks)))
+    sink = describe_sink_content(scoped.info, 0, content, is_edited=False)
     owners = abbreviate_names(sorted(targets), limit=MAX_SAMPLES)
     return InspectedStream(name=plan.name, sinks=[sink], owners=f"{format_count(len(targets), 'target')} ({owners})")
 
@@ -126,7 +126,7 @@ async def _count_rows(scopes: Sequence[JobPlugins]) -> int | None:
         async with scoped.open_sink(0) as sink:
             if isinstance(sink, Comparable):
                 with contextlib.suppress(Permanent):
-                    rows = await sink.count_copy(CopyContext(task=scoped.facts.job.key.task))
+                    rows = await sink.count_copy(CopyContext(task=scoped.info.job.key.task))
         if rows is None:
             return None
         total += rows

@@ -14,7 +14,7 @@ async def run_targets_job(run: JobRun) -> JobReport:
         case JobKind.PLAN:
             report = await run.control.wait_interruptibly(lambda: plan_targets(plugins))
             return report or StoppedReport(**run.job.report_header)
-        case JobKind.SHARD if plugins.facts.captures_changes:
+        case JobKind.SHARD if plugins.info.captures_changes:
             return await FollowingShard(plugins, run.control, run.emit).run()
         case JobKind.SHARD:
             return await TargetShard(plugins, run.control, run.emit).run()

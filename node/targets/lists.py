@@ -28,7 +28,7 @@ _HOST = re.compile(r"(?:[\w+.-]+://(?:[^/?#]*@)?(?:www\.)?(\[[^\]]*\]|[^/?#:]*))
 
 async def read_targets(plugins: JobPlugins) -> list[Target]:
     """Read the whole list, with the rights of the task. Raises Permanent if it is unusable, or as its source does."""
-    spec = plugins.facts.task_spec
+    spec = plugins.info.task_spec
     assert spec.targets is not None
     if spec.targets.values is not None:
         return build_targets(spec, spec.targets.values)
@@ -58,14 +58,14 @@ async def read_targets(plugins: JobPlugins) -> list[Target]:
 async def read_run_targets(plugins: JobPlugins, previous: list[Target]) -> list[Target]:
     """Read the list for a run. An empty list is an error only if it would stop cursors or change capture."""
     targets = await read_targets(plugins)
-    if plugins.facts.captures_changes or can_use_previous_list(plugins, previous):
+    if plugins.info.captures_changes or can_use_previous_list(plugins, previous):
         require_targets(targets)
     return targets
 
 
 async def warn_of_overlapping_pages(plugins: JobPlugins, targets: Sequence[Target]) -> None:
     """Warn if the targets are page numbers or offsets of an API, so that each would also read the pages after it."""
-    spec = plugins.facts.task_spec
+    spec = plugins.info.task_spec
     sources = [spec.source]
     if has_endpoints(spec):
         sources = [build_stream_source(spec, name) for name in list_endpoint_names(spec)]
@@ -85,7 +85,7 @@ async def warn_of_overlapping_pages(plugins: JobPlugins, targets: Sequence[Targe
 
 def can_use_previous_list(plugins: JobPlugins, previous: list[Target]) -> bool:
     """Check whether a run falls back on the `previous` list. Without a cursor, it would repeat requests and rows."""
-    return bool(previous) and (plugins.facts.task_spec.mode == "incremental" or plugins.facts.captures_changes)
+    return bool(previous) and (plugins.info.task_spec.mode == "incremental" or plugins.info.captures_changes)
 
 
 def require_targets(targets: list[Target]) -> None:
@@ -95,11 +95,11 @@ def require_targets(targets: list[Target]) -> None:
 
 def _derive_list_plugins(plugins: JobPlugins) -> JobPlugins:
     """The job has nothing of the task's runs, such as a cursor or a rate. As a trial, it leaves no snapshot open."""
-    job = plugins.facts.job
+    job = plugins.info.job
     reading = Job(
         key=JobKey(job.key.task, job.key.run, JobKind.TRY),
         tenant=job.tenant,
-        spec=msgspec.json.encode(build_list_spec(plugins.facts.task_spec)),
+        spec=msgspec.json.encode(build_list_spec(plugins.info.task_spec)),
         token=job.token,
         policy=job.policy,
         hints={"shards": 1},
@@ -133,10 +133,10 @@ def render_spec(plugins: JobPlugins, target: Target) -> TaskSpec:
         assert connection is not None
         return connection.info
 
-    facts = plugins.facts
+    info = plugins.info
     find_hosts = plugins.credentials.read_secret_hosts
-    plugin = facts.registry.get_source(facts.source)
-    spec = render_task(facts.task_spec, target, plugin, find_connection=find_connection, find_hosts=find_hosts)
+    plugin = info.registry.get_source(info.source)
+    spec = render_task(info.task_spec, target, plugin, find_connection=find_connection, find_hosts=find_hosts)
 
     host = plugins.process_host
     if host.policy.has_caller_rights:

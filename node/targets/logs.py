@@ -26,7 +26,7 @@ from node.core.starts.inputs import (
     SourceState,
 )
 from node.execution.host.change_rules import format_owner
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.log_identity import build_log_identity
 from node.execution.pipeline.sink_check import read_sink_history
@@ -67,15 +67,15 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         Permanent: If the rows in the sink are from another job, another address or a later version of the task.
 
     """
-    job = scoped.facts.job
+    job = scoped.info.job
     past = job.past
     assert past is not None
     state = LogState(
         task_generation=job.generation,
         reset=job.target_resets.get(target.id, 0),
         load_ms=job.load_ms,
-        template=hash_source(task.facts),
-        address=hash_source(scoped.facts),
+        template=hash_source(task.info),
+        address=hash_source(scoped.info),
     )
 
     generation = 0
@@ -83,7 +83,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
     if (identity := await read_identity(scoped)) is not None:
         start = decide_start(_gather_log_inputs(scoped, identity, state))
         if start.action is StartAction.REFUSE:
-            raise _build_stop(scoped.facts, identity, _explain_refusal(scoped.facts, start.reason))
+            raise _build_stop(scoped.info, identity, _explain_refusal(scoped.info, start.reason))
         generation = start.generation
 
         # The transforms name or hide fields, so restore the names that the checkpoint has bound and accepted.
@@ -92,7 +92,7 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
             names = add_saved_names(names, position)
             is_earlier = position and position.at * 1000 < job.load_ms  # a retry must not accept what is newer
             # The user accepts the new tables and columns, so those that were held back become known ones.
-            if names and is_earlier and ACCEPT_NEW_HINT in task.facts.job.hints:
+            if names and is_earlier and ACCEPT_NEW_HINT in task.info.job.hints:
                 names = replace(names.add(BoundNames(names.held_back)), held_back={})
         # Each call of a command may be a new task. It takes over the creation time of the first call, because the name
         # of its replication slot depends on that time.
@@ -117,18 +117,18 @@ async def enter_log(task: JobPlugins, target: Target, scoped: JobPlugins) -> Job
         stream_resets={} if job.run_policy.keeps_state_in_sink else job.stream_resets,
         arguments=msgspec.to_builtins(state),
     )
-    solo = plugins.derive_plugins(replace(plugins.facts.job, key=replace(job.key, kind=JobKind.SOLO, shard="0")))
+    solo = plugins.derive_plugins(replace(plugins.info.job, key=replace(job.key, kind=JobKind.SOLO, shard="0")))
     solo.notices = plugins.notices
     # A temporary replication slot ends with its connection, so the tables are loaded again. Unless the user has asked
     # for a refresh, the sink must then keep the rows that it keeps after a delete.
-    if scoped.facts.spec.source.get("temporary_slot"):
+    if scoped.info.spec.source.get("temporary_slot"):
         solo.buffer_status.is_reload = not _asks_for_refresh(job)
     return solo
 
 
 def _gather_log_inputs(scoped: JobPlugins, identity: TaskIdentity, state: LogState) -> PlanInputs:
     """Compare the `state` of this run with the one in the `identity` of the sink."""
-    job = scoped.facts.job
+    job = scoped.info.job
     assert job.past is not None
     is_own = identity.is_command if job.run_policy.keeps_state_in_sink else identity.belongs_to_task(job.past)
     stored: LogState | None = msgspec.convert(identity.target_log, LogState | None)
@@ -205,14 +205,14 @@ def _describe_past(identity: TaskIdentity, cursor: CursorState, source: SourceSt
     )
 
 
-def _explain_refusal(facts: JobFacts, reason: StartReason) -> str:
+def _explain_refusal(info: JobInfo, reason: StartReason) -> str:
     if reason is StartReason.OTHER_COPY:
         return "its rows are from another task or `collect copy` with the same name"
     if reason is StartReason.SINK_AHEAD:
         return "its rows are from a later version of this task"
-    if not facts.job.run_policy.tracks_edits:
+    if not info.job.run_policy.tracks_edits:
         return "its rows were copied with another address or other options"
-    moved = f"If the same database has only moved, {facts.suggest_rerun('accept-sink')}"
+    moved = f"If the same database has only moved, {info.suggest_rerun('accept-sink')}"
     return f"its address has changed, so its checkpoint may not apply. {moved}"
 
 
@@ -222,12 +222,12 @@ def _asks_for_refresh(job: Job) -> bool:
     return job.replaces or (job.target in job.targets and job.target in job.target_resets)
 
 
-def _build_stop(facts: JobFacts, identity: TaskIdentity, reason: str) -> Permanent:
-    owner = format_owner(facts.job.key.task, identity.created_ms, facts.spec.sink)
+def _build_stop(info: JobInfo, identity: TaskIdentity, reason: str) -> Permanent:
+    owner = format_owner(info.job.key.task, identity.created_ms, info.spec.sink)
     keeps_replication_slot = identity.target_log and not (identity.log and identity.log.is_temporary)
-    release = format_release(facts, owner) if keeps_replication_slot else ""
+    release = format_release(info, owner) if keeps_replication_slot else ""
     first = f"run `{release}` in the database that it has followed, and " if release else ""
-    return Permanent(reason, remedy=(f"to replace its rows, {first}", facts.suggest_rerun()), code="connection")
+    return Permanent(reason, remedy=(f"to replace its rows, {first}", info.suggest_rerun()), code="connection")
 
 
 async def read_identity(scoped: JobPlugins) -> TaskIdentity | None:
@@ -236,11 +236,11 @@ async def read_identity(scoped: JobPlugins) -> TaskIdentity | None:
 
 async def read_checkpoint(scoped: JobPlugins, identity: TaskIdentity) -> ChangePosition | None:
     """Return the last checkpoint of a target; None if it has none, or if its key is gone."""
-    context = replace(scoped.facts.build_sink_context(0, shard="0"), run=identity.run, generation=identity.generation)
+    context = replace(scoped.info.build_sink_context(0, shard="0"), run=identity.run, generation=identity.generation)
     async with scoped.open_sink(0) as sink:
         stored = await require_capability(sink, Verifiable).verify_shards(context, ["0"], discard=False)
     with contextlib.suppress(Permanent, msgspec.ValidationError):
-        return msgspec.convert(scoped.facts.checkpoints.decrypt(stored.get("0")), ChangePosition)
+        return msgspec.convert(scoped.info.checkpoints.decrypt(stored.get("0")), ChangePosition)
     return None
 
 
@@ -251,7 +251,7 @@ def add_saved_names(names: BoundNames | None, position: ChangePosition | None) -
     return msgspec.convert(position.names, BoundNames).add(names)
 
 
-def format_release(facts: JobFacts, owner: str = "") -> str:
+def format_release(info: JobInfo, owner: str = "") -> str:
     """Return the statements that drop the replication slot of a target; "" if its source has none."""
-    source = facts.source_class
-    return source.format_release(facts.spec.source, owner, "") if issubclass(source, FollowsLog) else ""
+    source = info.source_class
+    return source.format_release(info.spec.source, owner, "") if issubclass(source, FollowsLog) else ""

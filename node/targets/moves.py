@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from node.core.protocol.jobs import ReportT
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.targets.model import TargetStatus
 
 DEFAULT_ATTEMPTS = 3
@@ -18,19 +18,19 @@ MOVE_MEMORY = 900.0
 """Seconds after which a followed target may move its shard again. Each move interrupts the other targets."""
 
 
-def count_allowed_moves(facts: JobFacts) -> int:
-    hosts: int = facts.job.hints.get("nodes", 1)  # the eligible ones
-    return min(hosts, facts.spec.retry.attempts or DEFAULT_ATTEMPTS) - 1
+def count_allowed_moves(info: JobInfo) -> int:
+    hosts: int = info.job.hints.get("nodes", 1)  # the eligible ones
+    return min(hosts, info.spec.retry.attempts or DEFAULT_ATTEMPTS) - 1
 
 
-def should_move(facts: JobFacts, status: TargetStatus) -> bool:
+def should_move(info: JobInfo, status: TargetStatus) -> bool:
     """Check whether the next attempt at a target that has just failed belongs on another host."""
-    return status.fault is not None and status.fault.may_be_local and status.moves < count_allowed_moves(facts)
+    return status.fault is not None and status.fault.may_be_local and status.moves < count_allowed_moves(info)
 
 
-def forget_earlier_run(facts: JobFacts, status: TargetStatus) -> TargetStatus:
+def forget_earlier_run(info: JobInfo, status: TargetStatus) -> TargetStatus:
     """Give a target all its attempts again, unless its status is from the current run."""
-    if (status.run, status.attempt_ms) == (facts.job.key.run, facts.job.load_ms):
+    if (status.run, status.attempt_ms) == (info.job.key.run, info.job.load_ms):
         return status
     return replace(status, moves=0, has_given_up=False)
 

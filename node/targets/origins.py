@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.bookmarks import hash_parts
 from node.execution.pipeline.task_identity import hash_transforms
 from node.spec.connections import CONNECTION_KEYS, strip_connection_url
@@ -12,27 +12,27 @@ from plugins.capabilities import ServerIdentity
 _SELECTORS = ("table", "schema")
 
 
-def hash_source(facts: JobFacts, template: JobFacts | None = None) -> str:
+def hash_source(info: JobInfo, template: JobInfo | None = None) -> str:
     """Hash the options of the source. No edit tells of the other options of a command, so they count too."""
-    spec = facts.spec
-    options = drop_operational_options(facts.source_class, strip_connection_url(spec.source))
-    options = {name: value for name, value in options.items() if name not in facts.source_class.stream_filters}
-    if facts.job.run_policy.tracks_edits:
+    spec = info.spec
+    options = drop_operational_options(info.source_class, strip_connection_url(spec.source))
+    options = {name: value for name, value in options.items() if name not in info.source_class.stream_filters}
+    if info.job.run_policy.tracks_edits:
         return hash_parts(options)
     # Leave out a table or schema that is the same for all targets, so that the digest does not depend on whether a
     # table is copied alone or with others.
-    if template and facts.job.past and options.keys() & _SELECTORS:  # the request is the same for one table and for all
+    if template and info.job.past and options.keys() & _SELECTORS:  # the request is the same for one table and for all
         fixed = {name for name in _SELECTORS if options.get(name) == template.spec.source.get(name)}
-        options = {name: options[name] for name in options.keys() - fixed} | {"request": facts.job.past.request}
+        options = {name: options[name] for name in options.keys() - fixed} | {"request": info.job.past.request}
     field = spec.incremental and spec.incremental.field
     return hash_parts(options, spec.mode, field, hash_transforms(replace(spec, streams={})))
 
 
-def hash_reading(facts: JobFacts, table: str, server: ServerIdentity) -> str:
+def hash_reading(info: JobInfo, table: str, server: ServerIdentity) -> str:
     """Hash what is read from a server, and how, but not its address. `table`: "" if the job has only one."""
-    spec = facts.spec
-    ignored = ("url", *CONNECTION_KEYS, *facts.source_class.stream_filters)
-    options = drop_operational_options(facts.source_class, spec.source)
+    spec = info.spec
+    ignored = ("url", *CONNECTION_KEYS, *info.source_class.stream_filters)
+    options = drop_operational_options(info.source_class, spec.source)
     options = {name: value for name, value in options.items() if name not in ignored}
     field = spec.incremental and spec.incremental.field
     return hash_parts(options, server.schema, table, spec.mode, field, hash_transforms(replace(spec, streams={})))

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from collect_node.plugin import ShardPlan
 from collect_node.plugin.faults import Fault
 from node.core.protocol.jobs import NO_STEP, JobKind, PlannedReport
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.failures import build_failure_report
 from node.execution.pipeline.bookmarks import hash_parts
@@ -44,15 +44,15 @@ async def refresh_list(plugins: JobPlugins) -> tuple[list[Target], str, Fault | 
     try:
         async with asyncio.timeout(LIST_TIMEOUT):
             targets = await read_run_targets(plugins, previous)
-        if plugins.facts.captures_changes:
+        if plugins.info.captures_changes:
             require_few_logs(targets)
     except Exception as error:
         if not can_use_previous_list(plugins, previous):
             raise
         failure = build_failure_report(error, NO_STEP, plugins)
-        job = plugins.facts.job
+        job = plugins.info.job
         may_be_local = failure.fault is not None and failure.fault.may_be_local
-        if may_be_local and job.key.kind == JobKind.PLAN and job.attempt <= count_allowed_moves(plugins.facts):
+        if may_be_local and job.key.kind == JobKind.PLAN and job.attempt <= count_allowed_moves(plugins.info):
             raise
         return previous, failure.error, failure.fault
 
@@ -85,20 +85,20 @@ def _separate_digests(targets: Sequence[Target], stored: Iterable[str]) -> Itera
 
 async def plan_targets(plugins: JobPlugins) -> PlannedReport:
     """Divide the targets into shards. The `snapshot` of the first shard is the error of the list, if it has one."""
-    job = plugins.facts.job
+    job = plugins.info.job
     targets, list_error, fault = await refresh_list(plugins)
-    if plugins.facts.spec.source.get("idle_timeout") == "never":  # no other run would follow the other targets
+    if plugins.info.spec.source.get("idle_timeout") == "never":  # no other run would follow the other targets
         chosen = targets
         for name in sorted(set(job.targets) - {target.id for target in targets}):
             plugins.notices.warn(f"the list has no target {name!r}")
     else:
         chosen = [find_target(targets, name) for name in job.targets] or targets
 
-    if plugins.facts.captures_changes:
+    if plugins.info.captures_changes:
         await require_free_replication_slots(plugins, targets)
     await warn_of_overlapping_pages(plugins, targets)
 
-    shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.facts))
+    shards = cut_shards(sorted({hash_scope(target.id) for target in chosen}), _count_shards(plugins.info))
     if not job.run_policy.shares_target_list:
         digest = hash_list(targets)
         shards = [replace(shard, columns=digest) for shard in shards]
@@ -113,11 +113,11 @@ def hash_list(targets: Iterable[Target]) -> str:
     return hash_parts({target.id: target for target in targets})
 
 
-def _count_shards(facts: JobFacts) -> int:
+def _count_shards(info: JobInfo) -> int:
     """Each shard gets an equal share of `limits.concurrency`, so choose a number that leaves little of it unused."""
-    limits = facts.spec.limits
-    nodes = max(1, int(facts.job.hints.get("nodes", 1)))
-    if facts.captures_changes:
+    limits = info.spec.limits
+    nodes = max(1, int(info.job.hints.get("nodes", 1)))
+    if info.captures_changes:
         return min(limits.shards or nodes, limits.concurrency or MAX_LOG_SHARDS, MAX_LOG_SHARDS)
     most = min(limits.shards or nodes * TARGETS_PER_NODE // TARGETS_PER_SHARD, MAX_SHARDS)
     concurrency = limits.concurrency

@@ -49,7 +49,7 @@ class TargetReader:
 
         No database is asked, because some may be down. `open_source` does that, and so finds an alias.
         """
-        if not TRAITS[self._task.facts.source].has_dialect:  # a list of URLs may be very long
+        if not TRAITS[self._task.info.source].has_dialect:  # a list of URLs may be very long
             return
         for target in targets:
             try:
@@ -59,8 +59,8 @@ class TargetReader:
                     raise
 
     async def _check_sinks(self, plugins: JobPlugins, *, asks_databases: bool) -> None:
-        for index, sink in enumerate(plugins.facts.spec.sink):
-            if not plugins.facts.is_sink_remote(index):
+        for index, sink in enumerate(plugins.info.spec.sink):
+            if not plugins.info.is_sink_remote(index):
                 await plugins.refuse_own_tables(sink, asks_databases=asks_databases)
 
     def _derive_plugins(self, target: Target, *, is_check: bool = False) -> JobPlugins:
@@ -70,7 +70,7 @@ class TargetReader:
         if is_check:
             spec.source = build_check_source(spec.source)
         hints = {"shards": 1, CONCURRENCY_HINT: 1, LIST_HINT: True}
-        job = replace(task.facts.job, spec=msgspec.json.encode(spec), hints=hints, replay=None, stream=None)
+        job = replace(task.info.job, spec=msgspec.json.encode(spec), hints=hints, replay=None, stream=None)
         plugins = JobPlugins(job, task.process_host, task.credentials.used)
         plugins.notices = task.notices
         plugins.budget = limit_target_rate(task)
@@ -82,7 +82,7 @@ class TargetReader:
 
     @contextlib.asynccontextmanager
     async def _open_derived_source(self, plugins: JobPlugins) -> AsyncIterator[Source]:
-        if not has_variable_connection(self._task.facts.spec.source):
+        if not has_variable_connection(self._task.info.spec.source):
             self._first = self._first or (plugins, await plugins.build_source_access())
             plugins.join_lease(*self._first)
         await self._check_sinks(plugins, asks_databases=True)
@@ -95,9 +95,9 @@ class TargetReader:
     async def read_target(self, target: Target, context: CollectContext) -> Batch | FailedReport:
         """Return all that a target has as one batch without positions, or else its error. `context`: of the shard."""
         task = self._task
-        seconds = task.facts.spec.limits.timeout
+        seconds = task.info.spec.limits.timeout
         try:
-            async with task.process_host.running_targets.track_target(task.facts, target.id):
+            async with task.process_host.running_targets.track_target(task.info, target.id):
                 try:
                     async with asyncio.timeout(seconds), self.open_source(target) as source:
                         batches = await self._read_batches(source, context)
@@ -116,7 +116,7 @@ class TargetReader:
         """Send the first request of a target that has worked again, to see whether its host is up."""
         try:
             plugins = self._derive_plugins(target, is_check=True)
-            if has_endpoints(plugins.facts.spec) or not can_repeat_request(plugins.facts.spec):
+            if has_endpoints(plugins.info.spec) or not can_repeat_request(plugins.info.spec):
                 return CheckVerdict.UNKNOWN
             async with asyncio.timeout(CHECK_TIMEOUT), self._open_derived_source(plugins) as source:
                 await send_first_request(plugins, source)

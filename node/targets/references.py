@@ -25,17 +25,17 @@ class ReferenceTargets:
     """The working targets of one shard's list. `task`: the plugins of the shard. `reader`: sends the requests."""
 
     def __init__(self, task: JobPlugins, reader: TargetReader, waits: WaitPolicy) -> None:
-        self._facts = task.facts
+        self._info = task.info
         self._reader = reader
         self._shared: set[str] = set()
 
         ask = task.process_host.ask
         self._cache: Cache = NO_CACHE
         if ask is not None and waits.has_few_hosts:  # with many hosts, each would cost a call
-            self._cache = TenantCache(ask, task.facts.job.tenant, "")
+            self._cache = TenantCache(ask, task.info.job.tenant, "")
 
     def _build_key(self, target: Target) -> str:
-        return f"{self._facts.job.key.task} {find_host(self._facts.spec.source, target)}"
+        return f"{self._info.job.key.task} {find_host(self._info.spec.source, target)}"
 
     async def share_target(self, target: Target) -> None:
         """Store a target that has just worked, if it is the first of its host in this shard."""

@@ -28,7 +28,7 @@ FRESH_SECONDS = 60.0
 
 
 def _name_owner(task: JobPlugins, target: Target, created_ms: int) -> str:
-    return format_owner(make_scope_task_id(task.facts.job.key.task, target.id), created_ms, task.facts.spec.sink)
+    return format_owner(make_scope_task_id(task.info.job.key.task, target.id), created_ms, task.info.spec.sink)
 
 
 def _is_fresh(task: JobPlugins, status: TargetStatus) -> bool:
@@ -40,7 +40,7 @@ async def require_free_replication_slots(task: JobPlugins, targets: Sequence[Tar
 
     Later a new target fails alone.
     """
-    if not issubclass(task.facts.source_class, CountsReplicationSlots):
+    if not issubclass(task.info.source_class, CountsReplicationSlots):
         return
     if any(status.run for _, status in await TargetStore(task).read_targets()):
         return
@@ -63,7 +63,7 @@ async def require_free_replication_slots(task: JobPlugins, targets: Sequence[Tar
 
 
 async def _count_free_slots(task: JobPlugins, target: Target) -> FreeReplicationSlots | None:
-    past = task.facts.job.past
+    past = task.info.job.past
     assert past is not None
     with contextlib.suppress(CollectError, OSError, TimeoutError):  # its shard reports that
         async with asyncio.timeout(SOURCE_TIMEOUT), enter_target(task, target).open_source() as source:
@@ -74,7 +74,7 @@ async def _count_free_slots(task: JobPlugins, target: Target) -> FreeReplication
 
 async def handle_slots(task: JobPlugins) -> list[TargetReplicationSlot]:
     """Carry out a `ReplicationSlotsJob`."""
-    call = ReplicationSlotsJob.from_job(task.facts.job)
+    call = ReplicationSlotsJob.from_job(task.info.job)
     stored = await TargetStore(task).read_targets()
     stored = [(listed, status) for listed, status in stored if status.success_ms or not listed.target.error]
     if not call.drops:  # the replication slot of a target that is being followed needs no measuring
@@ -96,7 +96,7 @@ async def _handle_slot(task: JobPlugins, listed: ListedTarget, call: Replication
                 slot.size = await log.measure_slot(owner, "")
     except (CollectError, OSError, TimeoutError) as error:
         reason = build_failure_report(error, NO_STEP, plugins).error
-        statements = format_release(task.facts, owner)
+        statements = format_release(task.info, owner)
         slot.problem = (
             f"the target {slot.target} may still have a replication slot ({reason}), which can fill its disk; "
             f"to drop it, run `{statements}` there"
@@ -109,6 +109,6 @@ async def release_target(task: JobPlugins, listed: ListedTarget) -> str:
     if listed.is_missing:  # its shard may not know yet, and would load it again
         await asyncio.sleep(2 * SYNC_INTERVAL)
     identity = await read_identity(enter_scope(task, listed.target.id))
-    if identity is None or not format_release(task.facts):
+    if identity is None or not format_release(task.info):
         return ""
     return (await _handle_slot(task, listed, ReplicationSlotsJob(identity.created_ms, drops=True))).problem

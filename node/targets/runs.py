@@ -67,7 +67,7 @@ async def _agree_on_plan(table: PlannedTable) -> bool:
         except RewindNeeded as needed:
             table.plugins = rewind_job(table.plugins, needed)
             raise
-        table.plan = await agree_on_plan(table.plugins.facts, 0, sink, own)
+        table.plan = await agree_on_plan(table.plugins.info, 0, sink, own)
     bind_run_keys(table.plugins)
     return table.plan is own
 
@@ -80,8 +80,8 @@ class _UnplannedSinks(DeferredSinks):
         self._table = table
 
     async def _queue_with_plan(self, commit: RunCommit) -> bool:
-        plan = self._facts.checkpoints.encrypt(msgspec.to_builtins(self._table.plan))
-        return await queue_commit(self._facts, dataclasses.replace(commit, build_plan=lambda: plan))
+        plan = self._info.checkpoints.encrypt(msgspec.to_builtins(self._table.plan))
+        return await queue_commit(self._info, dataclasses.replace(commit, build_plan=lambda: plan))
 
     async def _open_sink(self, index: int) -> None:
         if not await _agree_on_plan(self._table):
@@ -114,7 +114,7 @@ class _TargetJob(JobRun):
     """Whether it has missed `TargetRun.first_row_deadline`."""
 
     def describe_early_stop(self) -> StoppedReport | FailedReport:
-        has_own_timeout = self.plugins.facts.spec.limits.timeout and not self.is_overdue
+        has_own_timeout = self.plugins.info.spec.limits.timeout and not self.is_overdue
         if self.control.stop_reason is not StopReason.TIMEOUT or has_own_timeout:
             return super().describe_early_stop()
         error = f"delivered nothing for {STALL_TIMEOUT:g} s; to wait longer, set limits.timeout"
@@ -151,10 +151,10 @@ class TargetRun:
         """The monotonic time at which it fails if it has read nothing, because the next run is due."""
         self._task = task
         self._dead_budget = dead_budget
-        self._timeout = task.facts.spec.limits.timeout
+        self._timeout = task.info.spec.limits.timeout
         self._deadline = self.started_at + (self._timeout or STALL_TIMEOUT)
         self._job: _TargetJob | None = None
-        self._report: JobReport = ProgressReport(**task.facts.job.report_header)
+        self._report: JobReport = ProgressReport(**task.info.job.report_header)
         self._stop_reason: StopReason | None = None
         self._has_ended = False
 
@@ -169,7 +169,7 @@ class TargetRun:
 
     async def run(self) -> None:
         try:
-            async with self._task.process_host.running_targets.track_target(self._task.facts, self.target.id):
+            async with self._task.process_host.running_targets.track_target(self._task.info, self.target.id):
                 if await self._run_tables(may_continue=not self.status.fault or is_outage(self.status.fault.code)):
                     await self._run_tables(may_continue=False)
         except _JobEnded as ended:
@@ -189,7 +189,7 @@ class TargetRun:
         """
         plugins = enter_target(self._task, self.target, attempt=self.attempt, dead_budget=self._dead_budget)
         plugins.is_run_reading = self._is_reading
-        planner = TablePlanner(self._task.facts, plugins, may_continue=may_continue)
+        planner = TablePlanner(self._task.info, plugins, may_continue=may_continue)
         is_first_pass = not self.status.rows
         await self._run_call(plugins, lambda: planner.plan_tables(self.status.tables), lambda: planner.step)
 
@@ -198,7 +198,7 @@ class TargetRun:
                 self._record_table(plugins, state)
         for stream in planner.failed:
             failure = FailedReport(
-                **plugins.facts.job.report_header, error=stream.error, fault=stream.fault, retryable=False
+                **plugins.info.job.report_header, error=stream.error, fault=stream.fault, retryable=False
             )
             self._record_failure(stream.name, failure)
 
@@ -225,7 +225,7 @@ class TargetRun:
         cursor = state.stream.cursor
         is_shown = cursor is not None and len(msgspec.json.encode(cursor)) <= MAX_SHOWN_CURSOR_BYTES
         cursors = {name: value for name, value in status.cursors.items() if name != stream.name}
-        if is_shown and not hides_cursor(plugins.facts.task_spec, stream.name):
+        if is_shown and not hides_cursor(plugins.info.task_spec, stream.name):
             cursors[stream.name] = cursor
         tables = status.tables | {stream.name: stream.label}
         self.status = replace(status, rows=status.rows + state.rows, cursors=cursors, tables=tables)
@@ -242,10 +242,10 @@ class TargetRun:
 
     async def _copy_table(self, table: PlannedTable) -> Checkpoint:
         """Read and publish a table, and return where it has ended. Raises _JobEnded."""
-        facts = table.plugins.facts
+        info = table.plugins.info
         # `origin` is set if the table continues an interrupted run, whose plan may be in the sink already.
-        is_new = self.attempt == 1 and not facts.job.origin
-        if table.plan and len(table.plan.shards) == 1 and is_new and may_commit_at_once(facts):
+        is_new = self.attempt == 1 and not info.job.origin
+        if table.plan and len(table.plan.shards) == 1 and is_new and may_commit_at_once(info):
             try:
                 return await self._run_solo(table, is_unplanned=True)
             except _JobEnded as ended:
@@ -254,7 +254,7 @@ class TargetRun:
                     raise
         elif table.plan:
             await self._run_call(
-                table.plugins, functools.partial(_agree_on_plan, table), lambda: JobStep("sink", facts.names[1])
+                table.plugins, functools.partial(_agree_on_plan, table), lambda: JobStep("sink", info.names[1])
             )
 
         if table.plan and len(table.plan.shards) != 1:
@@ -269,7 +269,7 @@ class TargetRun:
 
     async def _run_shards(self, table: PlannedTable, plan: FixedPlan) -> Checkpoint:
         """Run the shards of a table one after the other, publish it, and return where it has ended."""
-        whole = table.plugins.facts.job
+        whole = table.plugins.info.job
         reports = []
         for index in range(len(plan.shards)):
             job = replace(
@@ -319,7 +319,7 @@ class TargetRun:
     async def _run_job(self, plugins: JobPlugins, handler: JobHandler) -> JobReport:
         """Run a job, and add its counts to `totals`. Raises _JobEnded unless it succeeds."""
         if self._stop_reason is not None:
-            raise _JobEnded(build_unstarted_report(plugins.facts.job))
+            raise _JobEnded(build_unstarted_report(plugins.info.job))
         self._job = _TargetJob(plugins, plugins.process_host, self._on_report)
         await self._job.run(handler)
         self._job = None
@@ -337,7 +337,7 @@ class TargetRun:
 
 
 def _build_shard_job(table: PlannedTable, index: int) -> Job:
-    job = table.plugins.facts.job
+    job = table.plugins.info.job
     if (plan := table.plan) is None:
         return job
     return replace(job, plan=plan.shards[index], schema=plan.schema, since=plan.since, notes={})
@@ -345,8 +345,8 @@ def _build_shard_job(table: PlannedTable, index: int) -> Job:
 
 def _may_have_letters(plugins: JobPlugins, earlier_rows: int | None) -> bool:
     """Check whether an earlier attempt may have rejected rows. A sweep must not take these for deleted."""
-    errors = plugins.facts.spec.errors
-    return bool(earlier_rows) and errors.dead_letters and plugins.facts.job.dead_budget < errors.max
+    errors = plugins.info.spec.errors
+    return bool(earlier_rows) and errors.dead_letters and plugins.info.job.dead_budget < errors.max
 
 
 def _count_rows(report: JobReport) -> int:

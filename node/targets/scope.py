@@ -33,8 +33,8 @@ class _TargetBudget:
 
 def enter_scope(plugins: JobPlugins, target: str, spec: TaskSpec | None = None, **changes: Any) -> JobPlugins:
     """Return plugins whose sinks see only the rows and the state of the target with this id. `changes`: to the job."""
-    job = plugins.facts.job
-    section = plugins.facts.spec.targets
+    job = plugins.info.job
+    section = plugins.info.spec.targets
     rate = section.rate if section else None
     narrowed = replace(
         job,
@@ -54,7 +54,7 @@ def enter_scope(plugins: JobPlugins, target: str, spec: TaskSpec | None = None, 
 
 def limit_target_rate(plugins: JobPlugins) -> Budget:
     """Return the budget of one target of this job."""
-    section = plugins.facts.spec.targets
+    section = plugins.info.spec.targets
     if section is None or not section.rate:
         return plugins.budget
     return _TargetBudget(RateLimiter(section.rate, plugins.process_host.monotonic), plugins.budget)

@@ -72,7 +72,7 @@ class TargetShard:
 
     def __init__(self, plugins: JobPlugins, control: JobControl, emit: Callable[[JobReport], None]) -> None:
         self._plugins = plugins
-        self._job = plugins.facts.job
+        self._job = plugins.info.job
         self._control = control
         self._emit = emit
         self._now = plugins.process_host.monotonic
@@ -88,7 +88,7 @@ class TargetShard:
         self._attempts: dict[str, Attempt] = {}
         """The attempt of each target that is running."""
         self._checks: set[asyncio.Task[None]] = set()
-        self._shares_server = sends_requests(plugins.facts.spec.source)
+        self._shares_server = sends_requests(plugins.info.spec.source)
         self._moving: list[TargetStatus] = []
         """The targets that wait for another host."""
         self._is_first_host = True
@@ -142,7 +142,7 @@ class TargetShard:
         job = self._job
         stored = await self._read_range()
         for listed, saved in sorted(stored, key=lambda entry: bool(entry[1].error)):
-            status = forget_earlier_run(self._plugins.facts, saved)
+            status = forget_earlier_run(self._plugins.info, saved)
             name = listed.target.id
             self._listed[name] = listed
             self._statuses[name] = status
@@ -156,24 +156,22 @@ class TargetShard:
         self._create_queues()
 
     def _create_queues(self) -> None:
-        facts = self._plugins.facts
+        info = self._plugins.info
         indexes = range(len(self._names))
         hosts: list[Sequence[int]] = [indexes]
         if self._shares_server:
-            hosts = list(
-                group_by(indexes, lambda index: find_host(facts.spec.source, self._get_target(index))).values()
-            )
+            hosts = list(group_by(indexes, lambda index: find_host(info.spec.source, self._get_target(index))).values())
 
-        waits = WaitPolicy(facts.spec.retry, self._estimate_hosts(), self._job.run_policy.default_attempts)
+        waits = WaitPolicy(info.spec.retry, self._estimate_hosts(), self._job.run_policy.default_attempts)
         on_wait = functools.partial(report_wait, self._plugins.notices)
         self._queues = TargetQueues(
-            hosts, waits, per_host=self._count_places(), is_retry=is_retry(facts), on_wait=on_wait
+            hosts, waits, per_host=self._count_places(), is_retry=is_retry(info), on_wait=on_wait
         )
         self._references = ReferenceTargets(self._plugins, TargetReader(self._plugins), waits)
 
     def _estimate_hosts(self) -> int:
         """Estimate the number of hosts in the whole list. The targets of a shard are a random sample of it."""
-        source = self._plugins.facts.spec.source
+        source = self._plugins.info.spec.source
         if self._shares_server and not (has_variable_host(source) or has_variable_connection(source)):
             return 1
         if not self._shares_server or has_variable_connection(source) or len(self._listed) < MIN_SAMPLE_OF_HOSTS:
@@ -188,7 +186,7 @@ class TargetShard:
         return places
 
     def _start_targets(self) -> None:
-        quota = self._plugins.facts.byte_quota
+        quota = self._plugins.info.byte_quota
         if quota is not None and self._totals.bytes > max(quota, self._plugins.process_host.cadence.commit_bytes):
             self._control.request_stop(StopReason.DRAIN)  # a quota only keeps a shard from starting
 
@@ -249,7 +247,7 @@ class TargetShard:
 
     def _measure_time_to_next_run(self) -> float:
         """Return seconds; infinity without a schedule."""
-        spec = self._plugins.facts.spec
+        spec = self._plugins.info.spec
         if spec.schedule is None or not spec.is_periodic:
             return math.inf
         due = find_next_instant(spec.schedule, spec.timezone, datetime.fromtimestamp(self._job.load_ms / 1000, UTC))
@@ -300,7 +298,7 @@ class TargetShard:
             status = replace(status, hung_ms=int(self._plugins.process_host.clock() * 1000))
 
         is_superseded = any(failure.code == "superseded" for failure in run.failures)
-        if should_move(self._plugins.facts, status) and not is_superseded:
+        if should_move(self._plugins.info, status) and not is_superseded:
             status = replace(status, moves=status.moves + 1)
             self._moving.append(status)
             self._queues.end_attempt(attempt, retry_at=None)
@@ -331,7 +329,7 @@ class TargetShard:
         """Check whether a target has failed only with errors that may concern all targets of its HTTP server."""
         is_left_to_next_run = self._choose_attempts(run) == 1
         # Each connection has a login of its own.
-        if not self._shares_server or is_left_to_next_run or has_variable_connection(self._plugins.facts.spec.source):
+        if not self._shares_server or is_left_to_next_run or has_variable_connection(self._plugins.info.spec.source):
             return False
         is_source_failure = all(failure.fault and failure.fault.side == "source" for failure in failures)
         asks_to_wait = any(failure.give_up_after is not None for failure in failures)
@@ -339,7 +337,7 @@ class TargetShard:
 
     def _spend_attempt(self, attempt: Attempt, run: TargetRun, failure: FailedReport) -> float | None:
         """Return the seconds until the next attempt, or None if there is none. A request to wait uses up no attempt."""
-        retry = self._plugins.facts.spec.retry
+        retry = self._plugins.info.spec.retry
         now = self._now()
         is_throttled = failure.give_up_after is not None
         if is_throttled:

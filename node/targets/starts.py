@@ -27,7 +27,7 @@ from node.core.starts.inputs import (
     Request,
     SourceState,
 )
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.stream_starts import find_known_generation, is_refreshed
 from node.execution.pipeline.failed_refresh import has_failed_refresh, roll_back_refresh
@@ -47,9 +47,9 @@ async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHis
 
     The refresh of a task is in its ledger, and stays due until it is published. That of a command ends with its call.
     """
-    job = plugins.facts.job
+    job = plugins.info.job
     history = await read_sink_history(plugins, 0)
-    is_abandoned = job.run_policy.keeps_state_in_sink and has_failed_refresh(plugins.facts, 0, history)
+    is_abandoned = job.run_policy.keeps_state_in_sink and has_failed_refresh(plugins.info, 0, history)
     if refreshes or not is_abandoned:
         return history
 
@@ -58,20 +58,20 @@ async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHis
     return await read_sink_history(plugins, 0)
 
 
-def refuse_weekly_run(facts: JobFacts, before: StreamPlan) -> None:
+def refuse_weekly_run(info: JobInfo, before: StreamPlan) -> None:
     """Raise Permanent if a command with `on_delete` leaves out the cursor with which a table was copied `before`.
 
     A target has one bookmark, so this run would drop the cursor, which alone shows that the source was restored.
     """
-    spec = facts.spec
+    spec = info.spec
     is_full = (merge_stream_rules(spec, before.name).mode or spec.mode) == "full"
-    is_weekly = not facts.job.run_policy.tracks_edits and is_full and before.cursor_field and deletes_rows(spec.sink[0])
-    if not (is_weekly and issubclass(facts.source_class, ListsKeys)):
+    is_weekly = not info.job.run_policy.tracks_edits and is_full and before.cursor_field and deletes_rows(spec.sink[0])
+    if not (is_weekly and issubclass(info.source_class, ListsKeys)):
         return
 
     remedy = f"add --incremental {shlex.quote(before.cursor_field)}"
     if spec.source.get("query"):  # its keys cannot be listed
-        remedy += f", which keeps the deleted rows of a query; to replace all rows, {facts.suggest_rerun()}"
+        remedy += f", which keeps the deleted rows of a query; to replace all rows, {info.suggest_rerun()}"
     raise Permanent("on_delete needs the target's cursor to notice a restored source", remedy=remedy, code="target")
 
 
@@ -101,8 +101,8 @@ class KnownTable:
         stream = self._stream
 
         # The reload of a task is due until a run has published the table, so a refusal would stop that for good.
-        if start.reason is StartReason.WOULD_DOUBLE and not self._facts.job.run_policy.keeps_state_in_sink:
-            self._warn(f"it has no key, so it was not reloaded; to replace its rows, {self._facts.suggest_rerun()}")
+        if start.reason is StartReason.WOULD_DOUBLE and not self._info.job.run_policy.keeps_state_in_sink:
+            self._warn(f"it has no key, so it was not reloaded; to replace its rows, {self._info.suggest_rerun()}")
             intent = dataclasses.replace(inputs.intent, request=Request.NOTHING)
             start = decide_start(dataclasses.replace(inputs, intent=intent))
             stream = self._read_from(replace(stream, reload=self.before.stream.plan.reload), self.before.stream.cursor)
@@ -114,8 +114,8 @@ class KnownTable:
         return stream
 
     @property
-    def _facts(self) -> JobFacts:
-        return self.plugins.facts
+    def _info(self) -> JobInfo:
+        return self.plugins.info
 
     @property
     def _stream(self) -> StreamPlan:
@@ -123,13 +123,13 @@ class KnownTable:
 
     @property
     def _upserts(self) -> bool:
-        return narrow_spec(self._facts.spec, self._stream, self._facts.registry).sink[0].get("mode") == "upsert"
+        return narrow_spec(self._info.spec, self._stream, self._info.registry).sink[0].get("mode") == "upsert"
 
     # ---- the inputs
 
     def _gather_inputs(self) -> PlanInputs:
         """Compare the plan of this run with the state that the last one has left in the sink."""
-        job = self._facts.job
+        job = self._info.job
         stream = self._stream
         state = job.stream_states[stream.name]
         assert job.past is not None
@@ -150,7 +150,7 @@ class KnownTable:
             reading=Reading.INCREMENTAL if stream.mode == "incremental" else Reading.FULL,
             # A full copy reads all rows in every run, so a reload would double nothing more.
             appends=has_cursor and not self._upserts,
-            states_mode=bool(find_stated_mode(self._facts.task_spec, stream.name, 0)),
+            states_mode=bool(find_stated_mode(self._info.task_spec, stream.name, 0)),
             accepts_sink=job.past.accept_sink or is_refreshed_alone,
             min_generation=job.generation,
         )
@@ -172,7 +172,7 @@ class KnownTable:
         )
 
     def _find_request(self, state: StreamState, *, is_edited: bool) -> Request:
-        if is_edited or is_refreshed(self._facts.job, self._stream, state):
+        if is_edited or is_refreshed(self._info.job, self._stream, state):
             return Request.REFRESH
         return Request.RELOAD if self._stream.reload > state.plan.reload else Request.NOTHING
 
@@ -189,7 +189,7 @@ class KnownTable:
         # The cursor of a command belongs to its server, as it does without targets. See `replaced_server` for appends.
         ids = (self.before.database, self.now.database)
         has_other_server = all(ids) and ids[0] != ids[1]
-        if has_other_server and self._facts.job.run_policy.keeps_state_in_sink and self._upserts:
+        if has_other_server and self._info.job.run_policy.keeps_state_in_sink and self._upserts:
             return "another server answers at its address"
         return ""
 
@@ -198,7 +198,7 @@ class KnownTable:
 
     def _has_other_address(self) -> bool:
         """If an edit of the task has changed the source, the user has decided then whether the cursors stay."""
-        is_edited = self.before.template != self.now.template and self._facts.job.run_policy.tracks_edits
+        is_edited = self.before.template != self.now.template and self._info.job.run_policy.tracks_edits
         return self.before.address != self.now.address and not is_edited
 
     def _is_same_database(self) -> bool:
@@ -215,7 +215,7 @@ class KnownTable:
             same id for another source. "copy": the rows are from another command, or this one might lose some of them.
 
         """
-        job = self._facts.job
+        job = self._info.job
         identity = self.identity
         has_rows = self.before.stream.published_with_records
         # Only a command inspects its sinks first, and only rows that an earlier run has published can conflict.
@@ -228,7 +228,7 @@ class KnownTable:
             return "list"
 
         # The earlier copy has kept deleted rows or used another filter, so replacing its rows may lose some.
-        row_filter = hash_filter(narrow_spec(self._facts.spec, self._stream, self._facts.registry))
+        row_filter = hash_filter(narrow_spec(self._info.spec, self._stream, self._info.registry))
         has_more_rows = identity.keeps_rows or identity.row_filter != row_filter
         drops_rows = has_more_rows and self._stream.mode == "full" and not refreshes
         # Another command may reach the same database at another address, which is no conflict.
@@ -244,12 +244,12 @@ class KnownTable:
             self._warn(f"{self._explain_lost_cursor()}, so all rows are read and updated by key")
             stream = replace(stream, reload=self.before.stream.plan.reload + 1)
         if stream.cursor_field:  # the plan has kept the earlier column, but a command may name another one now
-            spec = self._facts.spec
+            spec = self._info.spec
             stream = replace(stream, cursor_field=choose_cursor_field(spec, merge_stream_rules(spec, stream.name)))
         return self._read_from(stream, None)
 
     def _read_from(self, stream: StreamPlan, cursor: object) -> StreamPlan:
-        spec = narrow_spec(self._facts.spec, stream, self._facts.registry)
+        spec = narrow_spec(self._info.spec, stream, self._info.registry)
         if spec.incremental is not None:
             return replace(stream, cursor=cursor, since=compute_lower_bound(spec, cursor))
         # Without a cursor field, the cursor is the position at which the last run ended.
@@ -261,10 +261,10 @@ class KnownTable:
         self.plugins.notices.warn(f"{name}: {text}" if name else text)
 
     def _build_refusal(self, reason: StartReason) -> Permanent:
-        if text := explain_unheard_run(self._facts.job, reason):
+        if text := explain_unheard_run(self._info.job, reason):
             return Permanent(text, code=REGION_UNREACHABLE)
 
-        refresh = ("to replace its rows, ", self._facts.suggest_rerun())
+        refresh = ("to replace its rows, ", self._info.suggest_rerun())
         match reason:
             case StartReason.MOVED:
                 return self._refuse_move(refresh)
@@ -279,12 +279,12 @@ class KnownTable:
                 return Permanent(self._explain_lost_cursor() or reason.value, remedy=refresh, code="checkpoint")
 
     def _refuse_move(self, refresh: tuple[RemedyPart, ...]) -> Permanent:
-        facts = self._facts
+        info = self._info
         remedy = refresh
         if self._upserts:
-            remedy = ("to read all its rows again and update them by key, ", facts.suggest_rerun("reload"))
-        if facts.job.run_policy.inspects_sinks_first:
+            remedy = ("to read all its rows again and update them by key, ", info.suggest_rerun("reload"))
+        if info.job.run_policy.inspects_sinks_first:
             return Permanent("its cursor belongs to another address or other options", remedy=remedy, code="connection")
 
-        remedy = (*remedy, "; if the same data has only moved, ", facts.suggest_rerun("accept-sink"))
+        remedy = (*remedy, "; if the same data has only moved, ", info.suggest_rerun("accept-sink"))
         return Permanent("its address has changed, so its cursor may not apply", remedy=remedy, code="connection")

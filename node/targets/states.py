@@ -73,7 +73,7 @@ def decode_table_state(plugins: JobPlugins, history: SinkHistory) -> TargetTable
 
 def encode_table_state(plugins: JobPlugins, state: TargetTableState, *, is_hidden: bool) -> Bookmark:
     """Return the bookmark of the job's run. `is_hidden`: the state may hold a value that the task hides."""
-    job = plugins.facts.job
+    job = plugins.info.job
     assert job.past is not None
     if is_hidden:
         sealed = _choose_cipher(plugins).encrypt([state.stream.cursor, state.stream.source_state])
@@ -84,6 +84,6 @@ def encode_table_state(plugins: JobPlugins, state: TargetTableState, *, is_hidde
 
 def _choose_cipher(plugins: JobPlugins) -> CheckpointCipher:
     """The next call of a command may have another checkpoint key, but it has the same mask key."""
-    if plugins.facts.job.run_policy.keeps_state_in_sink and (cipher := create_mask_cipher(plugins)).encrypts:
+    if plugins.info.job.run_policy.keeps_state_in_sink and (cipher := create_mask_cipher(plugins)).encrypts:
         return cipher
-    return plugins.facts.checkpoints
+    return plugins.info.checkpoints

@@ -48,12 +48,12 @@ class TargetStore:
 
         Commands have one task id, but copies of several tables from different sources must not share a list.
         """
-        facts = self.plugins.facts
-        spec = facts.task_spec
+        info = self.plugins.info
+        spec = info.task_spec
         is_shared = self.plugins.process_host.policy.is_temporary and has_placeholder(spec.sink[0])
-        if not is_shared or facts.captures_changes:
-            return facts.job.key.task
-        return f"{facts.job.key.task}-{hash_parts(*map(spec.source.get, ('connection', 'url', 'path')))[:8]}"
+        if not is_shared or info.captures_changes:
+            return info.job.key.task
+        return f"{info.job.key.task}-{hash_parts(*map(spec.source.get, ('connection', 'url', 'path')))[:8]}"
 
     async def _write_part(self, part: ScopePart, values: Mapping[str, object]) -> None:
         texts = {
@@ -68,7 +68,7 @@ class TargetStore:
 @asynccontextmanager
 async def open_scopes(plugins: JobPlugins, table: PluginTable | None = None) -> AsyncIterator[KeepsScopes]:
     """Open the sink with the options in `table`; by default as the task file has it, even with `{stream}`."""
-    sink = await plugins.initialize_sink(table or plugins.facts.task_spec.sink[0])
+    sink = await plugins.initialize_sink(table or plugins.info.task_spec.sink[0])
     try:
         yield require_capability(sink, KeepsScopes)
     finally:

@@ -16,7 +16,7 @@ from collect_node.plugin.runs import build_superseded_error
 from node.core.protocol.jobs import ACCEPT_NEW_HINT, RETRIED_RUN_HINT, FixedPlan, Job
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.shared_names import bind_sampled_names
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs import planning
@@ -56,7 +56,7 @@ class PlannedTable:
 
     def advance_state(self, end: Checkpoint) -> TargetTableState:
         """Return the state after a run that has ended here."""
-        job = self.plugins.facts.job
+        job = self.plugins.info.job
         before = self.state.stream
         rows = end.committed_records or 0
         stream = replace(
@@ -83,14 +83,14 @@ class TablePlanner(planning.RunPlanner):
     Each table ends up in `tables`, in `finished` if the run has published it already, or in `failed`.
     """
 
-    def __init__(self, task: JobFacts, plugins: JobPlugins, *, may_continue: bool) -> None:
+    def __init__(self, task: JobInfo, plugins: JobPlugins, *, may_continue: bool) -> None:
         super().__init__(plugins, JobControl(), functools.partial(describe_stream_failure, plugins=plugins))
         assert task.job.past is not None
         self._past = task.job.past
         self._run = f"{task.job.sink_run} {self._past.created_ms[0]}"
         self._retried_run: str = task.job.hints.get(RETRIED_RUN_HINT, "")
         self._template = hash_source(task)
-        self._address = hash_source(plugins.facts, template=task)
+        self._address = hash_source(plugins.info, template=task)
         self._spec = task.task_spec
         self._listing = hash_parts(self._spec.targets and strip_connection_url(self._spec.targets.source or {}))
         self._server = ServerIdentity()
@@ -113,14 +113,14 @@ class TablePlanner(planning.RunPlanner):
                 self._server = await source.identify_server()
                 self._server_id = self._server.database
 
-            if not planning.collects_several_streams(self._facts, source):
+            if not planning.collects_several_streams(self._info, source):
                 await self._read_states({"": ""})
                 await self._bind_combined_streams(source)
                 await self._plan_table(source, self._choose_only_stream(source))
                 return
 
             labelled = {name: StreamState(StreamPlan(name, label)) for name, label in known.items() if name}
-            earlier = self._plugins.derive_plugins(replace(self._facts.job, stream_states=labelled))
+            earlier = self._plugins.derive_plugins(replace(self._info.job, stream_states=labelled))
             await self._read_states(planning.assign_stream_labels(earlier, await source.list_streams()))
 
             chosen = await self.choose_streams(source)
@@ -140,12 +140,12 @@ class TablePlanner(planning.RunPlanner):
 
     async def _read_states(self, labels: dict[str, str]) -> None:
         """Give the job what the sink knows about these tables."""
-        job = self._facts.job
+        job = self._info.job
         refreshes = any(_apply_resets(job).stream_resets.values())
         states = {}
-        self.step = self._facts.name_sink_step(0)
+        self.step = self._info.name_sink_step(0)
         for name, label in labels.items():
-            if merge_stream_rules(self._facts.spec, name).skip:
+            if merge_stream_rules(self._info.spec, name).skip:
                 continue
 
             table = self._plugins.derive_plugins(replace(job, stream=StreamPlan(name, label) if name else None))
@@ -156,7 +156,7 @@ class TablePlanner(planning.RunPlanner):
             if state is not None:
                 plan = replace(state.stream.plan, name=name)  # a table has no name while it is the only one
                 if not refreshes:
-                    refuse_weekly_run(self._facts, plan)
+                    refuse_weekly_run(self._info, plan)
                 states[name] = self._restore_stream(replace(state.stream, plan=plan), identity)
                 names = replace(state.names, columns={}) if state.names and self._accepts_new else state.names
                 self._plugins.binder.add_earlier_names(names)
@@ -166,11 +166,11 @@ class TablePlanner(planning.RunPlanner):
         planner = self._plugins.derive_plugins(replace(_apply_resets(job), stream_states=states))
         planner.notices = self._plugins.notices
         self._plugins = planner
-        self._facts = planner.facts
+        self._info = planner.info
 
     def _restore_stream(self, stream: StreamState, identity: TaskIdentity | None) -> StreamState:
         """A refresh reuses a generation that was begun but never published, and ends that of another task."""
-        job = self._facts.job
+        job = self._info.job
         if identity is None:
             return stream
         plan = replace(stream.plan, sink_generation=identity.generation - 1)
@@ -181,8 +181,8 @@ class TablePlanner(planning.RunPlanner):
 
     def _choose_only_stream(self, source: Source) -> StreamPlan:
         """Do what `choose_stream` does for one of several."""
-        job = self._facts.job
-        spec = self._facts.spec
+        job = self._info.job
+        spec = self._info.spec
         state = job.stream_states.get("")
         stream = replace(
             state.plan if state else StreamPlan(""),
@@ -191,7 +191,7 @@ class TablePlanner(planning.RunPlanner):
             reload=job.reload,
             warnings=[],
         )
-        stream = plan_stream_start(self._facts, stream, state)
+        stream = plan_stream_start(self._info, stream, state)
         cursor = stream.cursor
         stream = replace(stream, mode=spec.mode, cursor_field="")
         if spec.incremental is not None:
@@ -220,7 +220,7 @@ class TablePlanner(planning.RunPlanner):
         plugins = self._plugins.derive_plugins(job)
         if not stream.name:
             plugins = await planning.narrow_to_only_stream(plugins, source)
-            if keyed := plugins.facts.job.stream:
+            if keyed := plugins.info.job.stream:
                 stream = replace(stream, sinks=keyed.sinks, warnings=keyed.warnings)
 
         plugins.notices.pending = self._plugins.notices.pending
@@ -251,18 +251,18 @@ class TablePlanner(planning.RunPlanner):
             return False
         run, _, created_ms = before.run.partition(" ")
         is_own_task = created_ms == str(self._past.created_ms[0])
-        return is_own_task and run >= self._retried_run and planning.appends_all_rows(self._facts, stream)
+        return is_own_task and run >= self._retried_run and planning.appends_all_rows(self._info, stream)
 
     def _hash_rules(self, name: str) -> str:
         """Leave out the values of the target. A change of the list is no edit of the task, and must drop no rows."""
-        return hash_stream_rules(self._spec, name, self._facts.registry)
+        return hash_stream_rules(self._spec, name, self._info.registry)
 
     def _describe_table(self, stream: StreamPlan) -> TargetTableState:
         template = self._template
         address = self._address
         if has_endpoints(self._spec):  # a part of the address is in `[streams]`
             template = hash_parts(template, self._hash_rules(stream.name))
-            address = hash_parts(address, hash_stream_rules(self._facts.spec, stream.name, self._facts.registry))
+            address = hash_parts(address, hash_stream_rules(self._info.spec, stream.name, self._info.registry))
 
         server = self._server
         return TargetTableState(
@@ -271,12 +271,12 @@ class TablePlanner(planning.RunPlanner):
             address=address,
             listing=self._listing,
             database=server.database and hash_parts(server.database),
-            reading=server.database and hash_reading(self._facts, stream.name, server),
+            reading=server.database and hash_reading(self._info, stream.name, server),
         )
 
     def _report_rejected_rows(self, plugins: JobPlugins, stream: StreamPlan) -> int | None:
         """Warn of the rows that earlier calls of a command have rejected, and count them. A mesh keeps the rows."""
-        if not plugins.facts.job.run_policy.keeps_state_in_sink or stream.mode == "full":
+        if not plugins.info.job.run_policy.keeps_state_in_sink or stream.mode == "full":
             return None
 
         history, _, state = self._stored[stream.name]
@@ -285,24 +285,24 @@ class TablePlanner(planning.RunPlanner):
 
         count = sum(bookmark.rejected or 0 for bookmark in decode_bookmarks(history.bookmarks).values())
         if count:
-            rerun = plugins.facts.suggest_rerun() if plugins.facts.replayable else None
+            rerun = plugins.info.suggest_rerun() if plugins.info.replayable else None
             plugins.notices.warn(describe_rejected_rows(count, stream.name, rerun))
         return count
 
     async def _repeat_publication(self, stream: StreamState) -> None:
         """A folder shows the files of a run after the atomic step, and a node may have died in between."""
-        if self._facts.get_sink_traits(0).has(WritesFiles):
+        if self._info.get_sink_traits(0).has(WritesFiles):
             job = replace(
-                self._facts.job, stream=stream.plan, generation=stream.plan.generation, origin=stream.published
+                self._info.job, stream=stream.plan, generation=stream.plan.generation, origin=stream.published
             )
             plugins = self._plugins.derive_plugins(job)
             async with plugins.open_sink(0) as sink:
-                await sink.publish(plugins.facts.build_summary(0, (), 0))
+                await sink.publish(plugins.info.build_summary(0, (), 0))
 
     def _narrow_job(self, stream: StreamPlan, *, has_positions: bool) -> Job:
         """Build the job of a table. `has_positions`: each of its runs continues at the position of the last one."""
         history, identity, _ = self._stored[stream.name]
-        whole = self._facts.job
+        whole = self._info.job
         state = whole.stream_states.get(stream.name)
         job = narrow_job(whole, stream, state)
         past = job.past
@@ -320,7 +320,7 @@ class TablePlanner(planning.RunPlanner):
         adopts_identity = job.run_policy.keeps_state_in_sink
         if adopts_identity and identity and identity.is_command and not identity.belongs_to_task(past):
             past = replace(past, created_ms=(*past.created_ms, identity.created_ms))
-            if self._facts.needs_encryption:  # the key of its positions is gone
+            if self._info.needs_encryption:  # the key of its positions is gone
                 begun = ""
         # A reload brings back what its own table has lost.
         if state and stream.reload > state.plan.reload and identity and identity.belongs_to_task(past):

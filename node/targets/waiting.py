@@ -10,7 +10,7 @@ from collect_node.schema.spec import DEFAULT_ATTEMPTS, Retry
 from node.core.protocol.jobs import FailedReport
 from node.core.scheduling.server_keys import ServerError, classify_failure, has_server_answered
 from node.core.scheduling.timing import sum_retry_delays
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import WAIT_EVENT, JobNotices
 from node.spec.targets import FAILED_TARGETS_FILE
 from node.spec.units import format_duration
@@ -22,11 +22,11 @@ FEW_HOSTS = 3
 """A list with at most this many hosts probably calls APIs, and needs each of them."""
 
 
-def is_retry(facts: JobFacts) -> bool:
+def is_retry(info: JobInfo) -> bool:
     """Check whether a job reads targets that have failed before: dead letters, or the list that a command printed."""
-    assert facts.spec.targets is not None
-    list_path = str((facts.spec.targets.source or {}).get("path", ""))
-    return facts.job.replay is not None or list_path.endswith(FAILED_TARGETS_FILE)
+    assert info.spec.targets is not None
+    list_path = str((info.spec.targets.source or {}).get("path", ""))
+    return info.job.replay is not None or list_path.endswith(FAILED_TARGETS_FILE)
 
 
 def report_wait(notices: JobNotices, failure: FailedReport, seconds: float) -> None:

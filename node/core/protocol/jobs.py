@@ -365,7 +365,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     How to write:
         replaces: Whether the run reads from the beginning, and its result replaces the earlier one. This is true of
             every full run, and of an incremental run while a full refresh is unpublished. A sink may still keep its
-            rows; see `JobFacts._should_replace`.
+            rows; see `JobInfo._should_replace`.
         load_ms: The `PluginContext.load_time`, in Unix milliseconds. 0 stands for the time at which the job starts.
         bookmarks: The bookmark to leave for each stream. Only `collect copy` sets it, if its sink keeps bookmarks.
         is_mesh_upgraded: Whether the job may write the stored forms of protocol 8. It is true for every lease of a

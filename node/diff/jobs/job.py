@@ -87,7 +87,7 @@ class DiffJob:
         describe_error: Callable[[Exception, JobStep], str],
     ) -> None:
         self._plugins = plugins
-        self._job = plugins.facts.job
+        self._job = plugins.info.job
         self._emit = emit
         self._describe_error = describe_error
         self._rows: StreamRows | None = None
@@ -133,7 +133,7 @@ class DiffJob:
         return DoneReport(**self._job.report_header, position=position, counts=counts)
 
     def _create_subject(self, stream: str | None) -> Subject:
-        is_target = read_comparison(self._plugins.facts.spec).target
+        is_target = read_comparison(self._plugins.info.spec).target
         subject = TargetSubject if is_target else Subject
         return subject(self._plugins, stream)
 
@@ -157,7 +157,7 @@ class DiffJob:
     @contextlib.asynccontextmanager
     async def _open_stream(self, subject: Subject, name: str, index: int) -> AsyncIterator[StreamRows]:
         self._rows = None
-        if self._job.plan is not None or not subject.build_plugins().facts.captures_changes:
+        if self._job.plan is not None or not subject.build_plugins().info.captures_changes:
             await subject.require_copy()
         async with contextlib.AsyncExitStack() as stack:
             rows_class: type[StreamRows] = SiteRows if subject.site else StreamRows
@@ -174,10 +174,10 @@ class DiffJob:
         subject = self._create_subject(None)
         await subject.refresh()
         plugins = subject.build_plugins()
-        if reason := explain_incomparable(plugins.facts.source_class):
+        if reason := explain_incomparable(plugins.info.source_class):
             raise Permanent(f"the task cannot be compared: {reason}", code="not-comparable")
 
-        if plugins.facts.spec.sites is None:
+        if plugins.info.spec.sites is None:
             parts = await self._plan_streams(subject)
         else:
             parts = await self._plan_sites(subject)
@@ -185,7 +185,7 @@ class DiffJob:
         return tuple(ShardPlan(key=key, end={**end, "bytes": size}) for key, end in parts.items())
 
     async def _plan_streams(self, subject: Subject) -> dict[str, dict[str, Any]]:
-        sinks = range(len(subject.build_plugins().facts.spec.sink))
+        sinks = range(len(subject.build_plugins().info.spec.sink))
         parts = {}
         for name, index in itertools.product(await _select_streams(subject), sinks):
             cuts = []
@@ -322,9 +322,9 @@ async def _select_streams(subject: Subject) -> list[str]:
     plugins = subject.build_plugins()
     patterns = subject.comparison.streams
     # The only stream of a task has the name "", so patterns are matched against its label.
-    label = plugins.facts.stream_label
+    label = plugins.info.stream_label
     names = [
-        name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.facts.spec, name).skip
+        name for name in await subject.list_streams() if not streams.merge_stream_rules(plugins.info.spec, name).skip
     ]
 
     for pattern in patterns:
@@ -400,7 +400,7 @@ def _add_differences(
 def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, rejection: str) -> Iterator[str]:
     """Yield the notes that may explain the result of a shard. `rejection`: why the first rejected row was rejected."""
     task = subject.task
-    spec = rows.plugins.facts.spec
+    spec = rows.plugins.info.spec
     if result.rejected:
         yield f"a run rejects some rows of the source, for example because: {rejection:.200}"
 
@@ -411,7 +411,7 @@ def _explain_result(subject: Subject, rows: StreamRows, result: StreamDiff, reje
             yield f"it has {count}, which may explain differences; see `collect task errors`"
 
     if result.remaining > result.rejected and spec.incremental is None:
-        if not rows.plugins.facts.captures_changes:
+        if not rows.plugins.info.captures_changes:
             when = f" ({task.copied_at[:19]}Z)" if task.copied_at else ""
             yield f"changes of the source since the last copy{when} count as differences"
         elif not subject.can_catch_up:

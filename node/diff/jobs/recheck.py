@@ -168,7 +168,7 @@ class RowChecker:
             # `seeks`: that side can read single rows by key. Otherwise each sample reads the whole shard.
             is_cheap = rows.seeks and rows.copy.seeks and len(pending) <= MAX_SAMPLED_KEYS
             # In a change stream, a candidate that has not changed yet must outlast several catch-ups to be confirmed.
-            repeats = rows.plugins.facts.captures_changes and not all(
+            repeats = rows.plugins.info.captures_changes and not all(
                 candidate.has_changed for candidate in pending.values()
             )
             if is_cheap:
@@ -181,7 +181,7 @@ class RowChecker:
                 return
 
             # Cheap samples have a catch-up in the middle of each series. An expensive sample always follows one.
-            if rows.plugins.facts.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
+            if rows.plugins.info.captures_changes and (samples % SAMPLES == SAMPLES // 2 or not is_cheap):
                 is_live = is_busy or self._subject.task.state == "running"  # an idle task would need a further run
                 await self._subject.catch_up(time.time() if is_live else began)
             await asyncio.sleep(SAMPLE_SECONDS)
@@ -213,7 +213,7 @@ class RowChecker:
 
     async def lacks_columns(self) -> bool:
         """Check whether the copy still lacks a column after the task has caught up."""
-        if not self._rows.plugins.facts.captures_changes:
+        if not self._rows.plugins.info.captures_changes:
             return True
         await self._subject.catch_up(time.time())
         self._rows.copy = await self._rows.sink.describe_copy(self._rows.context)

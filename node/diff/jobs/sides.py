@@ -75,8 +75,8 @@ class StreamRows:
         self.has_duplicate_keys = False
         self.unknown_zone_fields: set[str] = set()
         self.step = NO_STEP
-        self._source_step = plugins.facts.source_step
-        self._sink_step = plugins.facts.name_sink_step(index)
+        self._source_step = plugins.info.source_step
+        self._sink_step = plugins.info.name_sink_step(index)
         self._is_ordered_by_integer = False
         self._published_run = ""
         self._key_kinds: Sequence[str] = ()
@@ -85,22 +85,22 @@ class StreamRows:
         """Connect to both sides, and choose the key. Raises Permanent if they cannot be compared."""
         await self.open_source(stack)
         plugins = self.plugins
-        table = plugins.facts.spec.sink[self._index]
-        if streams.has_placeholder(table) and not plugins.facts.captures_changes:
+        table = plugins.info.spec.sink[self._index]
+        if streams.has_placeholder(table) and not plugins.info.captures_changes:
             self.step = NO_STEP
             raise Permanent("the task collects its tables as one, and its sink separates them", code="not-comparable")
 
         self.step = self._sink_step
-        if obstacle := explain_incomparable_sink(table, plugins.facts.registry, changes=plugins.facts.captures_changes):
+        if obstacle := explain_incomparable_sink(table, plugins.info.registry, changes=plugins.info.captures_changes):
             raise Permanent(obstacle, code="not-comparable")
         sink = await stack.enter_async_context(plugins.open_sink(self._index))
         self.sink = require_capability(sink, Comparable)
 
         self.context = CopyContext(
-            task=plugins.facts.job.key.task, stream=plugins.facts.stream or self._name, key=self.key, mode=self.mode,
-            changes=plugins.facts.captures_changes,
+            task=plugins.info.job.key.task, stream=plugins.info.stream or self._name, key=self.key, mode=self.mode,
+            changes=plugins.info.captures_changes,
         )  # fmt: skip
-        repeats_rows = self.mode == "append" and plugins.facts.job.mode == "full"
+        repeats_rows = self.mode == "append" and plugins.info.job.mode == "full"
         self.copy = replace(await self.sink.describe_copy(self.context), repeats_rows=repeats_rows)
         self.seeks = self.seeks and not self._has_converted_key()
         await self._find_mask_keys()
@@ -131,13 +131,13 @@ class StreamRows:
         """Connect to the source only, and set the attributes that describe its rows."""
         plugins = self.plugins
         task = self._subject.task
-        self._steps = plugins.facts.bind_transforms(self._name)
-        load_ms = task.load_ms or plugins.facts.job.load_ms  # now() means what it meant in the last run
-        self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.facts.job, load_ms=load_ms)))
+        self._steps = plugins.info.bind_transforms(self._name)
+        load_ms = task.load_ms or plugins.info.job.load_ms  # now() means what it meant in the last run
+        self._transforms = create_transforms(plugins.derive_plugins(replace(plugins.info.job, load_ms=load_ms)))
 
-        stream = plugins.facts.stream or self._name
-        is_full = plugins.facts.job.mode == "full"
-        self.mode = plugins.facts.spec.sink[self._index].get("mode") or ("replace" if is_full else "append")
+        stream = plugins.info.stream or self._name
+        is_full = plugins.info.job.mode == "full"
+        self.mode = plugins.info.spec.sink[self._index].get("mode") or ("replace" if is_full else "append")
         self.ignored = streams.list_run_fields(
             stream,
             self._steps,
@@ -153,14 +153,14 @@ class StreamRows:
     async def _choose_key(self) -> None:
         """Use the key of the sink, or else the primary key of the source."""
         plugins = self.plugins
-        if plugins.facts.captures_changes:
+        if plugins.info.captures_changes:
             async with contextlib.aclosing(self._read_source_batches(ALL_ROWS, records=1)) as batches:
                 first = await anext(batches)
             described = Stream(name=first.stream, schema=first.schema)
             own = (await self._transform_batch(first, DeadLetters("", secrets=set()))).schema.key
         else:
             described = await self.source.describe_stream(self._name)
-            own = plugins.facts.spec.sink[self._index].get("key", ())
+            own = plugins.info.spec.sink[self._index].get("key", ())
 
         traced, _ = streams.trace_source_key(described, self._steps)
         # `traced` is the primary key under its names after the transforms. If the sink's key has the same fields, use
@@ -181,7 +181,7 @@ class StreamRows:
     @property
     def _reader(self) -> ReadsRows | None:
         """The source, if the comparison can read it without `plan` and `collect`."""
-        return self.source if isinstance(self.source, ReadsRows) and self.plugins.facts.job.mode != "range" else None
+        return self.source if isinstance(self.source, ReadsRows) and self.plugins.info.job.mode != "range" else None
 
     @property
     def _counter(self) -> ReadsByKey | None:
@@ -208,7 +208,7 @@ class StreamRows:
             return {}
         given = (await require_capability(self.source, ReadsDefinitions).read_definitions()).columns
         stored = (await require_capability(self.sink, ReadsDefinitions).read_definitions()).columns
-        table = streams.fill_stream_name(self.plugins.facts.spec.sink[self._index], self.context.stream)["table"]
+        table = streams.fill_stream_name(self.plugins.info.spec.sink[self._index], self.context.stream)["table"]
         return explain_other_fields(given.get(self._name) or next(iter(given.values()), []), stored.get(table, []))
 
     async def list_unread_columns(self) -> dict[str, str]:
@@ -245,7 +245,7 @@ class StreamRows:
         those in the same second or on the same day as the cursor, if the field is no more precise.
         """
         task = self._subject.task
-        section = self.plugins.facts.spec.incremental
+        section = self.plugins.info.spec.incremental
         state = task.streams.get(self._subject.stream or "") if self._subject.stream else None
         if section is None:
             return None
@@ -283,7 +283,7 @@ class StreamRows:
         async with contextlib.aclosing(self._read_source_batches(selection if self.seeks else ALL_ROWS)) as batches:
             async for batch in batches:
                 self._on_read(len(batch.records))
-                if self.plugins.facts.needs_rate_limit:
+                if self.plugins.info.needs_rate_limit:
                     await self._subject.diff_task.budget.take(len(batch.records))
                 letters.add_rejected_records(batch, self._source_step)
                 kept = batch if keeps is None else replace(batch, records=list(filter(keeps, batch.records)))
@@ -309,7 +309,7 @@ class StreamRows:
         request = replace(context.request, mode="full", hints={"shards": 1})
         if self.source.columnar and not (context.accepts_columns or self._transforms.needed):
             context = replace(context, accepts_columns=True)  # the values are the same, and are compared faster
-            if not self.plugins.facts.needs_rate_limit:
+            if not self.plugins.info.needs_rate_limit:
                 context = replace(context, batch_records=BATCH_RECORDS)
         context = replace(context, request=request, batch_records=records or context.batch_records)
 
@@ -325,7 +325,7 @@ class StreamRows:
     async def _collect(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         """Read all rows as a full run does, or all the ranges that the task has collected."""
         request = context.request
-        section = self.plugins.facts.spec.range
+        section = self.plugins.info.spec.range
         covered = self._subject.task.covered
         if section is not None and covered:
             whole = Range(field=section.field, from_=covered[0][0], to=covered[-1][1])

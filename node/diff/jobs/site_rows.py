@@ -15,7 +15,7 @@ from collect_node.plugin import Batch, Permanent, Retryable
 from collect_node.plugin.copies import RowSelection
 from node.diff.jobs.sides import StreamRows
 from node.diff.jobs.subject import Subject
-from node.execution.host.facts import decode_job_spec
+from node.execution.host.job_info import decode_job_spec
 from node.problems import Refused
 from node.remote.deliveries import MAX_FRAME_BYTES
 from node.remote.session_calls import AwaitSite, CloseSession
@@ -46,7 +46,7 @@ class SiteSubject(Subject):
         self.site = site
         self.site_state = calls.SiteTaskState()
         self.spec = decode_job_spec(subject.task.spec)
-        self.rules = SiteRules(self.spec, subject.diff_task.facts.registry)
+        self.rules = SiteRules(self.spec, subject.diff_task.info.registry)
         self._ask = ask
         self._name = ""
 
@@ -124,7 +124,7 @@ class SiteRows(StreamRows):
         site = self._site.site
         source = self._site.source
         run = source.run
-        job = self.plugins.facts.job
+        job = self.plugins.info.job
         key = replace(job.key, task=make_scope_task_id(job.key.task, site))
         section = self._site.spec.incremental
         cursor_field = section.field if section and run.task_mode == "incremental" else ""
@@ -164,7 +164,7 @@ class SiteRows(StreamRows):
                 batch = replace(decode_site_batch(encoded, 1)[0], change=None, removes=False)
                 subject.rules.check_batch(subject.source.run, batch)
                 self._on_read(len(batch.records))
-                if self.plugins.facts.needs_rate_limit:
+                if self.plugins.info.needs_rate_limit:
                     await subject.diff_task.budget.take(len(batch.records))
                 yield add_site(replace(batch, stream=self.context.stream), subject.site)
             if not reply.has_more:

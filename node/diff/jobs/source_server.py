@@ -48,7 +48,7 @@ class _DeliveredSubject(Subject):
         plugins = self.build_plugins(self.stream)
         assert plugins.process_host.ask is not None
         try:
-            await plugins.process_host.ask(AwaitDelivery(plugins.facts.spec.sink[0]["task"], plugins.facts.stream_name))
+            await plugins.process_host.ask(AwaitDelivery(plugins.info.spec.sink[0]["task"], plugins.info.stream_name))
         except Refused as refused:
             error = Permanent if refused.problem.status < 500 else Retryable
             raise error(str(refused), code="not-comparable") from None
@@ -75,7 +75,7 @@ class SourceServer:
         ask = self._plugins.process_host.ask
         assert ask is not None
         reader = FrameReader[calls.SourceRequest](calls.SourceRequest, MAX_FRAME_BYTES, is_trusted=False)
-        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.facts.job.key.run, reader)
+        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.info.job.key.run, reader)
         async with self._stack:
             try:
                 while (request := await session.receive()) is not None:
@@ -121,15 +121,15 @@ class SourceServer:
         self._rows = rows = StreamRows(subject, name, 0, lambda _: None)
         await rows.open_source(self._stack)
 
-        job = rows.plugins.facts.job
-        rename_key = rename_site_in_key if rows.plugins.facts.captures_changes else rows.plugins.facts.name_site_key
+        job = rows.plugins.info.job
+        rename_key = rename_site_in_key if rows.plugins.info.captures_changes else rows.plugins.info.name_site_key
         run = SiteRun(
-            stream=rows.plugins.facts.stream_name,
+            stream=rows.plugins.info.stream_name,
             label=job.stream.label if job.stream else "",
             task_mode=job.mode,
             mode=rows.mode,
             key=rename_key(rows.key),
-            changes=rows.plugins.facts.captures_changes,
+            changes=rows.plugins.info.captures_changes,
         )
         return calls.SourceDescription(
             run=run,
@@ -173,7 +173,7 @@ class SourceServer:
         )
         if (rows := self._rows) is not None:
             names = (
-                {"", self._subject.stream or "", rows.plugins.facts.stream}
+                {"", self._subject.stream or "", rows.plugins.info.stream}
                 if self._subject.stream
                 else task.dead_letters
             )

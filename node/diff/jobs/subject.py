@@ -34,7 +34,7 @@ class Subject:
 
     def __init__(self, diff_task: JobPlugins, stream: str | None = None) -> None:
         self.diff_task = diff_task
-        self.comparison = read_comparison(diff_task.facts.spec)
+        self.comparison = read_comparison(diff_task.info.spec)
         self.stream = stream
         self._step: int | None = None
         self.synced_at = 0.0
@@ -42,7 +42,7 @@ class Subject:
 
     async def refresh(self, *, catch_up: bool = False) -> None:
         """Read the state of the task. `catch_up`: start a run if it is idle."""
-        job = self.diff_task.facts.job
+        job = self.diff_task.info.job
         ask = self.diff_task.process_host.ask
         assert ask is not None
         try:
@@ -72,10 +72,10 @@ class Subject:
 
     def build_task_job(self) -> Job:
         task = self.task
-        job = self.diff_task.facts.job
+        job = self.diff_task.info.job
         job = replace(job, key=JobKey(self.comparison.task, job.key.run, job.key.kind), spec=task.spec)
         return replace(
-            job, mode=self.diff_task.derive_plugins(job).facts.spec.mode, plan=None,
+            job, mode=self.diff_task.derive_plugins(job).info.spec.mode, plan=None,
             generation=task.generation, known=task.known, resume=None, notes={}, replaced=None,
             names=task.names,
         )  # fmt: skip
@@ -84,7 +84,7 @@ class Subject:
         """Ask the source for its streams. A task that collects a single one has only ""."""
         plugins = self.build_plugins()
         async with plugins.open_source() as source:
-            is_single = not (plugins.facts.captures_changes or collects_several_streams(plugins.facts, source))
+            is_single = not (plugins.info.captures_changes or collects_several_streams(plugins.info, source))
             return [""] if is_single else await source.list_streams()
 
     async def require_copy(self) -> None:
@@ -96,7 +96,7 @@ class Subject:
                 code="not-comparable",
             )
 
-        if self.build_plugins().facts.captures_changes:
+        if self.build_plugins().info.captures_changes:
             await self.require_live_table()
             return
 

@@ -40,7 +40,7 @@ class TargetSubject(Subject):
             raise Permanent("no run has read the list of targets yet", code="not-comparable")
         self._target = find_target([listed.target for listed, _ in stored], self.comparison.target)
 
-        if whole.facts.captures_changes:
+        if whole.info.captures_changes:
             await self._read_checkpoint(enter_target(whole, self._target))
             return
 
@@ -73,7 +73,7 @@ class TargetSubject(Subject):
 
     def derive_plugins(self, job: Job) -> JobPlugins:
         plugins = self.diff_task.derive_plugins(job)
-        scoped = self.diff_task.derive_plugins(enter_target(plugins, self._target).facts.job)  # to mask its secrets
+        scoped = self.diff_task.derive_plugins(enter_target(plugins, self._target).info.job)  # to mask its secrets
         scoped.notices.key = job.key
         return scoped
 
@@ -91,4 +91,4 @@ class TargetRows(StreamRows):
             selection = replace(selection, keys=[key[1:] for key in selection.keys])
         async with contextlib.aclosing(super().read_source(selection, is_wide=is_wide)) as batches:
             async for batch in batches:
-                yield add_scope(batch, self.plugins.facts.scope)
+                yield add_scope(batch, self.plugins.info.scope)

@@ -18,7 +18,7 @@ from node.execution.checks.subjects import FinishedRun, PlannedRun
 
 
 async def _check_one_result(run: FinishedRun) -> None:
-    if run.plugins.facts.spec.has_one_result:
+    if run.plugins.info.spec.has_one_result:
         from node.execution.checks import failed_targets, selectors  # other copies start faster without them
 
         await failed_targets.refuse_many_failed_targets(run)

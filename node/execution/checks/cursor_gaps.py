@@ -21,7 +21,7 @@ from node.core.protocol.jobs import hash_position
 from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.rewinds import check_gaps, format_gap
 from node.execution.checks.subjects import PlannedRun
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from plugins.capabilities import COLUMNS_KEY, ListsColumns, ReadsOffsets
@@ -35,18 +35,18 @@ MAX_NAMES_LENGTH = 80
 
 def check_planned_gaps(run: PlannedRun) -> None:
     source = run.source
-    facts = run.plugins.facts
+    info = run.plugins.info
     if isinstance(source, ReadsOffsets):
-        run.state.update(check_gaps(facts, source.gaps, run.notices.warn))
+        run.state.update(check_gaps(info, source.gaps, run.notices.warn))
     elif isinstance(source, ListsColumns):
         gaps = _compare_columns(run, source)
-        run.state.update(check_gaps(facts, gaps, run.notices.warn, _suggest_filling(facts)))
+        run.state.update(check_gaps(info, gaps, run.notices.warn, _suggest_filling(info)))
 
 
 def _compare_columns(run: PlannedRun, source: ListsColumns) -> list[str]:
     """Return the lasting gaps that new columns leave, and add the columns to the source state."""
-    facts = run.plugins.facts
-    job = facts.job
+    info = run.plugins.info
+    job = info.job
     columns = list(source.planned_columns)
     known = job.notes.get(COLUMNS_KEY)
     if job.since is None or known == columns:
@@ -59,13 +59,13 @@ def _compare_columns(run: PlannedRun, source: ListsColumns) -> list[str]:
     if new:
         run.state[ADDED_KEY] = hash_position(job.cursor)
     for gap in _describe_new_columns(run.plugins, [name for name in new if name not in source.backfilled_columns]):
-        _warn_of_gap(facts, run.notices, gap, _suggest_filling(facts))
+        _warn_of_gap(info, run.notices, gap, _suggest_filling(info))
     return _describe_new_columns(run.plugins, [name for name in new if source.backfilled_columns.get(name)])
 
 
 def mark_new_columns(run: PlannedRun) -> Sequence[ShardPlan]:
     """Return the shards with `has_new_columns`. It lasts until the cursor moves: a sink may need a row first."""
-    job = run.plugins.facts.job
+    job = run.plugins.info.job
     if (job.notes | run.state).get(ADDED_KEY) != hash_position(job.cursor):
         return run.shards
     return [replace(shard, has_new_columns=True) for shard in run.shards]
@@ -73,55 +73,55 @@ def mark_new_columns(run: PlannedRun) -> Sequence[ShardPlan]:
 
 def warn_of_added_columns(plugins: JobPlugins) -> None:
     """Warn of the columns that the sinks have added since the last commit. A run shows an equal warning only once."""
-    shard = plugins.facts.job.plan
+    shard = plugins.info.job.plan
     if shard and shard.has_new_columns:
         return
 
     notices = plugins.notices.pending.notices or {}
     added = [notice.column for notice in notices.values() if notice.kind == ADDED_COLUMN]
-    not_new = {DELETED_AT, *_list_empty_fields(plugins.facts)}
+    not_new = {DELETED_AT, *_list_empty_fields(plugins.info)}
     for gap in _describe_new_columns(plugins, [name for name in added if name not in not_new]):
-        _warn_of_gap(plugins.facts, plugins.notices, gap, _suggest_filling(plugins.facts))
+        _warn_of_gap(plugins.info, plugins.notices, gap, _suggest_filling(plugins.info))
 
 
-def _list_empty_fields(facts: JobFacts) -> list[str]:
+def _list_empty_fields(info: JobInfo) -> list[str]:
     """List the fields that earlier runs have read as null in every row, so that NULL is right for those rows."""
-    names = list(facts.job.known.get(facts.stream_name + EMPTY, ()))
-    if draft := (facts.job.bookmarks or {}).get(facts.stream_name):
+    names = list(info.job.known.get(info.stream_name + EMPTY, ()))
+    if draft := (info.job.bookmarks or {}).get(info.stream_name):
         names += draft.empty_fields
     return names
 
 
-def warn_of_shared_cursor(facts: JobFacts, notices: JobNotices) -> None:
-    job = facts.job
+def warn_of_shared_cursor(info: JobInfo, notices: JobNotices) -> None:
+    job = info.job
     has_earlier_run = job.cursor is not None or bool(job.past and job.past.last_run)
     if job.since is not None and not has_earlier_run:
         _warn_of_gap(
-            facts,
+            info,
             notices,
             "all parents share one cursor, so the older rows of a new parent are left out",
-            f" ([targets] has one for each); to copy them, {facts.suggest_reload()}",
+            f" ([targets] has one for each); to copy them, {info.suggest_reload()}",
         )
 
 
-def _warn_of_gap(facts: JobFacts, notices: JobNotices, gap: str, remedy: str) -> None:
-    if warning := format_gap(facts, gap, remedy):
+def _warn_of_gap(info: JobInfo, notices: JobNotices, gap: str, remedy: str) -> None:
+    if warning := format_gap(info, gap, remedy):
         notices.warn(warning)
 
 
 def _describe_new_columns(plugins: JobPlugins, names: Sequence[str]) -> list[str]:
-    if not names or plugins.facts.job.cursor is None or not _copies_new_columns(plugins):
+    if not names or plugins.info.job.cursor is None or not _copies_new_columns(plugins):
         return []
-    place = f" of {plugins.facts.stream_name}" if plugins.facts.stream_name else ""
+    place = f" of {plugins.info.stream_name}" if plugins.info.stream_name else ""
     listed = textwrap.shorten(", ".join(sorted(set(names))), MAX_NAMES_LENGTH, placeholder=" ...")
     return [f"new columns{place} are NULL in the earlier rows: {listed}"]
 
 
-def _suggest_filling(facts: JobFacts) -> str:
-    return f"; to fill them, {facts.suggest_reload()}"
+def _suggest_filling(info: JobInfo) -> str:
+    return f"; to fill them, {info.suggest_reload()}"
 
 
 def _copies_new_columns(plugins: JobPlugins) -> bool:
     """Check whether new columns reach the sinks. A mask or a schema policy that leaves them out reports that itself."""
-    has_policy = plugins.binder.hides or any(get_traits(step).limits_fields for step in plugins.facts.spec.transform)
-    return not has_policy or plugins.binder.describe_stream(plugins.facts.stream_name).evolves
+    has_policy = plugins.binder.hides or any(get_traits(step).limits_fields for step in plugins.info.spec.transform)
+    return not has_policy or plugins.binder.describe_stream(plugins.info.stream_name).evolves

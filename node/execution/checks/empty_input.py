@@ -16,7 +16,7 @@ from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import JobCounts
 from node.execution.checks.shared_names import read_first_records
 from node.execution.checks.subjects import FinishedRun
-from node.execution.host.facts import JobFacts, get_task_source
+from node.execution.host.job_info import JobInfo, get_task_source
 from node.execution.host.plugins import JobPlugins
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_placeholder
@@ -55,52 +55,52 @@ def _explain_kept_result(problem: str) -> str:
 
 async def refuse_empty_result(run: FinishedRun) -> None:
     """Raise Permanent if publishing the run would replace rows by nothing."""
-    facts = run.plugins.facts
-    if facts.job.replay:
+    info = run.plugins.info
+    if info.job.replay:
         return
-    reason = explain_empty_result(facts.spec, facts.registry, run.counts)
+    reason = explain_empty_result(info.spec, info.registry, run.counts)
     if not reason:
         return
 
-    for index in range(len(facts.spec.sink)):
+    for index in range(len(info.spec.sink)):
         if await would_lose_rows(run.plugins, index):
             raise Permanent(reason, code=EMPTY_INPUT)
 
 
 async def refuse_empty_files(plugins: JobPlugins, source: Source) -> None:
     """Raise Permanent if the files of a stream have no row. A copy asks this before it discards cursors."""
-    facts = plugins.facts
+    info = plugins.info
     with contextlib.suppress(NoMatchingFile):
-        if trusts_empty_input(facts.spec, facts.registry):
+        if trusts_empty_input(info.spec, info.registry):
             return
-        if await read_first_records(plugins, source, facts.stream_name):
+        if await read_first_records(plugins, source, info.stream_name):
             return
     raise Permanent(_explain_kept_result("is empty or has no usable row"), code=EMPTY_INPUT)
 
 
 async def would_lose_rows(plugins: JobPlugins, index: int) -> bool:
     """Check whether a sink has rows that the publication of this run would remove."""
-    facts = plugins.facts
-    job = facts.job
-    table = facts.spec.sink[index]
-    sink = facts.get_sink_traits(index)
-    replaces = replaces_rows(facts, index)
+    info = plugins.info
+    job = info.job
+    table = info.spec.sink[index]
+    sink = info.get_sink_traits(index)
+    replaces = replaces_rows(info, index)
     # After a task has started over, its first published run replaces the earlier rows, even if it only appends.
     begins_generation = job.generation > 0 and job.past is not None and not job.past.last_run
-    if "replace" not in sink.modes or facts.captures_changes or not (replaces or begins_generation):
+    if "replace" not in sink.modes or info.captures_changes or not (replaces or begins_generation):
         return False
 
     if not sink.has(Verifiable) or has_placeholder(table):  # it cannot be asked, as at a site
         # A site that was installed again has no history, and is told to take over what the main mesh has.
         had_records = job.results is not None and job.results.had_records
-        return had_records or bool(facts.writes_to_buffer and job.past and job.past.accept_sink)
+        return had_records or bool(info.writes_to_buffer and job.past and job.past.accept_sink)
     content = await plugins.read_sink_content(index)
     return content.has_records and (replaces or content.history.generation < job.generation)
 
 
-def replaces_rows(facts: JobFacts, index: int) -> bool:
+def replaces_rows(info: JobInfo, index: int) -> bool:
     """Check whether the run removes the rows that it has not seen: it replaces, sweeps or refreshes."""
-    table = facts.spec.sink[index]
-    if not facts.job.replaces or "replace" not in facts.get_sink_traits(index).modes:
+    table = info.spec.sink[index]
+    if not info.job.replaces or "replace" not in info.get_sink_traits(index).modes:
         return False
-    return facts.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)
+    return info.job.mode != "full" or table.get("mode") not in ("append", "upsert") or deletes_rows(table)

@@ -44,12 +44,12 @@ class ResultCounts(NamedTuple):
 
 async def refuse_many_failed_targets(run: FinishedRun) -> None:
     """Raise Permanent if many targets of one result have failed, and it would replace a larger one."""
-    facts = run.plugins.facts
-    results = facts.job.results
-    if facts.job.replay or results is None:
+    info = run.plugins.info
+    results = info.job.results
+    if info.job.replay or results is None:
         return
     counts = ResultCounts(count_shard_targets(results.shards), run.counts.dead, run.counts.written)
-    if not (counts.has_many_failures(facts.spec) and await would_lose_rows(run.plugins, 0)):
+    if not (counts.has_many_failures(info.spec) and await would_lose_rows(run.plugins, 0)):
         return
     if reason := counts.explain_kept_result(await _count_earlier_rows(run.plugins)):
         raise Permanent(reason, code=FAILED_TARGETS)
@@ -57,7 +57,7 @@ async def refuse_many_failed_targets(run: FinishedRun) -> None:
 
 async def _count_earlier_rows(plugins: JobPlugins) -> float:
     """Return infinity if the sink cannot tell."""
-    task = plugins.facts.job.key.task
+    task = plugins.info.job.key.task
     async with plugins.open_sink(0) as sink:
         records = (await sink.read_content(task)).records if isinstance(sink, Verifiable) else None
         if records is None and isinstance(sink, Comparable):

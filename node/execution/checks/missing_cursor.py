@@ -7,7 +7,7 @@ from node.execution.host.binding import suggest_name
 
 
 async def refuse_missing_cursor(run: FinishedRun) -> None:
-    since = run.plugins.facts.job.since
+    since = run.plugins.info.job.since
     if not (since and run.shard):
         return
 

@@ -6,7 +6,7 @@ from node.execution.checks.subjects import FinishedRun
 
 
 async def refuse_partial_partitions(run: FinishedRun) -> None:
-    job = run.plugins.facts.job
+    job = run.plugins.info.job
     if job.replay:
         problem = "a replay has only the dead letters"
     elif run.counts.dead:
@@ -15,7 +15,7 @@ async def refuse_partial_partitions(run: FinishedRun) -> None:
         problem = "a part of the source could not be read"
     else:
         return
-    if any(table.get("replace_by") for table in run.plugins.facts.spec.sink):
+    if any(table.get("replace_by") for table in run.plugins.info.spec.sink):
         raise Permanent(
             f"{problem}, so no partition was replaced; correct the input, and run it again", code="partition"
         )

@@ -6,7 +6,7 @@ An append cannot read all rows again, so it keeps its cursor. That skips rows if
 from collect_node.plugin import Permanent
 from collect_node.plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.bookmarks import hash_parts
 from node.execution.pipeline.provenance import build_dismissal_id, is_below, list_dismissed
 from node.spec.effective import has_keys_in_all_sinks
@@ -19,17 +19,17 @@ WARNING = (
 )
 
 
-def needs_server_id(facts: JobFacts) -> bool:
+def needs_server_id(info: JobInfo) -> bool:
     """Check whether the stream is a named append with a cursor field."""
-    spec = facts.spec
+    spec = info.spec
     return bool(spec.name) and spec.incremental is not None and not has_keys_in_all_sinks(spec)
 
 
 def check_planned_server(run: PlannedRun) -> None:
     """Remember the server, and warn once if it is a new one. Raises Permanent if that lies behind the cursor."""
-    facts = run.plugins.facts
-    job = facts.job
-    if not (run.server_id and needs_server_id(facts)):
+    info = run.plugins.info
+    job = info.job
+    if not (run.server_id and needs_server_id(info)):
         return
 
     server = hash_parts(run.server_id)
@@ -38,7 +38,7 @@ def check_planned_server(run: PlannedRun) -> None:
     is_replaced = job.cursor is not None and job.notes.get(STATE_KEY, server) != server
 
     # An upgraded server has the same rows. One that lies behind the cursor would get new rows below it.
-    if is_replaced and is_below(highest, job.cursor) and dismissal not in list_dismissed(facts):
+    if is_replaced and is_below(highest, job.cursor) and dismissal not in list_dismissed(info):
         raise Permanent(
             "it is another server than in the last run, and its highest value is below the cursor",
             code="connection",
@@ -46,7 +46,7 @@ def check_planned_server(run: PlannedRun) -> None:
                 "let it catch up, or to skip its rows up to the cursor, ",
                 SetOption("expect.dismiss", dismissal),
                 "; to replace the copy, ",
-                facts.suggest_rerun(stream=facts.stream_name),
+                info.suggest_rerun(stream=info.stream_name),
             ),
         )
     if is_replaced:

@@ -20,7 +20,7 @@ from collect_node.plugin import ordering
 from collect_node.plugin.notices import REWIND, Notice
 from collect_node.plugin.remedies import SetOption
 from node.execution.checks.subjects import PlannedRun
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.bookmarks import SavedState
 from node.execution.pipeline.provenance import ALL_REWINDS, build_dismissal_id, is_below, list_dismissed
 
@@ -41,13 +41,13 @@ class Rewind(msgspec.Struct, frozen=True):
 
 
 def check_planned_rewind(run: PlannedRun) -> None:
-    run.state.update(check_rewind(run.plugins.facts, run.source.highest_cursor, run.notices.warn))
+    run.state.update(check_rewind(run.plugins.info, run.source.highest_cursor, run.notices.warn))
 
-    facts = run.plugins.facts
+    info = run.plugins.info
     run.plugins.source_findings.highest = run.source.highest_cursor
-    rewind = msgspec.convert((facts.job.notes | run.state).get(STATE_KEY), Rewind | None)
+    rewind = msgspec.convert((info.job.notes | run.state).get(STATE_KEY), Rewind | None)
     if rewind is not None:
-        name = _name_warning(rewind, facts.stream_name)
+        name = _name_warning(rewind, info.stream_name)
         run.plugins.source_findings.rewind = "" if name == rewind.dismissed else name
 
 
@@ -61,33 +61,31 @@ def name_rewind(saved: SavedState, highest: Any, stream: str) -> str:
     return "" if name == rewind.dismissed else name
 
 
-def check_rewind(facts: JobFacts, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
+def check_rewind(info: JobInfo, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
     """Warn if the source went back, and return what to add to its source state.
 
-    `facts`: those of the stream. `highest`: the source's `highest_cursor`. `warn`: adds a warning to the run.
+    `info`: that of the stream. `highest`: the source's `highest_cursor`. `warn`: adds a warning to the run.
     """
-    last = msgspec.convert(facts.job.notes.get(STATE_KEY), Rewind | None)
-    rewind = _find_rewind(facts.job.cursor, highest, last, facts.stream_name)
+    last = msgspec.convert(info.job.notes.get(STATE_KEY), Rewind | None)
+    rewind = _find_rewind(info.job.cursor, highest, last, info.stream_name)
     if rewind is not None:
-        name = _name_warning(rewind, facts.stream_name)
-        if {ALL_REWINDS, name} & {rewind.dismissed, *list_dismissed(facts)}:
+        name = _name_warning(rewind, info.stream_name)
+        if {ALL_REWINDS, name} & {rewind.dismissed, *list_dismissed(info)}:
             rewind = replace(rewind, dismissed=name)
         else:
-            warn(_format_warning(facts, rewind, name))
+            warn(_format_warning(info, rewind, name))
     return {} if rewind == last else {STATE_KEY: msgspec.to_builtins(rewind)}
 
 
-def check_gaps(
-    facts: JobFacts, new_gaps: Sequence[str], warn: Callable[[str], None], remedy: str = ""
-) -> dict[str, Any]:
+def check_gaps(info: JobInfo, new_gaps: Sequence[str], warn: Callable[[str], None], remedy: str = "") -> dict[str, Any]:
     """Warn of the gaps of this plan and of earlier ones, and return what to add to the source state.
 
     The `remedy` is not stored, because a task that takes over a copy words it differently.
     """
-    last = facts.job.notes.get(GAPS_KEY) or []
+    last = info.job.notes.get(GAPS_KEY) or []
     gaps = []
     for gap in list(dict.fromkeys([*last, *new_gaps]))[-MAX_GAPS:]:
-        warning = "" if ALL_REWINDS in list_dismissed(facts) else format_gap(facts, gap, remedy)
+        warning = "" if ALL_REWINDS in list_dismissed(info) else format_gap(info, gap, remedy)
         if warning:
             gaps.append(gap)
             warn(warning)
@@ -96,14 +94,14 @@ def check_gaps(
     return {} if gaps == last else {GAPS_KEY: gaps}
 
 
-def format_gap(facts: JobFacts, gap: str, remedy: str = "") -> str:
+def format_gap(info: JobInfo, gap: str, remedy: str = "") -> str:
     """Return the warning about a gap, with its id; "" if the user has dismissed that id.
 
     The id does not depend on the `remedy`, so it stays when a copy becomes a task.
     """
     name = build_dismissal_id(gap)
     warning = f"{gap}{remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
-    return "" if name in list_dismissed(facts) else warning
+    return "" if name in list_dismissed(info) else warning
 
 
 def _find_rewind(cursor: Any, highest: Any, last: Rewind | None, stream: str) -> Rewind | None:
@@ -121,12 +119,12 @@ def _name_warning(rewind: Rewind, stream: str) -> str:
     return build_dismissal_id([stream, rewind.cursor, rewind.has_missed])
 
 
-def _format_warning(facts: JobFacts, rewind: Rewind, name: str) -> str:
-    place = f" in {facts.stream_name}" if facts.stream_name else ""
+def _format_warning(info: JobInfo, rewind: Rewind, name: str) -> str:
+    place = f" in {info.stream_name}" if info.stream_name else ""
     finding = "its highest value is below the cursor, so it was restored, or its newest row was deleted"
     if rewind.has_missed:
         finding = "it has got new rows below the cursor, which the copy may lack"
     summary = f"the source went back{place}: {finding}; to dismiss this, {SetOption('expect.dismiss', name)}"
-    rerun = facts.suggest_reload()
+    rerun = info.suggest_reload()
     text = f"{summary}; to copy all rows again, {rerun}"
-    return Notice(REWIND, table=facts.stream_name, summary=summary, remedy=rerun.name).attach(text)
+    return Notice(REWIND, table=info.stream_name, summary=summary, remedy=rerun.name).attach(text)

@@ -7,7 +7,7 @@ from state.facts import merge_fields
 
 
 def warn_of_unmatched_selectors(run: FinishedRun) -> None:
-    job = run.plugins.facts.job
+    job = run.plugins.info.job
     if job.replay or job.results is None:  # a replay reads only a few of the pages
         return
 

@@ -13,7 +13,7 @@ from collect_node.plugin import Batch, CollectContext, CollectRequest, FollowsLo
 from collect_node.plugin.changes import ChangeContext
 from collect_node.schema.spec import PluginTable
 from node.execution.host.binding import SINK, FieldUse, explain_missing_field, has_match, suggest_name
-from node.execution.host.facts import list_table_transforms
+from node.execution.host.job_info import list_table_transforms
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.records import close_stream
 from node.execution.pipeline.transforms import ShardTransforms, check_batch_type
@@ -28,7 +28,7 @@ _TABLES = "\0tables"
 
 async def bind_shared_names(plugins: JobPlugins, tables: Sequence[str] | None = None) -> None:
     """Raise Permanent for a name that matches in no table. `tables`: those that the source selects, if known."""
-    if plugins.facts.job.replay:
+    if plugins.info.job.replay:
         return
     search = _NameSearch(plugins)
     async with contextlib.AsyncExitStack() as search.stack:
@@ -47,7 +47,7 @@ class _NameSearch:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
-        self._facts = plugins.facts
+        self._info = plugins.info
         self._binder = plugins.binder
         self._source: Source | None = None
         self._tables: list[str] | None = None
@@ -67,7 +67,7 @@ class _NameSearch:
         return self._tables
 
     def _build_change_context(self) -> ChangeContext:
-        source = self._facts.source_class
+        source = self._info.source_class
         return replace(self._plugins.build_collect_context(source, None).changes, refuses_tables=False)
 
     def has_bound_all(self) -> bool:
@@ -81,7 +81,7 @@ class _NameSearch:
     async def bind_excluded_tables(self) -> None:
         """A misspelt name in `exclude` would copy its table. A table that has matched once may disappear."""
         binder = self._binder
-        _, excluded = streams.list_stream_filters(binder.spec.source, self._facts.source_class)
+        _, excluded = streams.list_stream_filters(binder.spec.source, self._info.source_class)
         unbound = [name for name in excluded if not (is_stream_pattern(name) or binder.is_bound(_TABLES, name))]
         if not unbound:
             return
@@ -100,7 +100,7 @@ class _NameSearch:
     async def bind_followed_patterns(self) -> None:
         """A misspelt pattern would leave its tables out of a change stream. Other sources check it when they plan."""
         binder = self._binder
-        source = self._facts.source_class
+        source = self._info.source_class
         if not source.captures_changes:
             return
         wanted, _ = streams.list_stream_filters(binder.spec.source, source)
@@ -122,7 +122,7 @@ class _NameSearch:
 
     def _list_hiding_patterns(self) -> list[str]:
         def hides_fields(table: PluginTable) -> bool:
-            plugin, options = streams.bind_transform(self._facts.registry, table)
+            plugin, options = streams.bind_transform(self._info.registry, table)
             return plugin.describe_names(options).hides
 
         rules = self._binder.spec.streams.items()
@@ -215,7 +215,7 @@ class _NameSearch:
 
 
 async def read_first_records(plugins: JobPlugins, source: Source, table: str) -> Batch | None:
-    key = plugins.facts.job.key
+    key = plugins.info.job.key
     request = CollectRequest(task=key.task, run=key.run, stream=table, hints={"shards": 1})
     for shard in await source.plan(request):
         if batch := await _read_first_batch(source, replace(request, schema=source.schema), shard):
@@ -243,7 +243,7 @@ async def bind_sampled_names(plugins: JobPlugins, shards: Sequence[ShardPlan], s
     binder = plugins.binder
     if not (binder.is_needed and schema.fields):
         return
-    stream = plugins.facts.stream_name or plugins.facts.stream_label
+    stream = plugins.info.stream_name or plugins.info.stream_label
     missing = {use: set[str]() for use in binder.list_sampled_uses(stream, schema)}
     if not missing:
         return

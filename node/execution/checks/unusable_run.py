@@ -10,6 +10,6 @@ async def refuse_unusable_run(run: FinishedRun) -> None:
         return
 
     counts = run.counts
-    expected = run.plugins.facts.job.min_records
+    expected = run.plugins.info.job.min_records
     if error := explain_unusable_run(counts.read, counts.written, counts.drops, min_records=expected):
         raise Permanent(error, code="nothing-usable")

@@ -7,7 +7,7 @@
     records            reads single values and first records of batches in any form
     dead_letters       collects rejected records and fails a shard that has too many; replays them
     plugin_host        what a process provides for all its jobs
-    facts              what follows from a job and its task alone; it never changes
+    job_info           what follows from a job and its task alone; it never changes
     prepared           what the tasks of a tenant have in common; a process works it out once
     credentials        the connections and secrets that a job has read
     rotation           lets one job at a time spend a single-use token, and keeps its successor

@@ -3,7 +3,7 @@
 import msgspec
 
 from node.calls import Call
-from node.execution.host.facts import UsedKey
+from node.execution.host.job_info import UsedKey
 
 PLAN_SHARD = "plan"
 """The shard whose position is the plan of a run. It has no records."""
@@ -14,7 +14,7 @@ class BufferedShard(msgspec.Struct, frozen=True, kw_only=True):
 
     `task`: the id in the main mesh. `local_task`, `generation`, `run`: those of the site's own task.
     `definition`: the generation of the assignment, and the hash of the stream's settings.
-    `keeps_rows`: see `JobFacts.keeps_deleted_rows`.
+    `keeps_rows`: see `JobInfo.keeps_deleted_rows`.
     """
 
     task: str

@@ -26,7 +26,7 @@ from collect_node.plugin.exact_json import from_json, to_json
 from node.calls import Ask, Call, R
 from node.core.protocol.jobs import FixedPlan, hash_position
 from node.execution.host import buffer_calls as calls
-from node.execution.host.facts import BufferStatus, JobFacts
+from node.execution.host.job_info import BufferStatus, JobInfo
 from node.problems import PROBLEM_TYPE_PREFIX, Refused
 from node.remote.deliveries import SiteRun, Write
 from node.remote.streams import encode_frame
@@ -48,11 +48,11 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
 
     typed = True
 
-    def __init__(self, facts: JobFacts, buffer_status: BufferStatus, ask: Ask | None) -> None:
-        self._job = job = facts.job
+    def __init__(self, info: JobInfo, buffer_status: BufferStatus, ask: Ask | None) -> None:
+        self._job = job = info.job
         self._status = buffer_status
         self._ask = ask
-        table = facts.spec.sink[0]
+        table = info.spec.sink[0]
         self._shard = calls.BufferedShard(
             task=table["task"],
             local_task=job.key.task,
@@ -61,7 +61,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
             run=job.sink_run,
             shard="",
             definition=(table.get("generation", 0), job.stream.rules_hash if job.stream else ""),
-            keeps_rows=facts.keeps_deleted_rows(0),
+            keeps_rows=info.keeps_deleted_rows(0),
         )
         self._stored = calls.ShardState()
         self._is_full = False

@@ -13,8 +13,8 @@ from collect_node.plugin.local_faults import may_be_local
 from collect_node.schema.access import TenantPolicy
 from collect_node.schema.connections import ConnectionInfo
 from node.core.protocol.jobs import JobKind
-from node.execution.host.facts import JobFacts
 from node.execution.host.grants import Grant
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugin_calls import ReplaceSecret
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.prepared import PreparedConnection
@@ -49,8 +49,8 @@ class UsedCredentials(msgspec.Struct, frozen=True):
 class JobCredentials:
     """The connections and secrets of one job. `secret_values`: the secrets that it has read, to be masked in texts."""
 
-    def __init__(self, facts: JobFacts, host: PluginHost, used: UsedCredentials) -> None:
-        self._facts = facts
+    def __init__(self, info: JobInfo, host: PluginHost, used: UsedCredentials) -> None:
+        self._info = info
         self._host = host
         self.used = used
         self.secret_values = used.secret_values
@@ -59,13 +59,13 @@ class JobCredentials:
         """Return the connection that a source or a sink names, if any. Raises Retryable if this node lacks it."""
         if "connection" not in table:
             return None
-        connection = self._host.secrets.read_connection(self._facts.job.tenant, table["connection"])
-        key = connections.make_connection_key(self._facts.job.tenant, connection.info.name)
+        connection = self._host.secrets.read_connection(self._info.job.tenant, table["connection"])
+        key = connections.make_connection_key(self._info.job.tenant, connection.info.name)
         is_trusted = connection.info.granted or self._host.secrets.find_env_variable(key)  # as in `collect copy`
-        if not (is_trusted or self._facts.spec.isolated):  # it could lead beyond the tenant's files and networks
+        if not (is_trusted or self._info.spec.isolated):  # it could lead beyond the tenant's files and networks
             raise Permanent(
                 f"the admin of a tenant has added the connection {connection.info.name!r}, so only isolated tasks may "
-                f"use it; apply the task again while the tenant {self._facts.job.tenant} exists, or add the connection "
+                f"use it; apply the task again while the tenant {self._info.job.tenant} exists, or add the connection "
                 "with a token for the whole mesh",
                 code="permission",
             )
@@ -114,7 +114,7 @@ class JobCredentials:
 
         At a site, its owner must allow the connection before any command runs for it.
         """
-        if connection is not None and self._facts.job.tenant == UPSTREAM:
+        if connection is not None and self._info.job.tenant == UPSTREAM:
             self._require_site_connection(connection.info.name)
         grant = self._host.grants.find_grant(connection)
         if renewed := grant.password or grant.aws_keys:
@@ -122,7 +122,7 @@ class JobCredentials:
         return grant
 
     def _require_site_connection(self, name: str) -> None:
-        if not may_use_connection(self._facts.job.policy or TenantPolicy(), name):
+        if not may_use_connection(self._info.job.policy or TenantPolicy(), name):
             remedy = explain_grant(UPSTREAM, "connections", name)
             raise Retryable(f"the site does not allow the connection {name!r}; {remedy}", code="permission")
 
@@ -149,7 +149,7 @@ class JobCredentials:
         credentials: dict[str, str] = {}
         secrets: dict[str, Sequence[str] | None] = {}
         if connection is not None:
-            prepared = self._host.prepared.ensure_connection(self._facts.job.tenant, connection)
+            prepared = self._host.prepared.ensure_connection(self._info.job.tenant, connection)
             table = self._apply_connection(plugin_class, table, prepared)
             credentials = prepared.credentials
             secrets.update(prepared.secrets)
@@ -185,8 +185,8 @@ class JobCredentials:
     ) -> dict[str, Any]:
         """Return the table with the connection's address and options."""
         info = prepared.connection.info
-        if connections.has_moved(dict(table), info) and self._facts.keeps_state:
-            refresh = self._facts.suggest_rerun(all_targets=True)
+        if connections.has_moved(dict(table), info) and self._info.keeps_state:
+            refresh = self._info.suggest_rerun(all_targets=True)
             raise Permanent(
                 f"the connection {info.name!r} now leads to {info.url}, but the task has its position from "
                 f"{table['connection_url'].partition('#')[0]}",
@@ -194,7 +194,7 @@ class JobCredentials:
                 code="connection",
             )
         # A small run that has stored nothing begins again at the new address, as after an outage of the old one.
-        job = self._facts.job
+        job = self._info.job
         has_moved_in_job = info.moved_ms != self.used.first_connections[table["connection"]].info.moved_ms
         if job.key.kind != JobKind.SOLO or job.resume is not None or has_moved_in_job:
             self._refuse_moved_connection(info)
@@ -211,10 +211,10 @@ class JobCredentials:
             self._refuse_moved_connection(connection.info)
 
     def _refuse_moved_connection(self, info: ConnectionInfo) -> None:
-        if 0 < self._facts.job.load_ms < info.moved_ms and not self._facts.keeps_state:
+        if 0 < self._info.job.load_ms < info.moved_ms and not self._info.keeps_state:
             raise Permanent(
                 f"the connection {info.name!r} was changed during this run; "
-                f"start a new run with `{self._facts.suggest_rerun('run').command}`",
+                f"start a new run with `{self._info.suggest_rerun('run').command}`",
                 code="connection",
             )
 
@@ -230,9 +230,9 @@ class JobCredentials:
 
     def _read_secret(self, used: dict[str, _Secret], name: str) -> str:
         """Return the value of a secret, and add it to `used` with its hosts."""
-        tenant = self._facts.job.tenant
-        policy = self._facts.job.policy
-        if self._facts.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
+        tenant = self._info.job.tenant
+        policy = self._info.job.policy
+        if self._info.spec.isolated and not (policy and may_use_secret(tenant, policy, name)):
             remedy = explain_grant(tenant, "secrets", name)
             raise Permanent(f"the tenant {tenant} may not use the secret {name!r}; {remedy}", code="secret")
 
@@ -246,7 +246,7 @@ class JobCredentials:
         reference: Any = table
         for key in path:
             reference = reference[key]
-        if self._facts.spec.isolated or not isinstance(reference, dict):
+        if self._info.spec.isolated or not isinstance(reference, dict):
             return False
 
         self.secret_values.add(value)
@@ -264,7 +264,7 @@ class JobCredentials:
     def has_outdated_credentials(self) -> bool:
         """Check whether a connection or a secret has changed since this job first read it."""
         secrets = self._host.secrets
-        tenant = self._facts.job.tenant
+        tenant = self._info.job.tenant
         try:
             if any(secrets.get(name) != old for name, old in self.used.first_secrets.items()):
                 return True

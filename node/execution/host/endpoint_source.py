@@ -17,7 +17,7 @@ from collect_node.plugin import (
     Stream,
 )
 from node.core.protocol.streams import list_proven_plans
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.records import close_stream
 from node.spec.connections import list_requests
 from node.spec.stream_sources import build_stream_source, list_endpoint_names
@@ -27,13 +27,13 @@ from node.spec.streams import hash_stream_rules
 class EndpointSource(Source[PluginOptions]):
     """Passes each call to the plugin of one endpoint, which `create_endpoint` makes from its name."""
 
-    def __init__(self, facts: JobFacts, create_endpoint: Callable[[str], Awaitable[Source]]) -> None:
+    def __init__(self, info: JobInfo, create_endpoint: Callable[[str], Awaitable[Source]]) -> None:
         self.options = PluginOptions()
-        self._facts = facts
+        self._info = info
         self._create_endpoint = create_endpoint
         self._endpoints: dict[str, Source] = {}
         self._has_signed_in = False
-        self.earlier_plans = list_proven_plans(facts.job.stream_states, facts.job.generation)
+        self.earlier_plans = list_proven_plans(info.job.stream_states, info.job.generation)
         """They tell which endpoints have the cursor field. An inspection has no states, and sets them itself."""
 
     @staticmethod
@@ -41,19 +41,19 @@ class EndpointSource(Source[PluginOptions]):
         return True
 
     async def list_streams(self) -> list[str]:
-        return list_endpoint_names(self._facts.spec)
+        return list_endpoint_names(self._info.spec)
 
     async def has_field(self, stream: Stream, field: str) -> bool:
         """Look for the task's cursor field in a sample, unless the user or an earlier run has decided."""
-        facts = self._facts
+        info = self._info
         name = stream.name
-        _, *parents = list_requests(build_stream_source(facts.spec, name))
+        _, *parents = list_requests(build_stream_source(info.spec, name))
         may_order_report = any(parent.get("method", "GET") != "GET" for parent in parents)
-        if facts.spec.streams[name].cursor or may_order_report:
+        if info.spec.streams[name].cursor or may_order_report:
             return True
 
         plan = self.earlier_plans.get(name)
-        if plan and plan.rules_hash == hash_stream_rules(facts.spec, name, facts.registry):
+        if plan and plan.rules_hash == hash_stream_rules(info.spec, name, info.registry):
             if plan.cursor_field == field:
                 return True
             if plan.missing_field == field:

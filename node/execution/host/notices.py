@@ -10,7 +10,7 @@ from collect_node.plugin.faults import NO_FAULT, TABLE_STOPPED, Fault
 from collect_node.plugin.notices import ARRAY_BOUNDS, LOST_BOUNDS, Notice, NoticeText, read_schema_change
 from node.core.protocol.jobs import JobCounts, JobKind
 from node.core.protocol.run_notes import CHOICES, EMPTY, FILLED, TIMES
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.letter_masks import list_cursor_texts, mask_message
 from node.execution.host.plugin_calls import AlertEnd, RaiseAlert
 from node.execution.host.plugin_host import PluginHost
@@ -30,9 +30,9 @@ OUTPUT_NOT_KEPT = "the output of Python functions is not kept, because this task
 class JobNotices:
     """The notices of one job. `hidden_cursors`: the texts of its cursor values, if the task hides that field."""
 
-    def __init__(self, facts: JobFacts, host: PluginHost, secret_values: set[str]) -> None:
-        job = facts.job
-        self._facts = facts
+    def __init__(self, info: JobInfo, host: PluginHost, secret_values: set[str]) -> None:
+        job = info.job
+        self._info = info
         self._host = host
         self._secret_values = secret_values
         self.key = job.key
@@ -45,7 +45,7 @@ class JobNotices:
         self._has_withheld_output = False
         self._empty_fields: set[str] = set()
         self.hidden_cursors: set[str] = set()
-        if job.since and job.since.field and hides_cursor(facts.task_spec, facts.stream_name):
+        if job.since and job.since.field and hides_cursor(info.task_spec, info.stream_name):
             self.hidden_cursors.update(list_cursor_texts([job.since.value, job.cursor, job.max_cursor]))
 
     def warn(self, text: str) -> None:
@@ -55,19 +55,19 @@ class JobNotices:
 
     def count_changed_values(self, field: str, reason: str, count: int) -> None:
         self.has_duplicate_keys |= reason == DUPLICATE_KEY
-        table = self._facts.stream_name
+        table = self._info.stream_name
         masked = self._mask_notice(f"{table}.{field}: {reason}" if table else f"{field}: {reason}")
         notices = {masked: Notice(ARRAY_BOUNDS, table, field).mask(self.mask_text)} if reason == LOST_BOUNDS else {}
         self.pending.add_notices(JobCounts(changed={masked: (count, "", False)}, notices=notices))
 
     def report_schema_change(self, text: str) -> None:
         notice = read_schema_change(text).mask(self.mask_text)
-        masked = self._mask_notice(f"{self._facts.stream_name}: {text}" if self._facts.stream_name else text)
+        masked = self._mask_notice(f"{self._info.stream_name}: {text}" if self._info.stream_name else text)
         self.pending.add_notices(JobCounts(schema_changes=(masked,), notices={masked: notice}))
 
     def report_columns(self, missing: Sequence[str], present: Sequence[str]) -> None:
         """Note which fields lack a column in a sink, unless an earlier run has done so. See `run_notes`."""
-        job = self._facts.job
+        job = self._info.job
         if job.target and job.past and job.past.last_run and job.run_policy.keeps_state_in_sink:
             return  # the sink remembers no fields for a target, so a fresh container would name them every night
 
@@ -76,12 +76,12 @@ class JobNotices:
         self._empty_fields.update(missing)
         # A field with a column must be reported only if it may have been reported as missing before. In a job that
         # reads everything, or whose source declares all fields, only this job can have done that.
-        if not reads_part or (self._facts.source_class.declares_fields and not self._facts.spec.transform):
+        if not reads_part or (self._info.source_class.declares_fields and not self._info.spec.transform):
             present = [name for name in present if name in self._empty_fields]
         if not (missing or present):
             return
 
-        stream = self._facts.stream_name
+        stream = self._info.stream_name
         # `job.known` has what earlier runs have reported, under the name of the stream with one of these suffixes. For
         # `collect copy`, the bookmark in the sink has it.
         known = {*job.known.get(stream + EMPTY, ()), *job.known.get(stream + FILLED, ())}
@@ -97,7 +97,7 @@ class JobNotices:
         """Add parts to the note with this suffix; see `run_notes`."""
         if parts:
             masked = list(map(self._mask_notice, parts))
-            self.pending.fields = merge_fields(self.pending.fields, {self._facts.stream_name + suffix: masked})
+            self.pending.fields = merge_fields(self.pending.fields, {self._info.stream_name + suffix: masked})
 
     def add_plugin_note(self, text: str) -> None:
         self.add_note(CHOICES, [text])
@@ -138,13 +138,13 @@ class JobNotices:
         fault: Fault = NO_FAULT,
     ) -> None:
         """See `PluginContext.alert`. Thousands of targets may have the same problem, so they only warn."""
-        if self._facts.job.target and not (critical or resolved or self._facts.captures_changes):
+        if self._info.job.target and not (critical or resolved or self._info.captures_changes):
             self.warn(text)
             return
-        if self._facts.job.target and self._facts.captures_changes:
+        if self._info.job.target and self._info.captures_changes:
             if fault.cause == TABLE_STOPPED:  # its target counts as failed, and one alert names these
                 return
-            text = f"target {self._facts.job.target}: {text}"
+            text = f"target {self._info.job.target}: {text}"
         end: AlertEnd = "next-run" if recurring else "timeout"
         await self.send_alert(text, "now" if resolved else end, critical=critical, fault=fault)
 
@@ -155,16 +155,16 @@ class JobNotices:
             if end != "now":
                 self.log_event(masked, level="error" if critical else "warning")
             await self._host.ask(
-                RaiseAlert(self._facts.job.tenant, self.key.task, self._facts.spec.name, masked, critical, end, fault)
+                RaiseAlert(self._info.job.tenant, self.key.task, self._info.spec.name, masked, critical, end, fault)
             )
 
     def log_event(self, event: str, **fields: Any) -> None:
         """Write a line, which must hold no secret, to the log of the job's run."""
-        self._host.log(event, task=self.key.task, task_run=self.key.run, task_target=self._facts.job.target, **fields)
+        self._host.log(event, task=self.key.task, task_run=self.key.run, task_target=self._info.job.target, **fields)
 
     def log_masked_event(self, plugin: str, event: str, **fields: Any) -> None:
         is_function_output = event == FUNCTION_OUTPUT
-        if is_function_output and hides_values(self._facts.task_spec):  # the function may see unmasked values
+        if is_function_output and hides_values(self._info.task_spec):  # the function may see unmasked values
             if not self._has_withheld_output:
                 self._has_withheld_output = True
                 self._host.log(OUTPUT_NOT_KEPT, task=self.key.task, task_run=self.key.run, verbose=True)
@@ -186,9 +186,9 @@ class JobNotices:
 
     def hide_values(self, text: str) -> str:
         """Remove from a message what a source may quote of the fields that the task hides."""
-        if not hides_values(self._facts.task_spec):
+        if not hides_values(self._info.task_spec):
             return text
-        return mask_message(text, frozenset(self.hidden_cursors), str(self._facts.spec.source))
+        return mask_message(text, frozenset(self.hidden_cursors), str(self._info.spec.source))
 
     def mask_text(self, text: str) -> str:
         """Remove the secrets and the hidden values from a text."""

@@ -40,7 +40,7 @@ from node.execution.host.change_rules import build_change_context, locate_change
 from node.execution.host.credentials import JobCredentials, UsedCredentials
 from node.execution.host.dead_letters import ReplaySource
 from node.execution.host.endpoint_source import EndpointSource
-from node.execution.host.facts import BufferStatus, JobFacts, read_job_facts
+from node.execution.host.job_info import BufferStatus, JobInfo, read_job_info
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugin_calls import CheckRunReading, FindSinkOwner, PluginSettings, SinkOwner, TenantCache
 from node.execution.host.plugin_context import RateLimiter, TaskLocks, Unlimited
@@ -125,17 +125,17 @@ class OwnTables(Permanent):
 
 
 class JobPlugins:
-    """The factory for the plugins of one job, which it makes from the job's `facts`, `credentials` and `notices`.
+    """The factory for the plugins of one job, which it makes from the job's `info`, `credentials` and `notices`.
 
     Code that creates no plugin takes only the part that it needs. `used`: shared with another job.
     """
 
     def __init__(self, job: Job, host: PluginHost, used: UsedCredentials | None = None) -> None:
-        self.facts = facts = read_job_facts(job, host.registry)
+        self.info = info = read_job_info(job, host.registry)
         self.process_host = host
-        self._host = host.isolate_for(job) if facts.spec.isolated else host
-        self.credentials = JobCredentials(facts, host, used or UsedCredentials())
-        self.notices = JobNotices(facts, host, self.credentials.secret_values)
+        self._host = host.isolate_for(job) if info.spec.isolated else host
+        self.credentials = JobCredentials(info, host, used or UsedCredentials())
+        self.notices = JobNotices(info, host, self.credentials.secret_values)
         self.budget: Budget = RateLimiter(job.rate, host.monotonic) if job.rate else _UNLIMITED
         self.buffer_status = BufferStatus()
         self.source_findings = SourceFindings()
@@ -165,7 +165,7 @@ class JobPlugins:
         plugins = JobPlugins(job, self.process_host, self.credentials.used)
         self.notices.hidden_cursors |= plugins.notices.hidden_cursors
         plugins.drain_job = self.drain_job
-        is_same_target = job.target and job.target == self.facts.job.target
+        is_same_target = job.target and job.target == self.info.job.target
         if is_same_target:
             plugins.notices.key = self.notices.key
             plugins.budget = self.budget
@@ -174,7 +174,7 @@ class JobPlugins:
             plugins._binder = self.binder
             plugins._sink_status = self._sink_status
             plugins.source_server = self.source_server
-            if plugins.facts.stream_name == self.facts.stream_name:
+            if plugins.info.stream_name == self.info.stream_name:
                 plugins.buffer_status = self.buffer_status
                 plugins.source_findings = self.source_findings
         return plugins
@@ -182,7 +182,7 @@ class JobPlugins:
     def join_lease(self, lease: "JobPlugins", source_access: PluginAccess) -> None:
         """Take over what the plugins of the job's lease have read and worked out, because the job is a small task."""
         self.source_access = source_access
-        self._names = self.facts.task_spec, lease._get_names(lease.facts.task_spec)  # noqa: SLF001 -- its own class
+        self._names = self.info.task_spec, lease._get_names(lease.info.task_spec)  # noqa: SLF001 -- its own class
 
         # Not `first_secrets`: a pipeline that takes over must bind the mask key that it reads itself.
         used = self.credentials.used
@@ -198,29 +198,29 @@ class JobPlugins:
 
     async def find_sink_owner(self, task: str) -> SinkOwner | None:
         """Ask the mesh for another task of this tenant. None: the task is unknown, or its nodes do not answer."""
-        if self._host.ask is None or self.facts.job.run_policy.keeps_state_in_sink:  # no ledger has the other tasks
+        if self._host.ask is None or self.info.job.run_policy.keeps_state_in_sink:  # no ledger has the other tasks
             return None
         try:
-            return await self._host.ask(FindSinkOwner(self.facts.job.tenant, task))
+            return await self._host.ask(FindSinkOwner(self.info.job.tenant, task))
         except Refused:
             return None
 
     def derive_for_spec(self, spec: TaskSpec) -> "JobPlugins":
-        return self.derive_plugins(msgspec.structs.replace(self.facts.job, spec=msgspec.json.encode(spec)))
+        return self.derive_plugins(msgspec.structs.replace(self.info.job, spec=msgspec.json.encode(spec)))
 
     @property
     def binder(self) -> NameBinder:
         """Binds the names of the task. A job shares it with the plugins that are derived from it."""
         if self._binder is None:
-            accept = self.facts.suggest_rerun("accept-new")
+            accept = self.info.suggest_rerun("accept-new")
             self._binder = NameBinder(
-                self.facts.job, self.facts.task_spec, self._get_names(self.facts.task_spec), self.notices.warn, accept
+                self.info.job, self.info.task_spec, self._get_names(self.info.task_spec), self.notices.warn, accept
             )
         return self._binder
 
     def _get_names(self, spec: TaskSpec) -> TaskNames:
         if self._names is None or self._names[0] is not spec:
-            self._names = spec, self._host.prepared.ensure_names(self.facts.job.tenant, spec, self.facts.registry)
+            self._names = spec, self._host.prepared.ensure_names(self.info.job.tenant, spec, self.info.registry)
         return self._names[1]
 
     async def raise_held_alerts(self) -> None:
@@ -230,7 +230,7 @@ class JobPlugins:
 
     def list_hidden_fields(self, stream: str, passed: int, record: Any) -> list[str] | None:
         """See `NameBinder.list_hidden_fields`."""
-        return self.binder.list_hidden_fields(self.facts.stream_name or stream, passed, record)
+        return self.binder.list_hidden_fields(self.info.stream_name or stream, passed, record)
 
     def open_source(self) -> AbstractAsyncContextManager[Source]:
         """Create the source for a block, and shut it down afterwards."""
@@ -245,58 +245,56 @@ class JobPlugins:
         return _open_plugin(self.initialize_sink(table))
 
     async def create_source(self) -> Source:
-        if self.facts.spec.has_one_result:
+        if self.info.spec.has_one_result:
             from node.targets.one_result.source import TargetsSource
 
             return TargetsSource(self)
-        if replay := self.facts.job.replay:
-            return ReplaySource(
-                replay.letters, replay.letter_types, self.facts.stream, has_tables=self.facts.follows_log
-            )
-        if has_endpoints(self.facts.spec):
-            return EndpointSource(self.facts, self._create_endpoint)
+        if replay := self.info.job.replay:
+            return ReplaySource(replay.letters, replay.letter_types, self.info.stream, has_tables=self.info.follows_log)
+        if has_endpoints(self.info.spec):
+            return EndpointSource(self.info, self._create_endpoint)
 
-        await self.credentials.prefetch_password(self.facts.spec.source)
+        await self.credentials.prefetch_password(self.info.spec.source)
         plugin_class, context = self.prepare_source()
         source = plugin_class()
         await source.initialize(context)
         return source
 
     async def _create_endpoint(self, name: str) -> Source:
-        rate = self.facts.spec.limits.rate
+        rate = self.info.spec.limits.rate
         if rate and not isinstance(self.budget, RateLimiter):  # a plan gets no share of the rate, but may read samples
             self.budget = RateLimiter(rate, self.process_host.monotonic)
 
-        plugins = self.derive_for_spec(narrow_to_endpoint(self.facts.spec, name))
+        plugins = self.derive_for_spec(narrow_to_endpoint(self.info.spec, name))
         plugins.notices = self.notices
         plugins.budget = self.budget
         return await plugins.create_source()
 
     async def build_source_access(self) -> PluginAccess:
         """Read the connection of the source, for all small tasks of a lease. Each still checks its own options."""
-        await self.credentials.prefetch_password(self.facts.spec.source)
-        return self._build_access(self.facts.spec.source)
+        await self.credentials.prefetch_password(self.info.spec.source)
+        return self._build_access(self.info.spec.source)
 
     def prepare_source(self) -> tuple[type[Source], PluginContext]:
         """Return the class of the source, and the context to initialize it with."""
-        plugin_class = self.facts.source_class
-        table = self.facts.spec.source
+        plugin_class = self.info.source_class
+        table = self.info.spec.source
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, self.budget, self.source_access)
-        if "function" in self.facts.spec.source:
-            context = msgspec.structs.replace(context, hides_values=hides_values(self.facts.task_spec))
-        if TRAITS[self.facts.source].is_api or is_download(self.facts.spec.source):
+        if "function" in self.info.spec.source:
+            context = msgspec.structs.replace(context, hides_values=hides_values(self.info.task_spec))
+        if TRAITS[self.info.source].is_api or is_download(self.info.spec.source):
             context = self._add_http_settings(context)
 
-        limits = self.facts.spec.limits
-        if limits.concurrency or CONCURRENCY_HINT in self.facts.job.hints:
+        limits = self.info.spec.limits
+        if limits.concurrency or CONCURRENCY_HINT in self.info.job.hints:
             context = self._add_concurrency(context)
 
         ask = self._host.ask
         if limits.rate_key and ask is not None:
-            key = qualify_rate_key(self.facts.job.tenant, limits.rate_key)
+            key = qualify_rate_key(self.info.job.tenant, limits.rate_key)
             client = ensure_key_client(self._host.key_clients, ask, key)
-            never_ends = self.facts.spec.source.get("idle_timeout") == "never"
-            priority = BACKGROUND_PRIORITY if never_ends else self.facts.spec.priority
+            never_ends = self.info.spec.source.get("idle_timeout") == "never"
+            priority = BACKGROUND_PRIORITY if never_ends else self.info.spec.priority
             shared = SharedRate(client, self.budget, rate=limits.rate, priority=priority)
             # The key protects the server. A wait for a connection would count as the latency of the server.
             get_session: Callable[..., Any] | None = context.http
@@ -306,23 +304,23 @@ class JobPlugins:
 
     def _add_http_settings(self, context: PluginContext) -> PluginContext:
         """Tell a source what it needs to know of the task to send requests and to understand the responses."""
-        facts = self.facts
-        load_ms = facts.job.load_ms
+        info = self.info
+        load_ms = info.job.load_ms
         return msgspec.structs.replace(
             context,
-            budget=context.budget if facts.counts_requests else _UNLIMITED,
-            task_key=self._get_names(facts.spec).source_key,
-            expects_one_record=facts.spec.expect.records == 1,
-            job_name=facts.job_name,
-            has_siblings=facts.has_siblings,
-            discards_records=facts.discards_records,
+            budget=context.budget if info.counts_requests else _UNLIMITED,
+            task_key=self._get_names(info.spec).source_key,
+            expects_one_record=info.spec.expect.records == 1,
+            job_name=info.job_name,
+            has_siblings=info.has_siblings,
+            discards_records=info.discards_records,
             load_time=datetime.fromtimestamp(load_ms / 1000, UTC) if load_ms else None,
         )
 
     def _add_concurrency(self, context: PluginContext) -> PluginContext:
         """Give a source its share of `limits.concurrency`, and enough connections. A bulk task has no hint."""
-        limit = self.facts.spec.limits.concurrency or 1
-        share: int = self.facts.job.hints.get(CONCURRENCY_HINT, limit if self.notices.key.kind == JobKind.SOLO else 1)
+        limit = self.info.spec.limits.concurrency or 1
+        share: int = self.info.job.hints.get(CONCURRENCY_HINT, limit if self.notices.key.kind == JobKind.SOLO else 1)
         per_host = min(max(limit, share), MAX_CONNECTIONS)
         http: Callable[..., Any] | None = context.http
         if http is not None and per_host > CONNECTIONS_PER_HOST:
@@ -330,29 +328,29 @@ class JobPlugins:
         return msgspec.structs.replace(context, concurrency=share, http=http)
 
     async def create_sink(self, index: int) -> Sink:
-        if self.facts.job.sink_nodes and self.facts.is_sink_remote(index):
+        if self.info.job.sink_nodes and self.info.is_sink_remote(index):
             from node.remote.remote_sink import connect_sink
 
             assert self._host.ask is not None
             return await connect_sink(
                 self._host.ask,
-                self.facts.job,
+                self.info.job,
                 index,
                 functools.partial(self.notices.add_notices, index),
                 self.drain_job,
             )
 
-        table = self.facts.spec.sink[index]
-        if self.facts.writes_to_buffer:
+        table = self.info.spec.sink[index]
+        if self.info.writes_to_buffer:
             from node.execution.host.buffer_sink import BufferSink  # only a site needs it
 
-            return BufferSink(self.facts, self.buffer_status, self.process_host.ask)
-        plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
-        if not self.facts.spec.has_one_result:  # `TargetReader` checks each target
-            await self.refuse_own_tables(table, asks_databases=self.facts.job.key.kind != JobKind.SHARD)
+            return BufferSink(self.info, self.buffer_status, self.process_host.ask)
+        plugin_class = self.info.registry.get_sink(str(table["plugin"]))
+        if not self.info.spec.has_one_result:  # `TargetReader` checks each target
+            await self.refuse_own_tables(table, asks_databases=self.info.job.key.kind != JobKind.SHARD)
 
-        if issubclass(plugin_class, RoutesChanges) and self.facts.follows_log:
-            table = locate_change_sink(self.facts.spec, table, self.facts.registry)
+        if issubclass(plugin_class, RoutesChanges) and self.info.follows_log:
+            table = locate_change_sink(self.info.spec, table, self.info.registry)
             sink: Sink | None = await plugin_class.create_change_sink(
                 lambda name: self.initialize_sink(fill_stream_name(table, name)), is_shared=not has_placeholder(table)
             )
@@ -363,7 +361,7 @@ class JobPlugins:
     async def read_sink_content(self, index: int) -> SinkContent:
         """Describe what a destination holds, without changing it."""
         async with self.open_sink(index) as sink:
-            return await sink.read_content(self.facts.job.key.task) if isinstance(sink, Verifiable) else SinkContent()
+            return await sink.read_content(self.info.job.key.task) if isinstance(sink, Verifiable) else SinkContent()
 
     async def refuse_own_tables(self, sink: dict[str, Any], *, asks_databases: bool) -> None:
         """Raise OwnTables if the sink would write into the source. A connection may have changed since the check.
@@ -371,20 +369,20 @@ class JobPlugins:
         `asks_databases`: False if the plan of the run has done so. Only the addresses are then compared.
         """
         may_share_database = TRAITS[sink["plugin"]].has_dialect and (
-            TRAITS[self.facts.source].has_dialect or self.facts.captures_changes
+            TRAITS[self.info.source].has_dialect or self.info.captures_changes
         )
         if (
             not may_share_database
-            or self.facts.job.key.kind not in (JobKind.PLAN, JobKind.SOLO, JobKind.SHARD)
-            or self.facts.job.site
+            or self.info.job.key.kind not in (JobKind.PLAN, JobKind.SOLO, JobKind.SHARD)
+            or self.info.job.site
         ):
             return
 
-        source = self.facts.spec.source
+        source = self.info.spec.source
         remedy = explain_own_tables(source)
         if not would_read_copies(source, sink):
             schema = {"schema": ALL_SCHEMAS} if reads_all_schemas(source) else {}
-            source = {"table": self.facts.stream_name} | schema | source
+            source = {"table": self.info.stream_name} | schema | source
 
         if writes_into_source(
             source, sink, lambda name: used.info if (used := self.credentials.read_connection(name)) else None
@@ -401,7 +399,7 @@ class JobPlugins:
         if self._sink_status.is_other_place:
             return False
 
-        is_shared_by_streams = self.facts.stream_name and len(self.facts.spec.sink) == 1
+        is_shared_by_streams = self.info.stream_name and len(self.info.spec.sink) == 1
         for schema, read, written in list_namesakes(source, sink):
             _, source_context = self.prepare_source()
             _, sink_context = self._prepare_sink_table(sink)
@@ -421,39 +419,39 @@ class JobPlugins:
         return sink
 
     def prepare_sink(self, index: int) -> tuple[type[Sink], PluginContext]:
-        return self._prepare_sink_table(self.facts.spec.sink[index])
+        return self._prepare_sink_table(self.info.spec.sink[index])
 
     def read_sink_options(self, index: int) -> tuple[type[Sink], Any]:
         """Return the class and the options of a sink. Those of a remote one lack secrets and connection settings."""
-        if not self.facts.is_sink_remote(index):
+        if not self.info.is_sink_remote(index):
             plugin_class, context = self.prepare_sink(index)
             return plugin_class, context.options
 
-        table = self.facts.spec.sink[index]
-        plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
+        table = self.info.spec.sink[index]
+        plugin_class = self.info.registry.get_sink(str(table["plugin"]))
         given = {key: value for key, value in table.items() if key not in _RESERVED_SINK_KEYS}
         return plugin_class, decode_options(plugin_class.Options, given)
 
     def _prepare_sink_table(self, table: Mapping[str, Any]) -> tuple[type[Sink], PluginContext]:
-        plugin_class = self.facts.registry.get_sink(str(table["plugin"]))
+        plugin_class = self.info.registry.get_sink(str(table["plugin"]))
         context = self._build_context(plugin_class, table, _RESERVED_SINK_KEYS, _UNLIMITED)
-        sinks = self.facts.spec.sink
+        sinks = self.info.spec.sink
         if table in sinks[1:]:  # the context has the zones of the first sink
             context = msgspec.structs.replace(context, time_zones=self.get_time_zones(sinks.index(dict(table))))
         return plugin_class, context
 
     async def create_transform(self, index: int, stream: str = "") -> Transform:
         """Create the transform with this index. `stream`: the table of a change stream that it is for."""
-        table = self.facts.spec.transform[index]
-        plugin_class = self.facts.registry.get_transform(str(table["plugin"]))
+        table = self.info.spec.transform[index]
+        plugin_class = self.info.registry.get_transform(str(table["plugin"]))
         transform = plugin_class()
         context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
 
-        job = self.facts.job
-        began = datetime.fromtimestamp(self.facts.job.load_ms / 1000 or self._host.clock(), UTC)
-        later = self._get_names(self.facts.spec).transforms[index : len(self.facts.spec.transform)]
-        task_key, needs_source_key = _find_upsert_key(self.facts, stream or self.facts.stream_name)
-        named = [step.get("function") for step in self.facts.spec.transform]
+        job = self.info.job
+        began = datetime.fromtimestamp(self.info.job.load_ms / 1000 or self._host.clock(), UTC)
+        later = self._get_names(self.info.spec).transforms[index : len(self.info.spec.transform)]
+        task_key, needs_source_key = _find_upsert_key(self.info, stream or self.info.stream_name)
+        named = [step.get("function") for step in self.info.spec.transform]
         functions = {name: folder for name, folder in context.functions.items() if name in named}
         if context.sent_code:  # it needs no folder, but shares a thread with these functions
             functions = dict.fromkeys(filter(None, named), "")
@@ -476,8 +474,8 @@ class JobPlugins:
 
     def can_discard_transforms(self) -> bool:
         """Check whether the user's code, if there is any, forgets its rows together with a `disposable_state`."""
-        for table in self.facts.spec.transform:
-            plugin_class = self.facts.registry.get_transform(str(table["plugin"]))
+        for table in self.info.spec.transform:
+            plugin_class = self.info.registry.get_transform(str(table["plugin"]))
             if plugin_class.typed:
                 continue
             context = self._build_context(plugin_class, table, _RESERVED_KEYS, _UNLIMITED)
@@ -495,11 +493,11 @@ class JobPlugins:
             self.budget.set_rate(rate)
 
     def build_request(self) -> CollectRequest:
-        job = self.facts.job
-        sinks = [self.facts.registry.get_sink_traits(table) for table in self.facts.spec.sink]
-        upserts = [table.get("mode") == "upsert" for table in self.facts.spec.sink]
+        job = self.info.job
+        sinks = [self.info.registry.get_sink_traits(table) for table in self.info.spec.sink]
+        upserts = [table.get("mode") == "upsert" for table in self.info.spec.sink]
         has_typed_sink = any(sink.typed for sink in sinks)
-        needs_schema = not sinks or has_typed_sink or self.binder.needs_sample or self.facts.runs_code
+        needs_schema = not sinks or has_typed_sink or self.binder.needs_sample or self.info.runs_code
 
         return CollectRequest(
             task=job.key.task,
@@ -507,50 +505,50 @@ class JobPlugins:
             mode=job.mode,
             range=job.range,
             ranges=job.ranges,
-            since=None if job.since is None else _complete_since(self.facts, job.since, sinks),
+            since=None if job.since is None else _complete_since(self.info, job.since, sinks),
             hints=job.hints,
             source_state=job.notes,
             replaced_positions=job.replaced,
             schema=Schema() if job.schema is None else msgspec.convert(job.schema, Schema),
-            stream=self.facts.stream_name,
+            stream=self.info.stream_name,
             needs_schema=needs_schema,
             generation=job.generation,
-            needs_order=bool(self.facts.spec.limit) or any(upserts),
+            needs_order=bool(self.info.spec.limit) or any(upserts),
             all_sinks_upsert=all(upserts),
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
         """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
         # The JSON forms of a source with columns can be converted by its schema. Those of documents cannot.
-        runs_code = self.facts.runs_code
-        typed = self.facts.has_typed_sinks or (runs_code and not source.columnar)
-        records, size = _choose_batch_size(self.facts, source, columnar=typed and source.columnar and not runs_code)
+        runs_code = self.info.runs_code
+        typed = self.info.has_typed_sinks or (runs_code and not source.columnar)
+        records, size = _choose_batch_size(self.info, source, columnar=typed and source.columnar and not runs_code)
 
         request = self.build_request()
-        if request.schema.fields and self.facts.spec.transform:
-            steps = self.facts.bind_transforms()
+        if request.schema.fields and self.info.spec.transform:
+            steps = self.info.bind_transforms()
             request = msgspec.structs.replace(request, schema=protect_verbatim_fields(request.schema, steps))
 
         accepts_structs = (
             structs
-            and not (self.facts.spec.transform or self.facts.captures_changes or self.binder.is_needed)
-            and self.facts.job.since is None
+            and not (self.info.spec.transform or self.info.captures_changes or self.binder.is_needed)
+            and self.info.job.since is None
         )
         return CollectContext(
             request=request,
-            shard=self.facts.job.plan or _SINGLE_SHARD,
+            shard=self.info.job.plan or _SINGLE_SHARD,
             resume=resume,
-            token=self.facts.job.token,
+            token=self.info.job.token,
             batch_records=records,
             batch_bytes=size,
             accepts_structs=accepts_structs,
             accepts_columns=typed,
-            changes=self._build_change_context() if self.facts.captures_changes else _NO_CHANGES,
+            changes=self._build_change_context() if self.info.captures_changes else _NO_CHANGES,
         )
 
     def _build_change_context(self) -> ChangeContext:
-        changes = build_change_context(self.facts.job, self.facts.spec, self.facts.registry)
-        earlier = self.facts.job.earlier_tables if self.buffer_status.is_reload else None
+        changes = build_change_context(self.info.job, self.info.spec, self.info.registry)
+        earlier = self.info.job.earlier_tables if self.buffer_status.is_reload else None
         return msgspec.structs.replace(
             changes,
             admit_table=self.binder.admit_table,
@@ -567,7 +565,7 @@ class JobPlugins:
 
         A program and a third party's driver cannot be confined, but the owner has chosen them.
         """
-        policy = self.facts.job.policy or TenantPolicy()
+        policy = self.info.job.policy or TenantPolicy()
         program = get_program_name(dict(table))
         if program is not None:
             if not may_run_program(policy, program):
@@ -620,18 +618,18 @@ class JobPlugins:
             _, network, web = host.ensure_connection_sandbox(connection)
             http = web.get_session
         grant = self.credentials.find_grant(connection)
-        isolated = self.facts.spec.isolated
-        if self.facts.job.tenant == UPSTREAM:
+        isolated = self.info.spec.isolated
+        if self.info.job.tenant == UPSTREAM:
             host, isolated = self._apply_site_grants(host, table, connection)
         if connection is not None and grant.password is not None:
             connection = self.credentials.fill_password(connection, grant.password)
 
-        job = self.facts.job
+        job = self.info.job
         max_download: int = getattr(network, "max_download", MAX_DOWNLOAD)
-        quota = self.facts.byte_quota
+        quota = self.info.byte_quota
         if quota is not None:
             max_download = min(max_download, quota)
-        scope = self.facts.scope if job.site or job.target else NO_SCOPE
+        scope = self.info.scope if job.site or job.target else NO_SCOPE
 
         # These services call the node.
         ask = host.ask
@@ -656,9 +654,9 @@ class JobPlugins:
             password=grant.password,
             aws_keys=grant.aws_keys,
             aws_catalogs=grant.aws_catalogs,
-            read_only=self.facts.job.tenant == UPSTREAM,
-            has_sibling_streams=bool(self.facts.stream_name) or self.facts.captures_changes,
-            named_streams=self.facts.spec.streams,
+            read_only=self.info.job.tenant == UPSTREAM,
+            has_sibling_streams=bool(self.info.stream_name) or self.info.captures_changes,
+            named_streams=self.info.spec.streams,
             max_download=max_download,
             settings=settings,
             resources=resources,
@@ -668,12 +666,12 @@ class JobPlugins:
             # Few plugins have code, so the others do not pay for a copy of their table.
             sent_code=host.code.read_task_code(dict(table), job.tenant) if "code" in table else b"",
             # A pooled connection would pass the test although a new firewall rule or password refuses the next one.
-            shared=None if self.facts.job.key.shard == CONNECTION_TEST else host.shared,
+            shared=None if self.info.job.key.shard == CONNECTION_TEST else host.shared,
             scope=scope,
-            site=self.facts.job.site,
+            site=self.info.job.site,
             task_batch=job.batch.name if job.batch and job.is_mesh_upgraded else "",
-            joins_targets=self.facts.spec.has_one_result,
-            infers_times=TRAITS[self.facts.source].is_api,
+            joins_targets=self.info.spec.has_one_result,
+            infers_times=TRAITS[self.info.source].is_api,
             is_run_reading=is_run_reading,
             time_zones=self.get_time_zones(),
         )
@@ -694,8 +692,8 @@ class JobPlugins:
             report_columns=notices.report_columns,
             report_times=notices.report_times,
             report_writes=notices.report_writes,
-            refresh=self.facts.suggest_rerun(stream=self.facts.stream_name),
-            locks=None if ask is None else TaskLocks(ask, self.facts.job.tenant, notices.describe_holder),
+            refresh=self.info.suggest_rerun(stream=self.info.stream_name),
+            locks=None if ask is None else TaskLocks(ask, self.info.job.tenant, notices.describe_holder),
         )
 
     def _open_rotation(self, secrets: dict[str, Sequence[str] | None], stated: str, issuer: str) -> JobRotation:
@@ -703,40 +701,40 @@ class JobPlugins:
             self.credentials.secret_values.add(successor)
             secrets.setdefault(successor, secrets.get(stated))  # it is bound to the same hosts
 
-        tenant = self.facts.job.tenant
+        tenant = self.info.job.tenant
         return JobRotation(stated, issuer, host=self.process_host, notices=self.notices, tenant=tenant, protect=protect)
 
 
-def _complete_since(facts: JobFacts, since: Since, sinks: Sequence[SinkTraits]) -> Since:
+def _complete_since(info: JobInfo, since: Since, sinks: Sequence[SinkTraits]) -> Since:
     """Tell the source whether it may collect records again. A log would repeat them, even with a key."""
-    section = facts.spec.incremental
+    section = info.spec.incremental
     lag = float(section.lag or 0) if section else 0
-    if not has_keys_in_all_sinks(facts.spec):
+    if not has_keys_in_all_sinks(info.spec):
         return msgspec.structs.replace(since, keyed=False, lag=lag, has_lag=bool(lag))
     if lag or not any(sink.is_log for sink in sinks):
         return msgspec.structs.replace(since, keyed=True, lag=0, has_lag=bool(lag))
-    return Since(since.field, since.value, inclusive=since.inclusive and facts.job.cursor is None)
+    return Since(since.field, since.value, inclusive=since.inclusive and info.job.cursor is None)
 
 
-def _choose_batch_size(facts: JobFacts, source: type[Source], *, columnar: bool) -> tuple[int, int]:
+def _choose_batch_size(info: JobInfo, source: type[Source], *, columnar: bool) -> tuple[int, int]:
     """Return the batch size to aim for, as (records, bytes)."""
-    limits = facts.spec.limits
+    limits = info.spec.limits
     default_records, default_size = COLUMNAR_BATCH if columnar else (source.default_batch_records, 1 << 20)
     records = limits.batch_records or default_records
-    if facts.needs_rate_limit:
-        records = max(1, min(records, int((facts.job.rate or 0) * _MAX_BATCH_SECONDS)))
+    if info.needs_rate_limit:
+        records = max(1, min(records, int((info.job.rate or 0) * _MAX_BATCH_SECONDS)))
     size = limits.batch_bytes or default_size
-    return records, min(size, MAX_TENANT_BATCH_BYTES) if facts.spec.isolated else size
+    return records, min(size, MAX_TENANT_BATCH_BYTES) if info.spec.isolated else size
 
 
-def _find_upsert_key(facts: JobFacts, stream: str) -> tuple[Sequence[str], bool]:
+def _find_upsert_key(info: JobInfo, stream: str) -> tuple[Sequence[str], bool]:
     """Return the key that the task names for an upsert, and whether a sink upserts by that of the source."""
-    whole = facts.task_spec
+    whole = info.task_spec
     task_key: Sequence[str] = ()
     needs_source_key = False
-    for table, unplanned in zip(facts.spec.sink, whole.sink, strict=False):
+    for table, unplanned in zip(info.spec.sink, whole.sink, strict=False):
         named = merge_stream_rules(whole, stream).key or unplanned.get("key")
-        if table.get("mode") == "upsert" and named and (facts.captures_changes or table.get("key") == named):
+        if table.get("mode") == "upsert" and named and (info.captures_changes or table.get("key") == named):
             task_key = named
         elif table.get("mode") == "upsert":
             needs_source_key = True

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import WORKER_DIED, JobKey
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from plugins.traits import TRAITS
 
 SUSPECTS_HINT = "suspect_targets"
@@ -28,12 +28,12 @@ class RunningTargets:
         self._is_idle.set()
 
     @contextlib.asynccontextmanager
-    async def track_target(self, facts: JobFacts, target: str) -> AsyncIterator[None]:
+    async def track_target(self, info: JobInfo, target: str) -> AsyncIterator[None]:
         """Run a target in the block. A suspect runs alone. Raises Permanent for one that crashes its process."""
-        if self._report is None or not TRAITS[facts.source].runs_function:
+        if self._report is None or not TRAITS[info.source].runs_function:
             yield
             return
-        hints = facts.job.hints
+        hints = info.job.hints
         if reason := hints.get(CULPRITS_HINT, {}).get(target):
             raise Permanent(f"the function has crashed its process ({reason}); check this input", code=WORKER_DIED)
 
@@ -48,10 +48,10 @@ class RunningTargets:
             self._count += 1
             self._is_idle.clear()
             try:
-                await self._report(facts.job.key, target, 1)
+                await self._report(info.job.key, target, 1)
                 yield
             finally:
                 self._count -= 1
                 if not self._count:
                     self._is_idle.set()
-                await self._report(facts.job.key, target, -1)
+                await self._report(info.job.key, target, -1)

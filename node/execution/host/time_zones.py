@@ -23,7 +23,7 @@ from collect_node.plugin.faults import FULL_REFRESH, Fault
 from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.time_zones import UTC, UTC_ZONES, TableZones, TimeZones, ZoneUse, normalize_zone, repeats_hours
 from node.core.protocol.jobs import JobKind
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.spec.streams import fill_stream_name, has_placeholder
 from plugins.capabilities import HasTimeZone, require_capability
@@ -72,7 +72,7 @@ class SourceZone:
 class _Plugins(Protocol):
     """The part of `JobPlugins` through which the servers and the sink's record are reached."""
 
-    facts: JobFacts
+    info: JobInfo
     notices: JobNotices
     source_server: SourceZone
 
@@ -89,10 +89,10 @@ class JobTimeZones(TimeZones):
 
     def __init__(self, plugins: _Plugins, index: int) -> None:
         self._plugins = plugins
-        self._facts = facts = plugins.facts
+        self._info = info = plugins.info
         self._index = index
-        self._stated = normalize_zone(facts.spec.data_timezone or "")
-        self._has_scope = bool(facts.scope or facts.writes_to_buffer or facts.spec.targets)
+        self._stated = normalize_zone(info.spec.data_timezone or "")
+        self._has_scope = bool(info.scope or info.writes_to_buffer or info.spec.targets)
         self._sink_server = UTC
         self._record: ZoneRecord | None = None
         self._assumes_utc = False
@@ -115,11 +115,11 @@ class JobTimeZones(TimeZones):
 
     async def find_expression_zone(self) -> str:
         """Do what `find_source_zone` does, but spare the sink a question where the answer is known."""
-        if not (self._stated or issubclass(self._facts.source_class, HasTimeZone)):
+        if not (self._stated or issubclass(self._info.source_class, HasTimeZone)):
             return UTC
 
         # The job that plans may copy hundreds of small tables. `accepts_history` reads all their records at once.
-        job = self._facts.job
+        job = self._info.job
         is_copied_in_plan = job.key.kind == JobKind.SHARD and job.past is not None
         if is_copied_in_plan and not self._stated and self._plugins.source_server.zone == UTC:
             self._assumes_utc = True
@@ -136,14 +136,14 @@ class JobTimeZones(TimeZones):
         return self.choose_zones(history)
 
     async def _read_history(self) -> SinkHistory:
-        facts = self._facts
-        if not (facts.spec.sink and facts.get_sink_traits(self._index).has(Verifiable)):
+        info = self._info
+        if not (info.spec.sink and info.get_sink_traits(self._index).has(Verifiable)):
             return SinkHistory()
 
-        if facts.job.key.kind in _RUN_KINDS:
+        if info.job.key.kind in _RUN_KINDS:
             with blame_endpoint("sink"):
                 async with self._plugins.open_sink(self._index) as sink:
-                    return await require_capability(sink, Verifiable).read_history(facts.job.key.task)
+                    return await require_capability(sink, Verifiable).read_history(info.job.key.task)
 
         # A preview or a comparison must create nothing. If it needs the sink, it reports the error itself.
         with contextlib.suppress(CollectError):
@@ -152,14 +152,14 @@ class JobTimeZones(TimeZones):
 
     async def _ask_source_server(self, history: SinkHistory) -> None:
         """Learn the zone of the source, if `choose_zones` needs it and the job has not connected yet."""
-        facts = self._facts
+        info = self._info
         server = self._plugins.source_server
-        begins_run = facts.job.key.kind in (JobKind.PLAN, JobKind.SOLO)
+        begins_run = info.job.key.kind in (JobKind.PLAN, JobKind.SOLO)
         is_needed = (begins_run or _read_record(history) is None) and not (self._stated or self._has_scope)
-        if not is_needed or server.zone is not None or facts.job.replay:
+        if not is_needed or server.zone is not None or info.job.replay:
             return
 
-        if issubclass(facts.source_class, HasTimeZone):
+        if issubclass(info.source_class, HasTimeZone):
             with blame_endpoint("source"):
                 async with self._plugins.open_source() as source:
                     server.zone = await require_capability(source, HasTimeZone).read_time_zone()
@@ -174,7 +174,7 @@ class JobTimeZones(TimeZones):
         elif self._has_scope:
             self._record = NO_RECORD
         elif stored is not None:
-            self._record = stored if self._facts.job.past is None else self._review_record(stored, history)
+            self._record = stored if self._info.job.past is None else self._review_record(stored, history)
         elif self._record is None or self._record.kept is None:  # otherwise it has joined the table of another task
             self._record = ZoneRecord(self._choose_server_zones())
         return self._record.zones
@@ -190,7 +190,7 @@ class JobTimeZones(TimeZones):
 
     def _stores_instants_as_local_times(self) -> bool:
         """Check whether the sink has no other column for an instant, as in MySQL. There only UTC may be exact."""
-        if not (self._facts.spec.sink and self._facts.get_sink_traits(self._index).has(Verifiable)):
+        if not (self._info.spec.sink and self._info.get_sink_traits(self._index).has(Verifiable)):
             return False
         sink, options = self._plugins.read_sink_options(self._index)
         column = sink.choose_column(options, Field("", Type("timestamp")))
@@ -198,7 +198,7 @@ class JobTimeZones(TimeZones):
 
     def _review_record(self, stored: ZoneRecord, history: SinkHistory) -> ZoneRecord:
         """Compare the recorded zones with those of the servers, and choose the run that tells of a difference."""
-        job = self._facts.job
+        job = self._info.job
         if job.past is None or job.key.kind == JobKind.PUBLISH or job.replay:
             return stored
         wanted = self._choose_server_zones()
@@ -225,7 +225,7 @@ class JobTimeZones(TimeZones):
         if self._would_mix_zones(history):
             stored = msgspec.structs.astuple((_read_record(history) or NO_RECORD).zones)
             names = " and ".join(sorted(set(stored) - {self._stated}))
-            refresh = self._facts.suggest_rerun(stream=self._facts.stream_name)
+            refresh = self._info.suggest_rerun(stream=self._info.stream_name)
             remedy = f"To replace them, {refresh}" if history.identity else "Write to another table"
             raise Permanent(
                 f"data_timezone is {self._stated}, but the rows in the sink were written in {names}. {remedy}, "
@@ -237,8 +237,8 @@ class JobTimeZones(TimeZones):
     async def _adopt_mirrored_tables(self, history: SinkHistory) -> None:
         """Let a new change stream keep the zones in which other jobs have filled its tables. It has one record."""
         plugins = self._plugins
-        table = self._facts.spec.sink[self._index]
-        if not (self._facts.captures_changes and has_placeholder(table) and get_traits(table).has_dialect):
+        table = self._info.spec.sink[self._index]
+        if not (self._info.captures_changes and has_placeholder(table) and get_traits(table).has_dialect):
             return
 
         with blame_endpoint("source"):
@@ -248,7 +248,7 @@ class JobTimeZones(TimeZones):
             with contextlib.suppress(Permanent):  # such as an invalid name, which stops only that table
                 async with plugins.open_sink_table(fill_stream_name(table, name)) as sink:
                     record = _read_record(
-                        await require_capability(sink, Verifiable).read_history(self._facts.job.key.task)
+                        await require_capability(sink, Verifiable).read_history(self._info.job.key.task)
                     )
                 if record is not None and record.zones != self.record.zones:
                     self._record = self._review_record(record, history)
@@ -258,9 +258,9 @@ class JobTimeZones(TimeZones):
         stored = _read_record(history)
         if not self._stated or stored is None or stored.zones == self.record.zones:
             return False
-        job = self._facts.job
+        job = self._info.job
         starts_over = bool(history.identity) and (job.generation > history.generation or not history.run)
-        replaces_rows = job.mode == "full" and not self._facts.keeps_deleted_rows(self._index)
+        replaces_rows = job.mode == "full" and not self._info.keeps_deleted_rows(self._index)
         return not (starts_over or replaces_rows)
 
     def report_use(self, use: ZoneUse) -> None:
@@ -268,13 +268,13 @@ class JobTimeZones(TimeZones):
         zone = _get_zone(record.zones, use)
         notices = self._plugins.notices
         text = f"{_SUBJECTS[use]} in the time zone {zone}"
-        job = self._facts.job
+        job = self._info.job
 
         if record.kept and (wanted := _get_zone(record.kept.wanted, use)) != zone:
             if (record.kept.generation, record.kept.run) == (job.generation, job.sink_run):
                 notices.warn(
                     f"{text}, in which the copy was begun; to use that of the server, "
-                    f"{SetOption('data_timezone', wanted)}, and {self._facts.suggest_rerun()}"
+                    f"{SetOption('data_timezone', wanted)}, and {self._info.suggest_rerun()}"
                 )
         elif self._has_scope and not self._stated:
             server = self._sink_server if use in ("to_instant", "step") else self._plugins.source_server.zone

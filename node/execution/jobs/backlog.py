@@ -46,9 +46,9 @@ async def measure_backlog(plugins: JobPlugins, call: BacklogJob) -> dict[str, in
     async with plugins.open_source() as source:
         log = require_capability(source, ReadsOffsets)
         names = [""]
-        if collects_several_streams(plugins.facts, source):
+        if collects_several_streams(plugins.info, source):
             admitted = (name for name in await source.list_streams() if name not in call.ignored)
-            names = [name for name in admitted if not merge_stream_rules(plugins.facts.spec, name).skip]
+            names = [name for name in admitted if not merge_stream_rules(plugins.info.spec, name).skip]
         questions = (log.measure_backlog(name, call.states.get(name, {})) for name in names)
         answers = await asyncio.gather(*questions, return_exceptions=True)
 

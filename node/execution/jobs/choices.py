@@ -33,11 +33,11 @@ async def read_stream_choices(plugins: JobPlugins) -> dict[str, dict[str, Any]]:
     """Return the chosen options of each stream. The only stream of a task has the name ""."""
     streams = [plugins]
     async with plugins.open_source() as source:
-        if collects_several_streams(plugins.facts, source):
+        if collects_several_streams(plugins.info, source):
             planner = RunPlanner(plugins, JobControl(), lambda error, _: StreamFailure(str(error)))
             plans = await planner.choose_streams(source)
             streams = [narrow_to_stream(plugins, plan) for plan in plans if not plan.status]
-    return {stream.facts.stream_name: await _read_choices(stream) for stream in streams}
+    return {stream.info.stream_name: await _read_choices(stream) for stream in streams}
 
 
 async def _read_choices(plugins: JobPlugins) -> dict[str, Any]:
@@ -53,24 +53,24 @@ async def adopt_open_bookmark(
     stream: JobPlugins, draft: BookmarkDraft, history: SinkHistory, *, is_named: bool
 ) -> BookmarkDraft:
     """Return the draft of the command that has left open what this job states; `draft` if the sink knows none."""
-    facts = stream.facts
-    plugin = facts.source_class
+    info = stream.info
+    plugin = info.source_class
     bookmarks = decode_bookmarks(history.bookmarks)
     if not issubclass(plugin, ChoosesOptions) or not bookmarks or draft.source in bookmarks:
         return draft
 
     aliases = (draft.source,)
     adopted = find_bookmark_key(history, replace(draft, aliases=aliases))
-    for table in plugin.list_open_forms(facts.spec.source):
-        spec = replace(facts.spec, source=table, streams={})
-        command = stream.derive_plugins(replace(facts.job, spec=msgspec.json.encode(spec), stream=None))
+    for table in plugin.list_open_forms(info.spec.source):
+        spec = replace(info.spec, source=table, streams={})
+        command = stream.derive_plugins(replace(info.job, spec=msgspec.json.encode(spec), stream=None))
         try:
             async with command.open_source() as source:
                 drafts = await draft_bookmarks(command, source, [stream], is_named=is_named, is_piped=False)
-            earlier = drafts[facts.stream_name]
+            earlier = drafts[info.stream_name]
             if earlier.source not in bookmarks:
                 continue
-            if earlier.source == adopted or add_choices(table, await _read_choices(command)) == facts.spec.source:
+            if earlier.source == adopted or add_choices(table, await _read_choices(command)) == info.spec.source:
                 return replace(earlier, aliases=aliases)
         except Permanent:  # the source does not work without these options
             continue

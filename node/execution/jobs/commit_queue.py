@@ -10,8 +10,8 @@ from typing import Any
 import msgspec
 
 from collect_node.plugin import PluginContext, Sink
-from node.execution.host.facts import JobFacts
 from node.execution.host.fallbacks import report_unexpected_error
+from node.execution.host.job_info import JobInfo
 from plugins.capabilities import CommitsGroups, RunCommit, require_capability
 
 MAX_GROUP_TASKS = 400
@@ -38,9 +38,9 @@ async def commit_group(sink: Sink, commits: Sequence[RunCommit]) -> Collection[R
         return ()
 
 
-async def queue_commit(facts: JobFacts, commit: RunCommit) -> bool:
+async def queue_commit(info: JobInfo, commit: RunCommit) -> bool:
     """Commit together with the other tasks of this process that have an equal sink. Returns False if it is declined."""
-    sink_class = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
+    sink_class = info.registry.get_sink(str(info.spec.sink[0]["plugin"]))
     return await GroupSink(sink_class, commit.plugin).store_run(commit)
 
 

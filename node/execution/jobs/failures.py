@@ -46,8 +46,8 @@ _BUFFER_STEP = JobStep("sink", BUFFER_SINK)
 def build_failure_report(error: BaseException, step: JobStep, plugins: JobPlugins) -> FailedReport:
     """Return the last report of a job that raised `error`. Also log an unexpected error."""
     # The error names the side that is down. That may differ from `step`, as when a source asks a sink for a count.
-    if isinstance(error, EndpointUnavailable) and not plugins.facts.spec.has_only_steps:
-        endpoint = plugins.facts.spec.source if error.role == "source" else plugins.facts.spec.sink[0]
+    if isinstance(error, EndpointUnavailable) and not plugins.info.spec.has_only_steps:
+        endpoint = plugins.info.spec.source if error.role == "source" else plugins.info.spec.sink[0]
         step = JobStep(error.role, endpoint["plugin"])
     failure = classify_error(error, step, plugins.credentials.secret_values)
     message = plugins.notices.hide_values(failure.message)
@@ -71,13 +71,13 @@ def build_failure_report(error: BaseException, step: JobStep, plugins: JobPlugin
         code=code,
         side=side,
         plugin=plugin,
-        table=fault.table or plugins.facts.stream_name,
+        table=fault.table or plugins.info.stream_name,
         remedy_length=len(remedy),
     )
 
     retryable = failure.retryable or is_renewed or is_outdated
     return FailedReport(
-        **plugins.facts.job.report_header,
+        **plugins.info.job.report_header,
         code=code,
         error=message,
         fault=fault.mask(plugins.notices.mask_text),

@@ -124,7 +124,7 @@ async def warm_plugins(run: JobRun) -> JobReport:
 
     async def load_plugins() -> None:
         with contextlib.suppress(CollectError, TimeoutError):
-            for index in range(len(plugins.facts.spec.sink)):
+            for index in range(len(plugins.info.spec.sink)):
                 plugins.read_sink_options(index)
             if not plugins.prepare_source()[0].warms_up:
                 return
@@ -146,11 +146,11 @@ async def try_task(run: JobRun) -> JobReport:
 
     plugins = run.plugins
     if run.job.key.shard in (CONNECTION_TEST, probe.LIST):
-        table = probe.get_probed_table(plugins.facts.spec)
+        table = probe.get_probed_table(plugins.info.spec)
         run.step = JobStep("connection", table.get("connection") or table.get("proxy") or "test")
         return run.describe_success(await probe.probe_connection(plugins))
 
-    run.step = plugins.facts.source_step
+    run.step = plugins.info.source_step
     if run.job.key.shard == HEALTH_CHECK:
         await run_health_check(plugins)
         return run.describe_success()
@@ -160,7 +160,7 @@ async def try_task(run: JobRun) -> JobReport:
 async def count_backlog(run: JobRun) -> JobReport:
     from node.execution.jobs.backlog import BacklogJob, measure_backlog
 
-    run.step = run.plugins.facts.source_step
+    run.step = run.plugins.info.source_step
     return run.describe_success(await measure_backlog(run.plugins, BacklogJob.from_job(run.job)))
 
 
@@ -189,7 +189,7 @@ def build_sink_handler(ask_sink: Callable[[JobPlugins], Awaitable[object]]) -> J
     """Build the handler of a job whose result is that of `ask_sink`. An error names the first sink of the task."""
 
     async def handle_job(run: JobRun) -> JobReport:
-        run.step = run.plugins.facts.name_sink_step(0)
+        run.step = run.plugins.info.name_sink_step(0)
         return run.describe_success(await ask_sink(run.plugins))
 
     return handle_job
@@ -226,7 +226,7 @@ async def serve_sink(run: JobRun) -> JobReport:
 
 async def erase_records(run: JobRun) -> JobReport:
     call = EraseJob.from_job(run.job)
-    run.step = run.plugins.facts.name_sink_step(call.sink)
+    run.step = run.plugins.info.name_sink_step(call.sink)
     async with run.plugins.open_sink(call.sink) as sink:
         erasable = require_capability(sink, Erasable)
         records = int(await erasable.erase_records(call.erasure))
@@ -236,7 +236,7 @@ async def erase_records(run: JobRun) -> JobReport:
 
 async def discard_run(run: JobRun) -> JobReport:
     call = DiscardRunJob.from_job(run.job)
-    run.step = run.plugins.facts.name_sink_step(call.sink)
+    run.step = run.plugins.info.name_sink_step(call.sink)
     staged = SinkContext(task=run.job.key.task, run=call.run, shard="", generation=call.generation)
     async with run.plugins.open_sink(call.sink) as sink:
         content = await require_capability(sink, Verifiable).read_content(staged.task)

@@ -49,7 +49,7 @@ async def run_health_check(plugins: JobPlugins) -> None:
 
 async def send_first_request(plugins: JobPlugins, source: Source) -> None:
     """Request the first page from a source with the options of `build_check_source`. Raises its error."""
-    options = plugins.facts.spec.source
+    options = plugins.info.spec.source
     request = plugins.build_request()
     shards = await source.plan(request)
     if not shards or is_download(options):  # the plan of a file has requested its first bytes

@@ -27,8 +27,8 @@ from node.core.protocol.jobs import BookmarkDraft, JobKind, JobStep
 from node.execution.checks.empty_input import refuse_empty_files
 from node.execution.host.change_rules import build_change_context, locate_change_sink
 from node.execution.host.endpoint_source import EndpointSource
-from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
+from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets
@@ -63,7 +63,7 @@ class InspectedSink(msgspec.Struct, kw_only=True):
 
     `table`: the sink's options for one stream. `identity`: that of the task which has written there last.
 
-    `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobFacts.keeps_deleted_rows`.
+    `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobInfo.keeps_deleted_rows`.
     `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
     `has_other_filter`, `has_other_transforms`: those of the identity differ from those of this task.
     `has_cursor`: the job can continue there, from a bookmark or from its state folder. The command sets it.
@@ -209,18 +209,18 @@ class TaskInspector:
 
     def __init__(self, plugins: JobPlugins, call: InspectJob, change: SinkChange | None = None) -> None:
         self._plugins = plugins
-        self._facts = plugins.facts
+        self._info = plugins.info
         self._call = call
         self._change = change
         self._faults: list[TableError] = []
-        self.step = plugins.facts.source_step
+        self.step = plugins.info.source_step
 
     async def inspect(self) -> Inspection:
         if self._call.first_request:
             return await self._check_first_request()
         if self._call.streams:
             return await self._inspect_copies(self._call.streams)
-        if self._facts.captures_changes:
+        if self._info.captures_changes:
             return await self._inspect_changes()
 
         sizes = {}
@@ -231,10 +231,10 @@ class TaskInspector:
                 return Inspection([], awaits_files=True)
             streams = await self._list_streams(source)
             for stream in streams:
-                if stream.facts.stream_name in call.needs_rows:
+                if stream.info.stream_name in call.needs_rows:
                     await refuse_empty_files(stream, source)
 
-            if call.bookmarks and can_keep_bookmarks(self._facts.spec, self._facts.registry):
+            if call.bookmarks and can_keep_bookmarks(self._info.spec, self._info.registry):
                 drafts = await draft_bookmarks(
                     self._plugins, source, streams, is_named=call.is_named, is_piped=call.is_piped
                 )
@@ -244,10 +244,10 @@ class TaskInspector:
         known = await self._inspect_together(streams)
         inspected = []
         for stream in streams:
-            name = stream.facts.stream_name
+            name = stream.info.stream_name
             with self._skip_faulty_table(name):
                 sinks = known.get(name) or [
-                    await self._inspect_sink(stream, index) for index in range(len(stream.facts.spec.sink))
+                    await self._inspect_sink(stream, index) for index in range(len(stream.info.spec.sink))
                 ]
                 described = InspectedStream(name=name, sinks=sinks, records=sizes.get(name))
                 inspected.append(await _add_bookmark(stream, described, drafts[name], call) if drafts else described)
@@ -270,22 +270,22 @@ class TaskInspector:
             except CollectError as error:
                 errors.append(error)
             else:
-                return Inspection([InspectedStream(name=stream.facts.stream_name, sinks=[])])
+                return Inspection([InspectedStream(name=stream.info.stream_name, sinks=[])])
         raise errors[0]
 
     async def _awaits_files(self, source: Source) -> bool:
         """Check the connection. Returns True if the streams are the sheets of files that have not arrived yet."""
-        if is_download(self._facts.spec.source):  # the check would be a whole download
+        if is_download(self._info.spec.source):  # the check would be a whole download
             return False
-        if get_traits(self._facts.spec.source).is_api:  # its request depends on the cursor; see `first_request`
+        if get_traits(self._info.spec.source).is_api:  # its request depends on the cursor; see `first_request`
             return False
 
         try:
             await source.check_connection()
         except NoMatchingFile:
-            if self._facts.spec.mode != "incremental":
+            if self._info.spec.mode != "incremental":
                 raise
-            return collects_several_streams(self._facts, source)
+            return collects_several_streams(self._info, source)
         return False
 
     @contextlib.contextmanager
@@ -299,28 +299,28 @@ class TaskInspector:
 
     async def _inspect_together(self, streams: list[JobPlugins]) -> dict[str, list[InspectedSink]]:
         """Let the only sink describe many destinations at once. Returns those that need no closer look, by stream."""
-        sink_class = find_group_sink(self._plugins.facts)
+        sink_class = find_group_sink(self._plugins.info)
         needs_each_sink = self._call.count or (self._change is not None and self._change.needs_each_sink)
-        if sink_class is None or needs_each_sink or not all(stream.facts.stream_name for stream in streams):
+        if sink_class is None or needs_each_sink or not all(stream.info.stream_name for stream in streams):
             return {}
 
-        self.step = self._facts.name_sink_step(0)
+        self.step = self._info.name_sink_step(0)
         async with contextlib.AsyncExitStack() as stack:
             sinks = {}
             for stream in streams:
-                with self._skip_faulty_table(stream.facts.stream_name):
+                with self._skip_faulty_table(stream.info.stream_name):
                     sinks[stream] = await stream.create_sink(0)
                     stack.push_async_callback(sinks[stream].shutdown)
             tables = await sink_class.inspect_sinks(
-                self._facts.job.key.task, list(sinks.values()), lambda content: bool(self._get_fingerprint(content))
+                self._info.job.key.task, list(sinks.values()), lambda content: bool(self._get_fingerprint(content))
             )
 
         inspected = {}
         for stream, table in zip(sinks, tables, strict=True):
             if table is not None:
                 is_edited = table.fingerprint not in ("", self._get_fingerprint(table.content))
-                inspected[stream.facts.stream_name] = [
-                    describe_sink_content(stream.facts, 0, table.content, is_edited=is_edited)
+                inspected[stream.info.stream_name] = [
+                    describe_sink_content(stream.info, 0, table.content, is_edited=is_edited)
                 ]
         return inspected
 
@@ -328,9 +328,9 @@ class TaskInspector:
         return get_fingerprint(content, decode_identity(content.history.identity)) if self._call.compare else ""
 
     async def _inspect_copies(self, plans: list[StreamPlan]) -> Inspection:
-        if self._facts.captures_changes:
+        if self._info.captures_changes:
             grown = await count_grown_mirrors(self._plugins, self._call.mirrored_rows)
-            if not self._facts.get_sink_traits(0).has(RoutesChanges):  # only a lake table knows its own rows
+            if not self._info.get_sink_traits(0).has(RoutesChanges):  # only a lake table knows its own rows
                 return Inspection([], grown=grown)
             shared = await self._inspect_sink(self._plugins, 0)
             return Inspection([_narrow_to_table(shared, plan.name) for plan in plans], grown=grown)
@@ -338,7 +338,7 @@ class TaskInspector:
         inspected = []
         for plan in plans:
             stream = narrow_to_stream(self._plugins, plan) if plan.name else self._plugins
-            sinks = [await self._inspect_sink(stream, index) for index in range(len(stream.facts.spec.sink))]
+            sinks = [await self._inspect_sink(stream, index) for index in range(len(stream.info.spec.sink))]
             inspected.append(InspectedStream(name=plan.name, sinks=sinks))
         return Inspection(inspected)
 
@@ -348,7 +348,7 @@ class TaskInspector:
         The tables of a mirror, or the folders of a history, have their own rows, but share one identity.
         """
         plugins = self._plugins
-        changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
+        changes = build_change_context(plugins.info.job, plugins.info.spec, plugins.info.registry)
         shared = await self._inspect_sink(plugins, 0)
         if self._call.bookmarks:
             shared.log = await read_saved_log(plugins, shared.content.history, self._call.request)
@@ -356,13 +356,13 @@ class TaskInspector:
             changes, refuses_tables=not (self._call.has_begun or (shared.log and shared.log.can_continue))
         )
 
-        self.step = plugins.facts.source_step
+        self.step = plugins.info.source_step
         async with plugins.open_source() as source:
             preview = await require_capability(source, FollowsLog).preview_changes(changes)
-            warnings = [*preview.warnings, *await list_omission_warnings(plugins.facts, source)]
+            warnings = [*preview.warnings, *await list_omission_warnings(plugins.info, source)]
         grown = await count_grown_mirrors(plugins, self._call.mirrored_rows)
 
-        table = locate_change_sink(plugins.facts.spec, shared.table, plugins.facts.registry)
+        table = locate_change_sink(plugins.info.spec, shared.table, plugins.info.registry)
         # The tables are written to files, each into its own folder.
         is_folder = not (changes.interleaves_tables or changes.publishes)
         has_place_for_each_table = is_folder or (changes.mirrors and has_placeholder(table))
@@ -374,7 +374,7 @@ class TaskInspector:
         for name in preview.keys:
             if changes.get_rules(name).skip:
                 continue
-            spec = replace(plugins.facts.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
+            spec = replace(plugins.info.spec, sink=[fill_stream_name(table, name)], combine_streams=is_folder)
             narrowed = plugins.derive_for_spec(spec)
             with self._skip_faulty_table(name):
                 own = await self._inspect_sink(narrowed, 0, is_foreign=shared.content.is_foreign_by_stream.get(name))
@@ -391,7 +391,7 @@ class TaskInspector:
 
     async def _list_streams(self, source: Source) -> list[JobPlugins]:
         plugins = self._plugins
-        if not collects_several_streams(plugins.facts, source):
+        if not collects_several_streams(plugins.info, source):
             return [await narrow_to_only_stream(plugins, source)]
 
         if isinstance(source, EndpointSource):
@@ -414,8 +414,8 @@ class TaskInspector:
 
         `is_foreign`: the answer of the sink that holds the state of this table, if that is another one.
         """
-        table = plugins.facts.spec.sink[index]
-        task = plugins.facts.job.key.task
+        table = plugins.info.spec.sink[index]
+        task = plugins.info.job.key.task
         self.step = JobStep("sink", table["plugin"])
         async with plugins.open_sink(index) as sink:
             content = await sink.read_content(task) if isinstance(sink, Verifiable) else SinkContent()
@@ -424,15 +424,15 @@ class TaskInspector:
 
             identity = decode_identity(content.history.identity)
             is_edited = self._call.compare and await is_copy_edited(
-                self._facts, self._plugins.notices, sink, content, identity
+                self._info, self._plugins.notices, sink, content, identity
             )
-            copied_rows = self._call.copied_rows.get(plugins.facts.stream_name)
+            copied_rows = self._call.copied_rows.get(plugins.info.stream_name)
             if content.has_records and await has_added_rows(sink, task, copied_rows):
                 content = replace(content, is_foreign=True)
             if self._call.count and content.has_records and content.records is None and isinstance(sink, Comparable):
                 with contextlib.suppress(Permanent):  # the user may lack the right to read
                     content = replace(content, records=await sink.count_copy(CopyContext(task=task)))
-            inspected = describe_sink_content(plugins.facts, index, content, is_edited=is_edited)
+            inspected = describe_sink_content(plugins.info, index, content, is_edited=is_edited)
             inspected.is_opaque = not isinstance(sink, Verifiable)
             if self._change is not None:
                 await self._change.apply(sink, inspected, task)
@@ -450,14 +450,14 @@ async def _send_first_request(plugins: JobPlugins) -> None:
 async def _add_bookmark(
     plugins: JobPlugins, stream: InspectedStream, draft: BookmarkDraft, call: InspectJob
 ) -> InspectedStream:
-    facts = plugins.facts
+    info = plugins.info
     (sink,) = stream.sinks
-    if call.is_named or not facts.job.run_policy.keeps_state_in_sink:  # it may be a task that `--save` has written
+    if call.is_named or not info.job.run_policy.keeps_state_in_sink:  # it may be a task that `--save` has written
         draft = await adopt_open_bookmark(plugins, draft, sink.content.history, is_named=call.is_named)
     if draft.aliases:
         draft = replace(draft, source=find_bookmark_key(sink.content.history, draft))
     saved = read_saved_state(plugins, sink.content.history, draft.source)
-    if not (sink.content.has_records or facts.spec.expect.consumed):  # new rows would hide the loss from other jobs
+    if not (sink.content.has_records or info.spec.expect.consumed):  # new rows would hide the loss from other jobs
         bookmarks = decode_bookmarks(sink.content.history.bookmarks)
         draft = replace(draft, lost_runs=tuple(bookmark.run for bookmark in bookmarks.values()))
     else:
@@ -468,12 +468,12 @@ async def _add_bookmark(
     columns = await _read_columns(plugins) if needs_columns else []
 
     highest = None
-    lacks_cursor = facts.spec.incremental is not None and (saved is None or saved.is_lost)
+    lacks_cursor = info.spec.incremental is not None and (saved is None or saved.is_lost)
     if lacks_cursor and sink.mode == "append" and sink.content.has_records and not _is_shared(sink, call.request):
         with contextlib.suppress(Permanent):  # the table may lack the column, or the user the right to read
             async with plugins.open_sink(0) as opened:
                 highest = await find_highest_value(plugins, 0, opened)
-    return replace(stream, draft=draft, saved=saved, plan=facts.job.stream, columns=columns, highest=highest)
+    return replace(stream, draft=draft, saved=saved, plan=info.job.stream, columns=columns, highest=highest)
 
 
 def _is_shared(sink: InspectedSink, request: str) -> bool:
@@ -487,7 +487,7 @@ def _is_shared(sink: InspectedSink, request: str) -> bool:
 
 async def _read_columns(plugins: JobPlugins) -> list[str]:
     """Name the columns of the only sink, or else the fields of its first rows. Empty if it cannot be read."""
-    copy = CopyContext(task=plugins.facts.job.key.task)
+    copy = CopyContext(task=plugins.info.job.key.task)
     with contextlib.suppress(Permanent):
         async with plugins.open_sink(0) as sink:
             if isinstance(sink, Comparable):
@@ -498,24 +498,24 @@ async def _read_columns(plugins: JobPlugins) -> list[str]:
     return []
 
 
-def describe_sink_content(facts: JobFacts, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
-    traits = facts.get_sink_traits(index)
+def describe_sink_content(info: JobInfo, index: int, content: SinkContent, *, is_edited: bool) -> InspectedSink:
+    traits = info.get_sink_traits(index)
     identity = decode_identity(content.history.identity)
-    has_other_transforms = identity is not None and identity.transforms != hash_transforms(facts.spec)
-    has_other_filter = has_other_transforms and bool(hash_filter(facts.spec))
+    has_other_transforms = identity is not None and identity.transforms != hash_transforms(info.spec)
+    has_other_filter = has_other_transforms and bool(hash_filter(info.spec))
     if identity and not identity.is_legacy:
-        has_other_filter = identity.row_filter != hash_filter(facts.spec)
+        has_other_filter = identity.row_filter != hash_filter(info.spec)
     return InspectedSink(
-        table=facts.spec.sink[index],
+        table=info.spec.sink[index],
         content=content,
         identity=identity,
         has_other_filter=has_other_filter,
         has_other_transforms=has_other_transforms,
         can_replace="replace" in traits.modes,
         can_upsert="upsert" in traits.modes,
-        keeps_rows=facts.keeps_deleted_rows(index),
+        keeps_rows=info.keeps_deleted_rows(index),
         is_edited=is_edited,
-        has_failed_refresh=has_failed_refresh(facts, index, content.history),
+        has_failed_refresh=has_failed_refresh(info, index, content.history),
         is_log=traits.is_log,
     )
 

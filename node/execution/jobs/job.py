@@ -96,13 +96,13 @@ class JobRun:
         self._started = host.monotonic()
 
         # A sink for another node lasts as long as the job that it serves, and each target has a time limit of its own.
-        spec = plugins.facts.spec
+        spec = plugins.info.spec
         timeout = None if self.job.key.kind == JobKind.SERVE or spec.targets else spec.limits.timeout
         self.deadline = None if timeout is None else self._started + timeout
 
     @property
     def job(self) -> Job:
-        return self.plugins.facts.job
+        return self.plugins.info.job
 
     async def run(self, handler: JobHandler) -> None:
         """Run the job to its last report. It raises only if something other than `control` cancels its asyncio task."""
@@ -159,7 +159,7 @@ class JobRun:
         """Return the last report of a job that was asked to stop early."""
         if self.control.stop_reason is not StopReason.TIMEOUT:
             return StoppedReport(**self.job.report_header)
-        limit = self.plugins.facts.spec.limits.timeout
+        limit = self.plugins.info.spec.limits.timeout
         message = f"took longer than limits.timeout ({limit:g} s); the next attempt continues from the last commit"
         # This limit may be shorter than the timeout of a connection whose packets are dropped.
         has_read = self.shard is not None and self.shard.has_read_records

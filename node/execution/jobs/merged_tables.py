@@ -19,11 +19,11 @@ from plugins.traits import TRAITS
 
 async def check_merged_tables(plugins: JobPlugins, source: Source) -> None:
     """Raise SharedKey if two tables would overwrite each other's rows. Warn if that cannot be ruled out."""
-    facts = plugins.facts
-    for key in list_merged_keys(facts):
-        if can_compare_before_run(facts):
+    info = plugins.info
+    for key in list_merged_keys(info):
+        if can_compare_before_run(info):
             await _compare_keys(plugins, source, key)
-        elif not TRAITS[facts.source].runs_program:  # a program has one shard, whose stage sees all tables
+        elif not TRAITS[info.source].runs_program:  # a program has one shard, whose stage sees all tables
             _warn_of_unknown_keys(plugins, key)
 
 
@@ -41,7 +41,7 @@ async def _compare_keys(plugins: JobPlugins, source: Source, key: Sequence[str])
                         owners.add_batch(table, batch)
     except SharedKey as shared:
         # The keys were listed without the filters, which may leave only one of these rows.
-        if all(plugin.describe_names(options).keeps_rows for plugin, options in plugins.facts.bind_transforms()):
+        if all(plugin.describe_names(options).keeps_rows for plugin, options in plugins.info.bind_transforms()):
             raise
         plugins.notices.warn(f"{shared.problem}, which overwrite each other if both pass the filter; {REMEDY}")
     except Permanent as error:
@@ -68,7 +68,7 @@ async def _read_table(
 
 def _warn_of_unknown_keys(plugins: JobPlugins, key: Sequence[str]) -> None:
     """Warn in the first run only, because the user cannot answer that the keys differ."""
-    past = plugins.facts.job.past
+    past = plugins.info.job.past
     if not (past and past.last_run):
         plugins.notices.warn(
             f"several tables go into one, and their keys ({', '.join(key)}) cannot be compared; if two tables have "

@@ -25,7 +25,7 @@ from collect_node.plugin.notices import Notice
 from collect_node.plugin.remedies import SetOption
 from collect_node.plurals import format_count
 from node.core.protocol.jobs import JobCounts
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import DeleteCount, Doubt, Provenance
 from node.execution.jobs.deleted_keys import DeletedKeys
@@ -68,46 +68,46 @@ def spares_unseen_rows(plugins: JobPlugins, index: int) -> bool:
     """
     if not _follows_cursor_runs(plugins, index):
         return False
-    return _has_window(plugins.facts) or bool(plugins.provenances[index].doubts)
+    return _has_window(plugins.info) or bool(plugins.provenances[index].doubts)
 
 
 async def remove_missing_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
     """Apply `on_delete` before a run is published, or say why rows stay. The sink must be verified."""
-    facts = plugins.facts
-    if not deletes_rows(facts.spec.sink[index]):
+    info = plugins.info
+    if not deletes_rows(info.spec.sink[index]):
         return
 
-    compares_keys = sweeps_by_keys(facts, index) or (_follows_cursor_runs(plugins, index) and _has_window(facts))
-    if compares_keys and not facts.job.has_failed_shards:
+    compares_keys = sweeps_by_keys(info, index) or (_follows_cursor_runs(plugins, index) and _has_window(info))
+    if compares_keys and not info.job.has_failed_shards:
         await _KeySweep(plugins, index, sink).run()
     await review_unseen_rows(plugins, index, sink, counts)
 
 
 async def review_unseen_rows(plugins: JobPlugins, index: int, sink: Sink, counts: JobCounts) -> None:
     """Count the rows that the publication of a full run would delete, and warn if they must stay."""
-    facts = plugins.facts
-    deletes_unseen_rows = _follows_cursor_runs(plugins, index) and not (counts.dead or facts.job.has_failed_shards)
-    if deletes_unseen_rows and not _has_window(facts):
+    info = plugins.info
+    deletes_unseen_rows = _follows_cursor_runs(plugins, index) and not (counts.dead or info.job.has_failed_shards)
+    if deletes_unseen_rows and not _has_window(info):
         await _KeySweep(plugins, index, sink).review_unseen_rows(counts.written)
 
 
 def _follows_cursor_runs(plugins: JobPlugins, index: int) -> bool:
     """Check for a full run with `on_delete` into a table that runs with a cursor have filled."""
-    facts = plugins.facts
+    info = plugins.info
     provenance = plugins.provenances.get(index)
     if provenance is None or not provenance.has_cursor:
         return False
-    is_refresh = facts.job.generation > provenance.generation
-    return not is_refresh and facts.sweeps_absent_rows(index) and can_read_copy(facts, index)
+    is_refresh = info.job.generation > provenance.generation
+    return not is_refresh and info.sweeps_absent_rows(index) and can_read_copy(info, index)
 
 
-def _has_window(facts: JobFacts) -> bool:
-    return find_time_filter(facts.stream, facts.bind_transforms()) is not None
+def _has_window(info: JobInfo) -> bool:
+    return find_time_filter(info.stream, info.bind_transforms()) is not None
 
 
-def describe_table(facts: JobFacts, index: int) -> str:
-    table = facts.spec.sink[index]
-    name = table.get("table") or table.get("collection") or facts.stream_name
+def describe_table(info: JobInfo, index: int) -> str:
+    table = info.spec.sink[index]
+    name = table.get("table") or table.get("collection") or info.stream_name
     return f"table {name!r}" if name else "the copy"
 
 
@@ -116,23 +116,23 @@ class _KeySweep:
 
     def __init__(self, plugins: JobPlugins, index: int, sink: Sink) -> None:
         self._plugins = plugins
-        self._facts = facts = plugins.facts
+        self._info = info = plugins.info
         self._index = index
         self._sink = sink
         self._provenance = plugins.provenances.get(index) or Provenance()
-        self._copy = facts.build_copy_context(index)
-        self._place = describe_table(facts, index)
+        self._copy = info.build_copy_context(index)
+        self._place = describe_table(info, index)
 
     async def run(self) -> None:
         if obstacle := self._explain_obstacle():
             self._warn_of_obstacle(obstacle)
             return
-        if self._facts.job.generation > self._provenance.generation:  # a full refresh replaces the rows anyway
+        if self._info.job.generation > self._provenance.generation:  # a full refresh replaces the rows anyway
             return
         if "history" in self._provenance.doubts:
             self._warn_of_doubts()
             return
-        if self._facts.spec.source.get("allow_hidden_rows"):  # version 3.2.0 has accepted such tasks
+        if self._info.spec.source.get("allow_hidden_rows"):  # version 3.2.0 has accepted such tasks
             reason = "with allow_hidden_rows, a hidden row looks like a deleted one; remove that option"
             self._plugins.notices.warn(f"on_delete was not applied to {self._place}: {reason}")
             return
@@ -147,7 +147,7 @@ class _KeySweep:
     async def review_unseen_rows(self, written: int) -> None:
         """Update the doubts before a full run is published. `written`: the number of its rows."""
         await self._sink.shutdown()  # the pool may have no second connection
-        if can_delete_by_key(self._facts, self._index):
+        if can_delete_by_key(self._info, self._index):
             await self._review_unseen_keys(written)
         else:
             await self._review_replacement(written)
@@ -155,7 +155,7 @@ class _KeySweep:
     async def _review_replacement(self, written: int) -> None:
         """Review a sink that knows no keys, such as a lake. It replaces all its rows by those of this run."""
         added_id = build_dismissal_id([self._place, "added-rows"])
-        is_confirmed = added_id in list_dismissed(self._facts)
+        is_confirmed = added_id in list_dismissed(self._info)
         if (
             not is_confirmed
             and (await require_capability(self._sink, Verifiable).read_content(self._copy.task)).is_foreign
@@ -174,10 +174,10 @@ class _KeySweep:
 
         sink = require_capability(self._sink, DeletesByKey)
         described = await require_capability(self._sink, Comparable).describe_copy(self._copy)
-        key = self._facts.drop_site_field(self._copy.key)
+        key = self._info.drop_site_field(self._copy.key)
         with KeySets(Batch("", [], None, None), described, key, ignored=self._copy.key) as sets:
             unseen = sets.create_set()
-            batches = sink.read_own_keys(self._copy, unseen_by=self._facts.job.sink_run)
+            batches = sink.read_own_keys(self._copy, unseen_by=self._info.job.sink_run)
             await sets.add_batches(unseen, batches, is_source=False)
 
             if not unseen.rows:
@@ -190,7 +190,7 @@ class _KeySweep:
 
     def _warn_of_obstacle(self, obstacle: str) -> None:
         """Tell each full run why it deletes nothing, but of the runs with a cursor only the first."""
-        job = self._facts.job
+        job = self._info.job
         warn = self._plugins.notices.warn
         last_run = job.past.last_run if job.past else ""
         if job.mode == "full" and self._provenance.doubts:
@@ -205,15 +205,15 @@ class _KeySweep:
 
     def _explain_obstacle(self) -> str:
         """Say why no run of this job can compare keys; "" if it can."""
-        facts = self._facts
-        if facts.spec.source.get("query") or not issubclass(facts.source_class, ListsKeys):
+        info = self._info
+        if info.spec.source.get("query") or not issubclass(info.source_class, ListsKeys):
             return "only the keys of an SQL table or a MongoDB collection can be listed"
-        if facts.writes_to_buffer or facts.is_sink_remote(self._index):
+        if info.writes_to_buffer or info.is_sink_remote(self._index):
             return "the sink runs on another node"
-        if facts.spec.combine_streams:
+        if info.spec.combine_streams:
             return "several tables are read as one"
-        if not can_delete_by_key(facts, self._index):
-            return f"the sink {facts.spec.sink[self._index]['plugin']} cannot compare keys"
+        if not can_delete_by_key(info, self._index):
+            return f"the sink {info.spec.sink[self._index]['plugin']} cannot compare keys"
         return ""
 
     async def _sweep_rows(self, source: Source) -> None:
@@ -222,7 +222,7 @@ class _KeySweep:
         sink = require_capability(self._sink, DeletesByKey)
         await self._sink.shutdown()  # the pool may have no second connection
         described = await require_capability(self._sink, Comparable).describe_copy(self._copy)
-        key = self._facts.drop_site_field(self._copy.key)
+        key = self._info.drop_site_field(self._copy.key)
 
         async with contextlib.aclosing(read_source_keys(self._plugins, source, key)) as batches:
             first = await anext(batches, Batch("", [], None, None))
@@ -251,7 +251,7 @@ class _KeySweep:
         if returned - await deleted.find_digests(sets.spell_keys(stored)):
             self._plugins.notices.warn(
                 f"the source again has rows that on_delete removed from {self._place}, and the cursor is past them; "
-                f"to bring them back, {self._facts.suggest_reload()}"
+                f"to bring them back, {self._info.suggest_reload()}"
             )
         # If a row that was copied again is erased from the copy later, that is not our delete.
         deleted.remove_digests(returned)
@@ -266,7 +266,7 @@ class _KeySweep:
     async def _count_deletes(self, sets: "KeySets", missing: "Spill", stored: "Spill") -> DeleteCount:
         """Count the rows that would go. In a shared table, many of the missing ones are those of other writers."""
         counted = DeleteCount(missing=missing.rows, stored=stored.rows)
-        if not may_hold(self._provenance, counted, self._facts.spec.expect):
+        if not may_hold(self._provenance, counted, self._info.spec.expect):
             return counted
 
         own = sets.create_set()
@@ -288,7 +288,7 @@ class _KeySweep:
         return await sets.subtract(missing, respelled)
 
     def _add_scope(self, keys: RowKeys) -> RowKeys:
-        scope = self._facts.scope
+        scope = self._info.scope
         return [(scope.value, *key) for key in keys] if scope else keys
 
     async def _may_delete(self, counted: DeleteCount) -> bool:
@@ -300,8 +300,8 @@ class _KeySweep:
 
     async def _review_hold(self, counted: DeleteCount) -> None:
         # The id is that of this run, so a dismissal that is left in a script confirms no later hold.
-        name = build_dismissal_id([self._place, self._facts.job.sink_run])
-        await self._store_provenance(review_hold(self._provenance, counted, self._facts.spec.expect, new_id=name))
+        name = build_dismissal_id([self._place, self._info.job.sink_run])
+        await self._store_provenance(review_hold(self._provenance, counted, self._info.spec.expect, new_id=name))
 
     async def _delete_rows(self, sets: "KeySets", missing: "Spill") -> None:
         notices = self._plugins.notices
@@ -311,7 +311,7 @@ class _KeySweep:
         elif kept.foreign:
             kept = await self._offer_unknown_rows(sets, missing, kept)
 
-        notices.log_event("on_delete has removed rows", stream=self._facts.stream, rows=missing.rows - sum(kept))
+        notices.log_event("on_delete has removed rows", stream=self._info.stream, rows=missing.rows - sum(kept))
         if kept.referenced:
             notices.warn(
                 f"{self._place} keeps {format_count(kept.referenced, 'deleted row')} to which other rows refer; "
@@ -320,7 +320,7 @@ class _KeySweep:
 
     async def _delete_own_rows(self, sets: "KeySets", missing: "Spill") -> KeptRows:
         sink = require_capability(self._sink, DeletesByKey)
-        run = self._facts.build_sink_context(self._index)
+        run = self._info.build_sink_context(self._index)
         kept = KeptRows()
         for keys in sets.list_chunks(missing):
             kept = kept.add(await sink.delete_keys(self._copy, run, self._add_scope(keys)))
@@ -328,7 +328,7 @@ class _KeySweep:
 
     async def _has_other_writer(self) -> bool:
         sink = require_capability(self._sink, TracksNewestRows)
-        return (await sink.check_rows(self._copy.task, self._facts.job.generation)).has_other_writer
+        return (await sink.check_rows(self._copy.task, self._info.job.generation)).has_other_writer
 
     async def _offer_unknown_rows(self, sets: "KeySets", missing: "Spill", kept: KeptRows) -> KeptRows:
         """Warn of the `kept` rows that no job has written, or delete them if that is confirmed. Returns what stays.
@@ -342,8 +342,8 @@ class _KeySweep:
 
         # The id stands for these very rows, so a dismissal that is left in a script deletes no others.
         checksum = sum(zlib.crc32(repr(key).encode()) for keys in sets.list_chunks(left) for key in keys)
-        name = build_dismissal_id([self._place, self._facts.job.target, checksum])
-        if name not in list_dismissed(self._facts):
+        name = build_dismissal_id([self._place, self._info.job.target, checksum])
+        if name not in list_dismissed(self._info):
             reason = "somebody else has added them, or a restore has brought them back"
             self._warn_of_held_rows(format_count(kept.foreign, "row"), reason, [name])
             return kept
@@ -359,7 +359,7 @@ class _KeySweep:
             return
         self._plugins.provenances[self._index] = self._provenance = provenance
 
-        job = self._facts.job
+        job = self._info.job
         sink = require_capability(self._sink, Verifiable)
         identity = decode_identity((await sink.read_history(self._copy.task)).identity)
         own_run = "" if job.mode == "full" else job.sink_run
@@ -369,7 +369,7 @@ class _KeySweep:
     def _warn_of_foreign_rows(self, count: int) -> None:
         """Jobs that share a table on purpose have such rows in every run, so the warning can be turned off."""
         name = build_dismissal_id("foreign rows")
-        if name not in list_dismissed(self._facts):
+        if name not in list_dismissed(self._info):
             self._plugins.notices.warn(
                 f"{self._place} keeps {format_count(count, 'row')} that the source lacks, because another job may have "
                 f"written them; if that is intended, {SetOption('expect.dismiss', name)}"
@@ -393,5 +393,5 @@ class _KeySweep:
         problem = f"despite on_delete, {self._place} keeps {rows} that the source lacks: {reason}"
         text = f"{problem}; to remove them, {dismiss} once"
         if HISTORY_ID in names:
-            text = Notice(HISTORY_NOTICE, self._facts.stream_name).attach(text)
+            text = Notice(HISTORY_NOTICE, self._info.stream_name).attach(text)
         self._plugins.notices.warn(text)

@@ -15,8 +15,8 @@ from collect_node.grouping import group_pairs
 from collect_node.plugin import CollectError, Source
 from collect_node.plugin.notices import SCHEMA_CHANGE, Notice
 from node.core.protocol.jobs import JobKind
-from node.execution.host.facts import JobFacts
 from node.execution.host.job_calls import JobCall
+from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.stale_copies import find_stale_copies
@@ -50,34 +50,34 @@ class OmissionsJob(JobCall[Differences]):
     patterns: tuple[str, ...] = ()
 
 
-async def list_omission_warnings(facts: JobFacts, source: Source) -> list[str]:
+async def list_omission_warnings(info: JobInfo, source: Source) -> list[str]:
     """Warn of the tables that the task selects, and that its source cannot read."""
     if not isinstance(source, OmitsTables):
         return []
-    reasons = _select_tables(facts, await source.list_unreadable_tables())
+    reasons = _select_tables(info, await source.list_unreadable_tables())
     remedy = "if you do not need them, add them to the source's option `exclude`"
     return [f"{describe_omitted_tables(reasons)}; {remedy}"] if reasons else []
 
 
-async def report_omitted_tables(facts: JobFacts, notices: JobNotices, source: Source) -> None:
+async def report_omitted_tables(info: JobInfo, notices: JobNotices, source: Source) -> None:
     """Every run warns of unreadable tables. Only the first names those that are left out by design."""
-    for warning in await list_omission_warnings(facts, source):
+    for warning in await list_omission_warnings(info, source):
         notices.warn(warning)
-    if isinstance(source, OmitsTables) and not (facts.job.stream_states or source.captures_changes):
-        reasons = _select_tables(facts, await source.list_extension_tables())
+    if isinstance(source, OmitsTables) and not (info.job.stream_states or source.captures_changes):
+        reasons = _select_tables(info, await source.list_extension_tables())
         if reasons:
             notices.report_schema_change(Notice(SCHEMA_CHANGE).attach(describe_omitted_tables(reasons)))
 
 
-def _select_tables(facts: JobFacts, reasons: Mapping[str, str]) -> dict[str, str]:
-    return {name: reason for name, reason in reasons.items() if not merge_stream_rules(facts.spec, name).skip}
+def _select_tables(info: JobInfo, reasons: Mapping[str, str]) -> dict[str, str]:
+    return {name: reason for name, reason in reasons.items() if not merge_stream_rules(info.spec, name).skip}
 
 
 async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differences:
     """Compare the definitions of the source with those of each sink."""
     async with plugins.open_source() as source, contextlib.AsyncExitStack() as stack:
         ends: list[Any] = [require_capability(source, ReadsDefinitions)]
-        for index in range(len(plugins.facts.spec.sink)):
+        for index in range(len(plugins.info.spec.sink)):
             is_database = issubclass(plugins.read_sink_options(index)[0], ReadsDefinitions)
             ends.append(await stack.enter_async_context(plugins.open_sink(index)) if is_database else None)
         definitions = await gather_results(map(_read_definitions, ends))
@@ -87,7 +87,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
     original.objects = [
         item
         for item in original.objects
-        if item.kind not in STANDALONE_KINDS or not merge_stream_rules(plugins.facts.spec, item.table).skip
+        if item.kind not in STANDALONE_KINDS or not merge_stream_rules(plugins.info.spec, item.table).skip
     ]
 
     total = Differences(unlisted=original.unlisted)
@@ -108,7 +108,7 @@ async def find_differences(plugins: JobPlugins, call: OmissionsJob) -> Differenc
 
 async def _match_other_schemas(plugins: JobPlugins, patterns: Sequence[str]) -> dict[str, list[str]]:
     """Return `Differences.other_tables` for a source that reads only the default schema."""
-    spec = plugins.facts.spec
+    spec = plugins.info.spec
     own = spec.source.get("schema", "")
     if not (patterns and own in DEFAULT_SCHEMAS and has_schemas(spec.source)):
         return {}
@@ -129,10 +129,10 @@ def _locate_copies(plugins: JobPlugins, call: OmissionsJob, index: int) -> dict[
     A task with a single stream has the table that its source names, or "" for a query.
     """
     sink, options = plugins.read_sink_options(index)
-    source = plugins.facts.spec.source
+    source = plugins.info.spec.source
     only = source.get(find_table_option(source["plugin"]) or "table") or ""
     choose_column = functools.partial(sink.choose_column, options)
-    overrides = plugins.facts.spec.sink[index].get("types") or {}
+    overrides = plugins.info.spec.sink[index].get("types") or {}
     return {
         stream or only: CopiedPlace(tables[index], choose_column, overrides) for stream, tables in call.copied.items()
     }

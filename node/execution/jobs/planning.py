@@ -35,8 +35,8 @@ from node.execution.checks.replaced_server import needs_server_id
 from node.execution.checks.shared_names import bind_sampled_names, bind_shared_names
 from node.execution.checks.subjects import PlannedRun
 from node.execution.host.binding import MAX_LISTED_NAMES, suggest_name
-from node.execution.host.facts import JobFacts
 from node.execution.host.fallbacks import suppress_shortcut_error
+from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.merged_tables import check_merged_tables
@@ -104,10 +104,10 @@ class RunPlanner:
 
     def __init__(self, plugins: JobPlugins, control: JobControl, describe_error: DescribeError) -> None:
         self._plugins = plugins
-        self._facts = plugins.facts
+        self._info = plugins.info
         self._control = control
         self._describe_error = describe_error
-        self._source_step = self.step = plugins.facts.source_step
+        self._source_step = self.step = plugins.info.source_step
         self._temporary: list[Exception] = []
         """The temporary errors of the streams since the last one that was planned."""
         self.published: FinalProgress | None = None
@@ -116,7 +116,7 @@ class RunPlanner:
         """Those of the streams that this job has copied."""
         self._server_id: str | None = None
         self._warnings: list[str] = []
-        self._hints = {**plugins.facts.job.hints, "full_streams": 1}
+        self._hints = {**plugins.info.job.hints, "full_streams": 1}
         self._sharded_streams = 1
         self._references: dict[tuple[int, str], References] = {}
         """(index of a sink, stream) -> how its table is connected to others."""
@@ -124,7 +124,7 @@ class RunPlanner:
     async def plan_run(self) -> FixedPlan:
         """Return the plan of the run. Raises PlanInterrupted, and the errors of plugins."""
         async with self._plugins.open_source() as source:
-            if collects_several_streams(self._facts, source):
+            if collects_several_streams(self._info, source):
                 plan = await self._plan_streams(source)
             else:
                 await self._control.wait_interruptibly(lambda: self._bind_combined_streams(source))
@@ -132,7 +132,7 @@ class RunPlanner:
                 plugins = await self._control.wait_interruptibly(lambda: narrow_to_only_stream(self._plugins, source))
                 plan = await self._plan_shards(source, plugins or self._plugins)
             await self._control.wait_interruptibly(
-                lambda: report_omitted_tables(self._facts, self._plugins.notices, source)
+                lambda: report_omitted_tables(self._info, self._plugins.notices, source)
             )
         check_plan_size(plan.shards)
         return plan
@@ -185,9 +185,9 @@ class RunPlanner:
 
     def _skip_appended_stream(self, stream: StreamPlan) -> StreamPlan:
         """In a retry, leave out a stream that the retried run has appended, unless it has started over since."""
-        job = self._facts.job
+        job = self._info.job
         is_published = job.hints.get(PUBLISHED_STREAMS_HINT, {}).get(stream.name) == stream.generation
-        if is_published and not stream.status and appends_all_rows(self._facts, stream):
+        if is_published and not stream.status and appends_all_rows(self._info, stream):
             return replace(_recall_stream(stream.name, job.stream_states.get(stream.name)), status="succeeded")
         return stream
 
@@ -208,7 +208,7 @@ class RunPlanner:
     async def _describe_ahead(self, source: Source, names: Sequence[str]) -> None:
         if isinstance(source, ReadsSmallStreams):
             with suppress_shortcut_error(self._plugins.notices.log_event):
-                spec = self._facts.spec
+                spec = self._info.spec
                 await source.describe_ahead([name for name in names if not streams.merge_stream_rules(spec, name).skip])
 
     async def choose_streams(
@@ -219,7 +219,7 @@ class RunPlanner:
         `replaced`: for a job without their states, the streams whose copies the earlier runs have replaced.
         `has_bound_names`: for such a job, the earlier runs have matched the task's names, so it reads no sample.
         """
-        job = self._facts.job
+        job = self._info.job
         chosen = []
         try:
             names = await source.list_streams()
@@ -228,7 +228,7 @@ class RunPlanner:
                 raise
             return _plan_empty_inbox(job.stream_states)
 
-        unmatched = find_unmatched_patterns(self._facts, names)
+        unmatched = find_unmatched_patterns(self._info, names)
         if not has_bound_names:
             await bind_shared_names(self._plugins, names)
         labels = assign_stream_labels(self._plugins, names)
@@ -238,10 +238,10 @@ class RunPlanner:
             state = job.stream_states.get(name)
             stream = replace(_recall_stream(name, state), label=labels[name], status="skipped")
             try:
-                is_skipped = streams.merge_stream_rules(self._facts.spec, name).skip
+                is_skipped = streams.merge_stream_rules(self._info.spec, name).skip
                 if not is_skipped and self._plugins.binder.admit_table(name, is_first_look=True):
                     stream = await choose_stream(
-                        self._facts,
+                        self._info,
                         source,
                         name,
                         labels[name],
@@ -253,23 +253,23 @@ class RunPlanner:
                 stream = await self._mark_stream_failed(stream, error)
             chosen.append(stream)
 
-        await check_cursor_field(self._facts, source, chosen)
+        await check_cursor_field(self._info, source, chosen)
         await self._plugins.raise_held_alerts()
         return chosen + await self._plan_absent_streams(names, unmatched)
 
     def _hash_rules(self, name: str) -> str:
-        return streams.hash_stream_rules(self._facts.spec, name, self._facts.registry)
+        return streams.hash_stream_rules(self._info.spec, name, self._info.registry)
 
     async def _plan_absent_streams(self, names: Sequence[str], unmatched: Collection[str]) -> list[StreamPlan]:
         """Plan the streams that earlier runs or `[streams]` name, but that are not among the `names` of the source.
 
         `unmatched`: the tables of `[streams]` that match no stream.
         """
-        states = self._facts.job.stream_states
+        states = self._info.job.stream_states
         absent = []
         for name in sorted({*states, *unmatched} - {"", *names}):
             state = states.get(name)
-            if name in unmatched and _is_required_stream(self._facts, name):
+            if name in unmatched and _is_required_stream(self._info, name):
                 reason = (
                     f"the source no longer has it, but [streams] names it; {suggest_name(name, names)} {GONE_REMEDY}"
                 )
@@ -282,7 +282,7 @@ class RunPlanner:
         self, name: str, state: StreamState | None, *, configured: bool
     ) -> list[StreamPlan]:
         """Alert once about a stream that the source no longer has, or a pattern in [streams] that matches none."""
-        if state is not None and state.plan.sinks and state.plan.task_generation == self._facts.job.generation:
+        if state is not None and state.plan.sinks and state.plan.task_generation == self._info.job.generation:
             warning = "the source no longer has it; what was collected stays in the sinks"
         elif configured:
             warning = "no table matches this section of [streams]"
@@ -290,7 +290,7 @@ class RunPlanner:
             return []
 
         # An API has the endpoints that the task names, so only an edit can remove one.
-        is_left_out = has_endpoints(self._facts.spec) or streams.merge_stream_rules(self._facts.spec, name).skip
+        is_left_out = has_endpoints(self._info.spec) or streams.merge_stream_rules(self._info.spec, name).skip
         if state and state.plan.sinks and is_left_out:
             return []
         if state is None or state.plan.status != "missing":
@@ -300,13 +300,13 @@ class RunPlanner:
     async def _report_mixed_folders(self) -> None:
         """Alert about the files that the task wrote before it started over with a folder for each stream."""
         plugins = self._plugins
-        if not plugins.facts.job.generation or plugins.facts.job.stream_states.keys() - {""}:
+        if not plugins.info.job.generation or plugins.info.job.stream_states.keys() - {""}:
             return
-        for index, table in enumerate(plugins.facts.spec.sink):
-            if plugins.facts.registry.locate_output(table):
+        for index, table in enumerate(plugins.info.spec.sink):
+            if plugins.info.registry.locate_output(table):
                 with contextlib.suppress(CollectError):  # the streams report it
                     async with plugins.open_sink(index) as sink:
-                        if isinstance(sink, Verifiable) and (await sink.read_history(plugins.facts.job.key.task)).run:
+                        if isinstance(sink, Verifiable) and (await sink.read_history(plugins.info.job.key.task)).run:
                             self._warnings.append(MIXED_FOLDER_WARNING.format(table["path"]))
                             await plugins.notices.raise_alert(self._warnings[-1])
 
@@ -326,7 +326,7 @@ class RunPlanner:
         failure = self._describe_error(error, self.step)
         if failure.retryable:
             self._temporary.append(error)
-            if self._facts.job.attempt <= PATIENT_ATTEMPTS or len(self._temporary) >= MAX_FAILURES_IN_A_ROW:
+            if self._info.job.attempt <= PATIENT_ATTEMPTS or len(self._temporary) >= MAX_FAILURES_IN_A_ROW:
                 raise error
         generation = error.generation if isinstance(error, SinkConflict) else stream.sink_generation
         return replace(stream, status="failed", error=failure.error, fault=failure.fault, sink_generation=generation)
@@ -339,7 +339,7 @@ class RunPlanner:
             return await self._plan_shards(source, rewind_job(plugins, needed))
 
     async def _plan_with_sinks(self, source: Source, plugins: JobPlugins) -> FixedPlan:
-        facts = plugins.facts
+        info = plugins.info
         plan = await self._ask_source(source, plugins)
         if not source.declares_fields:
             await self._control.wait_interruptibly(lambda: bind_sampled_names(plugins, plan.shards, source.schema))
@@ -347,8 +347,8 @@ class RunPlanner:
         self.step = JobStep("transform", "fields")
         bind_run_keys(plugins)
 
-        if is_small_source(plugins.facts, source):
-            single = plugins.derive_plugins(replace(facts.job, hints={**facts.job.hints, "shards": 1}))
+        if is_small_source(plugins.info, source):
+            single = plugins.derive_plugins(replace(info.job, hints={**info.job.hints, "shards": 1}))
             whole = plan if len(plan.shards) == 1 else await self._ask_source(source, single)
             if len(whole.shards) == 1:
                 published = await publish_plan(plugins, whole, self._control)
@@ -359,28 +359,28 @@ class RunPlanner:
         async with contextlib.AsyncExitStack() as stack:
             sinks = [
                 await stack.enter_async_context(self._verify_sink(plugins, sink_index, source))
-                for sink_index in range(len(facts.spec.sink))
+                for sink_index in range(len(info.spec.sink))
             ]
             bind_table_keys(plugins)  # only now, because a sink may know the keys of its rows
             for index, sink in enumerate(sinks):
                 if sink.effect is Effect.EXACTLY_ONCE:
-                    self.step = facts.name_sink_step(index)
-                    agreed = await agree_on_plan(facts, index, sink, plan)
+                    self.step = info.name_sink_step(index)
+                    agreed = await agree_on_plan(info, index, sink, plan)
                     await adopt_copied_stream(self._plugins.notices, plugins, sink, agreed, plan.shards)
                     return agreed
         return plan
 
     async def _ask_source(self, source: Source, plugins: JobPlugins) -> FixedPlan:
-        facts = plugins.facts
+        info = plugins.info
         self.step = self._source_step
         source.schema = Schema()
         source.source_state = {}
         source.highest_cursor = None
         if isinstance(source, HasTimeZone):  # one source plans all streams, and each has the zones of its own table
             source.context = replace(source.context, time_zones=plugins.get_time_zones())
-        hints = {**self._hints, **facts.job.hints, "shard_bytes": choose_shard_bytes(facts, self._sharded_streams)}
+        hints = {**self._hints, **info.job.hints, "shard_bytes": choose_shard_bytes(info, self._sharded_streams)}
         request = replace(plugins.build_request(), hints=hints)
-        if facts.spec.limit:  # each shard counts only its own rows
+        if info.spec.limit:  # each shard counts only its own rows
             request = replace(request, hints={**request.hints, "shards": 1})
         shards = await self._control.wait_interruptibly(lambda: source.plan(request))
         if shards is None:
@@ -391,15 +391,15 @@ class RunPlanner:
 
     async def _identify_server(self, source: Source, planned: Sequence[JobPlugins]) -> None:
         """Ask the source for its id once, and only if one of these streams needs it."""
-        is_needed = self._server_id is None and any(needs_server_id(stream.facts) for stream in planned)
+        is_needed = self._server_id is None and any(needs_server_id(stream.info) for stream in planned)
         if is_needed and isinstance(source, IdentifiesServer):
             self._server_id = (await source.identify_server()).database
 
     def _fix_plan(self, source: Source, plugins: JobPlugins, shards: Sequence[ShardPlan]) -> FixedPlan:
         """Check what the source has just planned."""
-        facts = plugins.facts
-        job = facts.job
-        if any(shard.restarts for shard in shards) and not facts.can_discard_run:
+        info = plugins.info
+        job = info.job
+        if any(shard.restarts for shard in shards) and not info.can_discard_run:
             shards = [replace(shard, restarts=False) for shard in shards]
         run = PlannedRun(
             plugins=plugins,
@@ -419,31 +419,31 @@ class RunPlanner:
     @contextlib.asynccontextmanager
     async def _verify_sink(self, plugins: JobPlugins, index: int, source: Source) -> AsyncIterator[Sink]:
         """Create a sink, and compare it with what the mesh knows."""
-        self.step = plugins.facts.name_sink_step(index)
+        self.step = plugins.info.name_sink_step(index)
         sink = await plugins.create_sink(index)
         try:
             if isinstance(sink, Verifiable):
                 await compare_with_nightly_cursor(plugins, index, source, sink)
                 await verify_sink(plugins, index, sink, may_rewind=True)
                 self._plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
-            stream = plugins.facts.stream_name
+            stream = plugins.info.stream_name
             if stream and isinstance(sink, HasReferences) and (index, stream) not in self._references:
-                self._references[index, stream] = await sink.find_references(plugins.facts.job.key.task)
+                self._references[index, stream] = await sink.find_references(plugins.info.job.key.task)
             yield sink
         finally:
             with contextlib.suppress(Exception):  # the plan is stored whatever happens here
                 await sink.shutdown()
 
 
-async def agree_on_plan(facts: JobFacts, index: int, sink: Sink, plan: FixedPlan) -> FixedPlan:
+async def agree_on_plan(info: JobInfo, index: int, sink: Sink, plan: FixedPlan) -> FixedPlan:
     """Return the plan of this run. The first plan stored in the sink wins.
 
     On both sides of a network partition a steward may plan the same run. The source, or the number of nodes, may look
     different there, so the plans may differ. Each side would then publish its own shards, duplicating rows. So the plan
     is stored in the sink as the position of a shard named "plan", which only one side can move from null.
     """
-    context = facts.build_sink_context(index, shard="plan")
-    own = facts.checkpoints.encrypt(msgspec.to_builtins(plan))
+    context = info.build_sink_context(index, shard="plan")
+    own = info.checkpoints.encrypt(msgspec.to_builtins(plan))
     if isinstance(sink, OpensAtPosition):
         stored = (await sink.open_at(context, own)).position
     else:
@@ -454,28 +454,28 @@ async def agree_on_plan(facts: JobFacts, index: int, sink: Sink, plan: FixedPlan
             await sink.commit(None, Checkpoint(own))
         except PositionMoved as moved:
             stored = moved.position
-    return plan if stored in (None, own) else msgspec.convert(facts.checkpoints.decrypt(stored), FixedPlan)
+    return plan if stored in (None, own) else msgspec.convert(info.checkpoints.decrypt(stored), FixedPlan)
 
 
-def collects_several_streams(facts: JobFacts, source: Source) -> bool:
+def collects_several_streams(info: JobInfo, source: Source) -> bool:
     """Check whether the run has a plan, a cursor and a destination for each stream."""
-    combined = facts.spec.combine_streams or facts.spec.mode == "range"
+    combined = info.spec.combine_streams or info.spec.mode == "range"
     return not combined and source.has_streams(source.options)
 
 
 def narrow_to_stream(plugins: JobPlugins, stream: StreamPlan) -> JobPlugins:
     """Return the plugins that plan one of several streams."""
-    state = plugins.facts.job.stream_states.get(stream.name)
+    state = plugins.info.job.stream_states.get(stream.name)
     notes = state.source_state if state and continues_stream(stream, state) else {}
-    return plugins.derive_plugins(replace(narrow_job(plugins.facts.job, stream, state), notes=notes))
+    return plugins.derive_plugins(replace(narrow_job(plugins.info.job, stream, state), notes=notes))
 
 
-def appends_all_rows(facts: JobFacts, stream: StreamPlan) -> bool:
+def appends_all_rows(info: JobInfo, stream: StreamPlan) -> bool:
     """Check whether each run adds all rows of the stream to a sink again."""
     if stream.mode != "full":
         return False
-    for table in streams.narrow_spec(facts.spec, stream, facts.registry).sink:
-        traits = facts.registry.get_sink_traits(table)
+    for table in streams.narrow_spec(info.spec, stream, info.registry).sink:
+        traits = info.registry.get_sink_traits(table)
         default_mode = "replace" if "replace" in traits.modes else "append"
         if traits.is_log or (table.get("mode") or default_mode) == "append":
             return True
@@ -489,25 +489,25 @@ def continues_stream(stream: StreamPlan, state: StreamState) -> bool:
 
 async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugins:
     """Return the plugins of a task with a single stream. Its sinks get the source's key if they need one."""
-    facts = plugins.facts
-    job = facts.job
-    spec = facts.spec
+    info = plugins.info
+    job = info.job
+    spec = info.spec
     # At a site, `_site` in a key may mean a column of the source. Only the description of the stream can tell.
-    may_name_site_column = facts.names_site_in_key() and not source.captures_changes
-    if not (streams.needs_source_key(spec, facts.registry) or may_name_site_column):
+    may_name_site_column = info.names_site_in_key() and not source.captures_changes
+    if not (streams.needs_source_key(spec, info.registry) or may_name_site_column):
         return plugins
 
-    stream = streams.choose_stream_settings(spec, "", await source.describe_stream(""), facts.registry, has_cursor=True)
+    stream = streams.choose_stream_settings(spec, "", await source.describe_stream(""), info.registry, has_cursor=True)
     stream = replace(stream, generation=job.generation, task_generation=job.generation)
     state = job.stream_states.get("")
     if state and state.published and state.plan.generation == job.generation:
-        stream = continue_only_stream(facts, stream, state.plan)
+        stream = continue_only_stream(info, stream, state.plan)
     narrowed = plugins.derive_plugins(replace(job, stream=stream))
 
     since = job.since
-    if since is not None and narrowed.facts.spec.incremental is not None:
-        if narrowed.facts.spec.incremental.lag and not (
-            source.deduplicates_overlap or has_keys_in_all_sinks(narrowed.facts.spec)
+    if since is not None and narrowed.info.spec.incremental is not None:
+        if narrowed.info.spec.incremental.lag and not (
+            source.deduplicates_overlap or has_keys_in_all_sinks(narrowed.info.spec)
         ):
             raise Permanent(
                 f"lag needs a key, and {stream.warnings[0]}",
@@ -515,17 +515,17 @@ async def narrow_to_only_stream(plugins: JobPlugins, source: Source) -> JobPlugi
                 remedy=(Phrase("set-key", "set key in [sink]"), ", or remove lag"),
             )
         if not since.inclusive:  # the steward does not know the key
-            since = Since(since.field, *compute_lower_bound(narrowed.facts.spec, since.value))
-    return plugins.derive_plugins(replace(narrowed.facts.job, since=since))
+            since = Since(since.field, *compute_lower_bound(narrowed.info.spec, since.value))
+    return plugins.derive_plugins(replace(narrowed.info.job, since=since))
 
 
 async def choose_stream(
-    facts: JobFacts, source: Source, name: str, label: str, *, rules_hash: str, was_replaced: bool
+    info: JobInfo, source: Source, name: str, label: str, *, rules_hash: str, was_replaced: bool
 ) -> StreamPlan:
     """Decide the settings and the generation of a stream, and where it starts reading."""
-    job = facts.job
-    spec = facts.spec
-    state = facts.job.stream_states.get(name)
+    job = info.job
+    spec = info.spec
+    state = info.job.stream_states.get(name)
     described = await source.describe_stream(name)
     field = streams.choose_cursor_field(spec, streams.merge_stream_rules(spec, name))
     has_cursor = bool(field or source.resumes_last_run) and await source.has_field(described, field)
@@ -538,13 +538,13 @@ async def choose_stream(
         was_replaced = streams.replaces_copy(state.plan)  # a command with other options has another state
 
     stream = streams.choose_stream_settings(
-        spec, name, described, facts.registry, has_cursor=has_cursor, was_replaced=was_replaced
+        spec, name, described, info.registry, has_cursor=has_cursor, was_replaced=was_replaced
     )
     stream = replace(stream, label=label, task_generation=job.generation, rules_hash=rules_hash, reset=reset)
     stream = replace(stream, reload=max(job.reload, state.plan.reload if state else 0))
-    stream = plan_stream_start(facts, replace(stream, serial=source.resumes_last_run), state)
+    stream = plan_stream_start(info, replace(stream, serial=source.resumes_last_run), state)
 
-    narrowed = streams.narrow_spec(spec, stream, facts.registry)
+    narrowed = streams.narrow_spec(spec, stream, info.registry)
     warnings = list(stream.warnings)
     if label:
         warnings.append(f"written as {label!r}, because another name differs only in case")
@@ -559,9 +559,9 @@ async def choose_stream(
     return replace(stream, since=compute_lower_bound(narrowed, stream.cursor), warnings=warnings)
 
 
-def _is_required_stream(facts: JobFacts, name: str) -> bool:
+def _is_required_stream(info: JobInfo, name: str) -> bool:
     """Check whether the source must have this table. One that is skipped, or that a pattern selects, may disappear."""
-    return not (is_stream_pattern(name) or streams.merge_stream_rules(facts.spec, name).skip)
+    return not (is_stream_pattern(name) or streams.merge_stream_rules(info.spec, name).skip)
 
 
 def _plan_empty_inbox(states: Mapping[str, StreamState]) -> list[StreamPlan]:
@@ -584,27 +584,27 @@ def assign_stream_labels(plugins: JobPlugins, names: Sequence[str]) -> dict[str,
 
     Many databases and file systems ignore case, so such streams would overwrite each other. A stream keeps its label.
     """
-    labels = {name: state.plan.label for name, state in plugins.facts.job.stream_states.items()}
+    labels = {name: state.plan.label for name, state in plugins.info.job.stream_states.items()}
     taken = {name.casefold() for name in labels}
     for name in sorted(set(names) - labels.keys(), reverse=True):  # the name in lower case comes first
-        sinks = map(plugins.read_sink_options, range(len(plugins.facts.spec.sink)))
+        sinks = map(plugins.read_sink_options, range(len(plugins.info.spec.sink)))
         collides = name.casefold() in taken and not all(sink.is_case_sensitive(options) for sink, options in sinks)
         labels[name] = f"{name}_{streams.hash_stream_name(name)}" if collides else ""
         taken.add(name.casefold())
     return labels
 
 
-def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
+def find_unmatched_patterns(info: JobInfo, names: Sequence[str]) -> list[str]:
     """Return the tables of `[streams]` that match no stream. Raises Permanent for a name that no run has ever seen.
 
     A misspelt name must stop the run, because its table may be meant to skip a stream or to mask its values. So
     must a pattern that selects streams with `skip = false`, as `collect copy --table` writes it.
     """
-    unmatched = [pattern for pattern in facts.spec.streams if not any(matches_name(pattern, name) for name in names)]
+    unmatched = [pattern for pattern in info.spec.streams if not any(matches_name(pattern, name) for name in names)]
     for pattern in unmatched:
-        is_needed = not is_stream_pattern(pattern) or facts.spec.streams[pattern].skip is False
+        is_needed = not is_stream_pattern(pattern) or info.spec.streams[pattern].skip is False
         # An unmatched pattern is itself recorded as a missing stream. That entry does not prove that it ever matched.
-        known = [name for name in facts.job.stream_states if name != pattern or not is_stream_pattern(name)]
+        known = [name for name in info.job.stream_states if name != pattern or not is_stream_pattern(name)]
         if is_needed and not any(matches_name(pattern, name) for name in known):
             hint = suggest_nearest_name(pattern, names, f"check the name; it has: {', '.join(names[:50])}")
             problem = Phrase("no-stream", f"has no table {pattern!r}, which [streams] names", {"name": pattern})
@@ -612,11 +612,11 @@ def find_unmatched_patterns(facts: JobFacts, names: Sequence[str]) -> list[str]:
     return unmatched
 
 
-async def check_cursor_field(facts: JobFacts, source: Source, chosen: Sequence[StreamPlan]) -> None:
+async def check_cursor_field(info: JobInfo, source: Source, chosen: Sequence[StreamPlan]) -> None:
     """Raise Permanent if no stream of a new task has a cursor. The field in [incremental] is probably misspelt."""
-    spec = facts.spec
-    section = facts.spec.incremental
-    if section is None or any(state.published for state in facts.job.stream_states.values()):
+    spec = info.spec
+    section = info.spec.incremental
+    if section is None or any(state.published for state in info.job.stream_states.values()):
         return
 
     rules = [(stream, streams.merge_stream_rules(spec, stream.name)) for stream in chosen]

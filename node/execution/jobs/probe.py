@@ -70,22 +70,22 @@ def get_probed_table(spec: TaskSpec) -> PluginTable:
 
 async def probe_connection(plugins: JobPlugins) -> ConnectionTest:
     """Run a job of `build_probe_job`. Raises what the plugins raise."""
-    facts = plugins.facts
-    traits = TRAITS[facts.source]
-    lists = facts.job.key.shard == LIST
+    info = plugins.info
+    traits = TRAITS[info.source]
+    lists = info.job.key.shard == LIST
     # The job has a sink only if the connection is probed as one; see `build_probe_job`.
-    if lists and facts.spec.sink:
+    if lists and info.spec.sink:
         raise Permanent("cannot list its tables, because its system has no source", code="options")
     if lists and (traits.is_api or traits.needs_queue):
         raise Permanent("cannot list its tables; name one in a task, and run `collect try`", code="options")
 
     async with limit_probe():
-        if facts.spec.sink:
+        if info.spec.sink:
             return ConnectionTest(note=await _probe_sink(plugins))
-        if facts.spec.source.get("url") == PROXY_PROBE_URL:
+        if info.spec.source.get("url") == PROXY_PROBE_URL:
             await _sign_in_to_proxy(plugins.prepare_source()[1])
             return ConnectionTest()
-        if traits.is_api and "connection" not in facts.spec.source:  # there is no login to test
+        if traits.is_api and "connection" not in info.spec.source:  # there is no login to test
             await _reach_web_server(plugins.prepare_source()[1])
             return ConnectionTest()
         if traits.is_api:
@@ -122,12 +122,12 @@ async def _probe_sink(plugins: JobPlugins) -> str:
 
 async def _describe_change_capture(plugins: JobPlugins) -> str:
     """Say that the changes of a database can be followed; "" if they cannot, or if that is not quickly known."""
-    facts = plugins.facts
-    connection = plugins.credentials.read_connection(facts.spec.source)
-    plugin = connection and choose_change_source({"plugin": facts.source, "url": connection.info.url})
+    info = plugins.info
+    connection = plugins.credentials.read_connection(info.spec.source)
+    plugin = connection and choose_change_source({"plugin": info.source, "url": connection.info.url})
     if plugin:
-        table = {option: value for option, value in facts.spec.source.items() if option != "table"}
-        spec = replace(facts.spec, source=table | {"plugin": plugin})
+        table = {option: value for option, value in info.spec.source.items() if option != "table"}
+        spec = replace(info.spec, source=table | {"plugin": plugin})
         with contextlib.suppress(CollectError, TimeoutError):
             async with asyncio.timeout(CHANGES_TIMEOUT), plugins.derive_for_spec(spec).open_source() as source:
                 await require_capability(source, FollowsLog).preview_changes(ChangeContext())
@@ -137,7 +137,7 @@ async def _describe_change_capture(plugins: JobPlugins) -> str:
 
 async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[ConnectionTest, dict[str, Stream]]:
     """Describe the streams of the source. Also returns them by name, as the source has discovered them."""
-    traits = TRAITS[plugins.facts.source]
+    traits = TRAITS[plugins.info.source]
     async with plugins.open_source() as source:
         try:
             discovered = await source.discover()

@@ -76,13 +76,13 @@ async def take_over_copy(plugins: JobPlugins) -> None:
 
     Call it when a sink has turned out to be foreign, so that it costs an ordinary task nothing.
     """
-    job = plugins.facts.job
+    job = plugins.info.job
     ask = plugins.process_host.ask
     is_new_task = not job.generation and job.past is not None and not job.past.last_run
     if ask is None or job.run_policy.keeps_state_in_sink or not is_new_task:
         return
 
-    if plugins.facts.follows_log:
+    if plugins.info.follows_log:
         if request := await _plan_log_takeover(plugins):
             await ask(request)
         return
@@ -96,7 +96,7 @@ async def take_over_copy(plugins: JobPlugins) -> None:
 
 
 async def _inspect_streams(plugins: JobPlugins, *, is_named: bool = True) -> list[InspectedStream]:
-    job = plugins.facts.job
+    job = plugins.info.job
     call = InspectJob(bookmarks=True, is_named=is_named)
     first = replace(job, key=replace(job.key, kind=call.kind), stream=None, stream_states={}, names=None)
     return (await TaskInspector(JobPlugins(first, plugins.process_host), call).inspect()).streams
@@ -104,7 +104,7 @@ async def _inspect_streams(plugins: JobPlugins, *, is_named: bool = True) -> lis
 
 async def _plan_log_takeover(plugins: JobPlugins) -> TakeOverCopy | None:
     """Continue at the command's position, or else load again if that loses no row. Raises Retryable while it writes."""
-    facts = plugins.facts
+    info = plugins.info
 
     async def read_log() -> SavedLog | None:
         return next((stream.sinks[0].log for stream in await _inspect_streams(plugins)), None)
@@ -120,10 +120,10 @@ async def _plan_log_takeover(plugins: JobPlugins) -> TakeOverCopy | None:
     identity = saved.identity
     state = summarize_log(saved)
     if not saved.can_continue:
-        if identity.keeps_rows and not facts.get_sink_traits(0).has(WritesFiles):
+        if identity.keeps_rows and not info.get_sink_traits(0).has(WritesFiles):
             return None
         state = replace(state, collected=[CarriedState("", identity.generation + 1, 0)])
-    return TakeOverCopy(facts.job.key, state, [identity.run], identity.created_ms, saved.revision)
+    return TakeOverCopy(info.job.key, state, [identity.run], identity.created_ms, saved.revision)
 
 
 def _can_continue(stream: InspectedStream) -> bool:

@@ -53,9 +53,9 @@ async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str
 
     `request`: that of `TaskIdentity`, by which a command is recognised if its identity `is_legacy`.
     """
-    facts = plugins.facts
+    info = plugins.info
     identity = decode_identity(history.identity)
-    if identity is None or len(facts.spec.sink) > 1:
+    if identity is None or len(info.spec.sink) > 1:
         return None
 
     own = build_log_identity(plugins)
@@ -64,8 +64,8 @@ async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str
         is_same = identity.log.options == own.options
     elif identity.request == request and not identity.is_command:
         is_same = (identity.transforms, identity.keeps_rows) == (
-            hash_transforms(facts.spec),
-            facts.keeps_deleted_rows(0),
+            hash_transforms(info.spec),
+            info.keeps_deleted_rows(0),
         )
     else:
         return None
@@ -73,7 +73,7 @@ async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str
     published = history.run if history.generation == identity.generation else ""
     saved = SavedLog(identity=identity, published=published, has_same_options=is_same)
 
-    context = replace(facts.build_sink_context(0), generation=identity.generation, shard="0")
+    context = replace(info.build_sink_context(0), generation=identity.generation, shard="0")
     stored = None
     async with plugins.open_sink(0) as sink:
         verify_shards = require_capability(sink, Verifiable).verify_shards

@@ -1,6 +1,6 @@
 """Decides how much data makes another shard worth its job, and its transactions in the source and the sinks."""
 
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 
 SHARD_BYTES = 8 << 20
 """Copying this much between two databases takes several times as long as opening and committing a shard."""
@@ -10,21 +10,21 @@ BUSY_CODE_SHARD_BYTES = 1 << 20
 """The same for rows whose cost is unknown."""
 
 
-def choose_shard_bytes(facts: JobFacts, streams: int) -> int:
+def choose_shard_bytes(info: JobInfo, streams: int) -> int:
     """Return the hint "shard_bytes" of `CollectRequest`. `streams`: how many of the run's streams need shards."""
-    if facts.spec.limits.shards:
+    if info.spec.limits.shards:
         return 0
 
-    is_busy = streams >= facts.job.hints.get("shards", 1)
-    if _has_unknown_row_cost(facts):
+    is_busy = streams >= info.job.hints.get("shards", 1)
+    if _has_unknown_row_cost(info):
         return BUSY_CODE_SHARD_BYTES if is_busy else 0
     return BUSY_SHARD_BYTES if is_busy else SHARD_BYTES
 
 
-def _has_unknown_row_cost(facts: JobFacts) -> bool:
+def _has_unknown_row_cost(info: JobInfo) -> bool:
     """Check whether rows go to code or a service, which may take any time for each. Tables and files do not."""
     stores_rows = (
-        facts.get_sink_traits(index).typed or facts.registry.locate_output(table)
-        for index, table in enumerate(facts.spec.sink)
+        info.get_sink_traits(index).typed or info.registry.locate_output(table)
+        for index, table in enumerate(info.spec.sink)
     )
-    return facts.runs_code or not all(stores_rows)
+    return info.runs_code or not all(stores_rows)

@@ -86,7 +86,7 @@ class ShardRun:
 
     @property
     def job(self) -> Job:
-        return self._run.plugins.facts.job
+        return self._run.plugins.info.job
 
     @property
     def progress(self) -> ShardProgress | None:
@@ -112,9 +112,9 @@ class ShardRun:
 
     async def _adopt_source_key(self) -> None:
         """Give the sinks the key of a source whose runs have no plan, if they need one."""
-        if not needs_source_key(self.plugins.facts.spec, self.plugins.facts.registry):
+        if not needs_source_key(self.plugins.info.spec, self.plugins.info.registry):
             return
-        self._run.step = self.plugins.facts.source_step
+        self._run.step = self.plugins.info.source_step
         source_class, context = self.plugins.prepare_source()
         source = source_class()
         await source.initialize(context)
@@ -142,7 +142,7 @@ class ShardRun:
     async def copy_rows(self, *, publish: bool) -> JobReport:
         """Move the rows of the shard through a pipeline. With `publish`, it is the only shard, and is published too."""
         # This is an incremental solo job at a site, which writes to a buffer. A replay of dead letters uses no cursor.
-        if publish and self.job.since is not None and not self.job.replay and self.plugins.facts.writes_to_buffer:
+        if publish and self.job.since is not None and not self.job.replay and self.plugins.info.writes_to_buffer:
             await self._agree_on_cursor()
         # A sink that runs on another node can ask this job to commit and stop.
         if self.job.sink_nodes:
@@ -184,14 +184,14 @@ class ShardRun:
     def defer_sinks(self) -> DeferredSinks | None:
         """Return sinks that offer the run as a shared commit, unless it cannot be one or was declined already."""
         was_declined = self._small_task is not None and self._small_task.was_declined
-        if was_declined or not may_read_before_sink(self.plugins.facts):
+        if was_declined or not may_read_before_sink(self.plugins.info):
             return None
-        return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.facts))
+        return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.info))
 
     async def _agree_on_cursor(self) -> None:
         """Store where a run without a plan starts. A restored site learns here where the run that it continues did."""
         plan = await agree_on_plan(
-            self.plugins.facts, 0, await self.plugins.create_sink(0), FixedPlan((), self.job.since)
+            self.plugins.info, 0, await self.plugins.create_sink(0), FixedPlan((), self.job.since)
         )
         self._switch_plugins(self.plugins.derive_plugins(msgspec.structs.replace(self.job, since=plan.since)))
 
@@ -219,15 +219,15 @@ class ShardRun:
         end = Checkpoint(progress.position, counts.written, progress.max_cursor) if progress else None
         is_related = results.related or (self.job.stream and self.job.stream.has_triggers)
         for index, sink in enumerate(self._sinks):
-            self._run.step = self.plugins.facts.name_sink_step(index)
+            self._run.step = self.plugins.info.name_sink_step(index)
             await remove_missing_rows(self.plugins, index, sink, counts)
             summary = _summarize_run(self.plugins, index, shards, counts, end)
             if is_related and isinstance(sink, HasReferences):
                 related = await self._summarize_related_runs(results.related, index)
-                await sink.publish_together({self.plugins.facts.spec.sink[index]["table"]: summary, **related})
+                await sink.publish_together({self.plugins.info.spec.sink[index]["table"]: summary, **related})
             else:
                 await sink.publish(summary)
-            if needs_fingerprint(self.plugins.facts, index):
+            if needs_fingerprint(self.plugins.info, index):
                 await store_fingerprint(self.plugins, index, sink)
             await warn_of_separate_twin(self.plugins, index, sink, summary)
 
@@ -249,24 +249,24 @@ class ShardRun:
                     verifiable = require_capability(sink, Verifiable)
                     await verify_sink(plugins, index, verifiable)
                     reported = dict(zip(results.shards, results.positions, strict=True))
-                    await require_shards(plugins.facts, plugins.notices, index, verifiable, reported)
+                    await require_shards(plugins.info, plugins.notices, index, verifiable, reported)
                     await review_unseen_rows(plugins, index, sink, counts)
                 self.plugins.notices.pending.add_notices(plugins.notices.pending.select_warnings())
-                runs[plugins.facts.spec.sink[index]["table"]] = _summarize_run(plugins, index, results.shards, counts)
+                runs[plugins.info.spec.sink[index]["table"]] = _summarize_run(plugins, index, results.shards, counts)
         return runs
 
     async def _create_verified_sinks(self) -> None:
         """Create the sinks, and compare them with what the mesh knows. They are shut down when the job ends."""
-        for index in range(len(self.plugins.facts.spec.sink)):
-            self._run.step = self.plugins.facts.name_sink_step(index)
+        for index in range(len(self.plugins.info.spec.sink)):
+            self._run.step = self.plugins.info.name_sink_step(index)
             sink = await self.plugins.create_sink(index)
             self._sinks += (sink,)
             if isinstance(sink, Verifiable):
                 await verify_sink(self.plugins, index, sink)
-                await require_shards(self.plugins.facts, self.plugins.notices, index, sink, self._digest_positions())
+                await require_shards(self.plugins.info, self.plugins.notices, index, sink, self._digest_positions())
             elif isinstance(sink, BuffersRecords):
                 if not (reported := self._digest_positions()):  # without shards, nothing has begun the run
-                    await sink.open(self.plugins.facts.build_sink_context(index, shard="0"))
+                    await sink.open(self.plugins.info.build_sink_context(index, shard="0"))
                 elif lost := await sink.list_lost_shards(reported):
                     raise ShardsLost(lost)
 
@@ -301,12 +301,12 @@ class ShardRun:
         # The job has rejected too many records. Report the uncommitted ones too, so that the user can see the reasons.
         if report.code == "dead-letters":
             progress.keep_uncommitted_letters()
-        if report.code in ("credentials", NOT_ADMITTED) and self.plugins.facts.captures_changes:
+        if report.code in ("credentials", NOT_ADMITTED) and self.plugins.info.captures_changes:
             # A password is changed in the database first, and in the connection a moment later.
             retryable = report.retryable or progress.has_read_records or self.job.attempt > 1
             report = msgspec.structs.replace(report, retryable=retryable)
         has_position = progress.position is not None
-        if has_position and report.retryable and self.plugins.facts.spec.source.get("temporary_slot"):
+        if has_position and report.retryable and self.plugins.info.spec.source.get("temporary_slot"):
             report = msgspec.structs.replace(
                 report, error=f"{report.error}; {_REPLICATION_SLOT_LOST}; to avoid that, {KEEP_SLOT}"
             )
@@ -337,8 +337,8 @@ def _add_shard_counts(results: ShardResults, counts: JobCounts) -> JobCounts:
 def _summarize_run(
     plugins: JobPlugins, index: int, shards: Sequence[str], counts: JobCounts, end: Checkpoint | None = None
 ) -> RunSummary:
-    facts = plugins.facts
-    summary = facts.build_summary(index, shards, counts.written, build_bookmark(plugins, end, rejected=counts.dead))
-    if (counts.dead and facts.sweeps_absent_rows(index)) or spares_unseen_rows(plugins, index):
+    info = plugins.info
+    summary = info.build_summary(index, shards, counts.written, build_bookmark(plugins, end, rejected=counts.dead))
+    if (counts.dead and info.sweeps_absent_rows(index)) or spares_unseen_rows(plugins, index):
         return msgspec.structs.replace(summary, replaces=False)
     return summary

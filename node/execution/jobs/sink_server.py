@@ -62,7 +62,7 @@ class SinkServer:
         ask = self._plugins.process_host.ask
         reader = FrameReader[SinkRequest](SinkRequest, sink_calls.MAX_MESSAGE_BYTES)
         assert ask is not None
-        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.facts.job.key.run, reader)
+        session = SessionEnd(ask, self._control.wait_interruptibly, self._plugins.info.job.key.run, reader)
         try:
             while (request := await session.receive()) is not None:
                 self._control.shielded = request.method in _COMMITS
@@ -145,7 +145,7 @@ class SinkServer:
         """The caller will stop the table of this error, but gets its remedy only in words."""
         if not (isinstance(error, TableError) and FULL_REFRESH in error.to_fault().remedies):
             return error
-        return error.narrow() if self._plugins.facts.follows_log and self._plugins.binder.has_several_streams else error
+        return error.narrow() if self._plugins.info.follows_log and self._plugins.binder.has_several_streams else error
 
     def _locate_records(
         self, errors: Sequence[RecordError], number: int, current: Sequence[Record]

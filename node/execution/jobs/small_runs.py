@@ -40,8 +40,8 @@ from node.core.protocol.run_notes import EMPTY
 from node.execution.checks.checklist import check_finished_run
 from node.execution.checks.subjects import FinishedRun
 from node.execution.host.dead_letters import DeadLetters
-from node.execution.host.facts import JobFacts
 from node.execution.host.fallbacks import report_unexpected_error
+from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.commit_queue import queue_commit
@@ -90,7 +90,7 @@ def fall_back_on_error(plugins: JobPlugins) -> Iterator[None]:
     except Exception as error:  # noqa: BLE001 -- one run's fault must not stop the others
         plugins.notices.log_event(
             FALLBACK_EVENT,
-            stream=plugins.facts.stream_name,
+            stream=plugins.info.stream_name,
             error=error.code if isinstance(error, CollectError) else type(error).__name__,
             verbose=isinstance(error, _Declined),
         )
@@ -98,116 +98,116 @@ def fall_back_on_error(plugins: JobPlugins) -> Iterator[None]:
             report_unexpected_error(error, plugins.notices.log_event)
 
 
-def find_group_sink(facts: JobFacts) -> type[CommitsGroups] | None:
+def find_group_sink(info: JobInfo) -> type[CommitsGroups] | None:
     """Return the class of the task's only sink, if it can commit groups on this node."""
-    if len(facts.spec.sink) != 1 or facts.job.sink_nodes:
+    if len(info.spec.sink) != 1 or info.job.sink_nodes:
         return None
-    sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
+    sink = info.registry.get_sink(str(info.spec.sink[0]["plugin"]))
     if not issubclass(sink, CommitsGroups):
         return None
-    if issubclass(sink, WritesFiles) and not _is_small_append(facts):
+    if issubclass(sink, WritesFiles) and not _is_small_append(info):
         return None
-    has_plan = facts.job.key.kind != JobKind.SOLO or facts.job.target
+    has_plan = info.job.key.kind != JobKind.SOLO or info.job.target
     return sink if sink.commits_plans or not has_plan else None
 
 
-def _is_small_append(facts: JobFacts) -> bool:
+def _is_small_append(info: JobInfo) -> bool:
     """Check whether the job may be one of many that each append to a folder once. A folder declines all others."""
-    job = facts.job
-    spec = facts.spec
+    job = info.job
+    spec = info.spec
     table = spec.sink[0]
     if not job.is_mesh_upgraded or table.get("mode") != "append" or table.get("replace_by"):
         return False
-    if job.run_policy.keeps_state_in_sink or job.site or facts.stream_name or (spec.name and job.batch is None):
+    if job.run_policy.keeps_state_in_sink or job.site or info.stream_name or (spec.name and job.batch is None):
         return False
     runs_once = job.sink_run == FIRST_RUN and job.mode == "full" and not spec.is_recurring
-    output = facts.registry.locate_output(table)
+    output = info.registry.locate_output(table)
     return runs_once and output is not None and output.folder == table["path"]
 
 
-def stages_files(facts: JobFacts) -> bool:
+def stages_files(info: JobInfo) -> bool:
     """Check whether the job is one of several streams that `commit_in_steps` can store."""
-    is_local = len(facts.spec.sink) == 1 and not facts.job.sink_nodes
-    if not (is_local and facts.stream_name):
+    is_local = len(info.spec.sink) == 1 and not info.job.sink_nodes
+    if not (is_local and info.stream_name):
         return False
-    sink = facts.registry.get_sink(str(facts.spec.sink[0]["plugin"]))
+    sink = info.registry.get_sink(str(info.spec.sink[0]["plugin"]))
     is_staged = issubclass(sink, WritesFiles) and sink.stages_runs and sink.effect is Effect.EXACTLY_ONCE
-    return is_staged and facts.build_sink_context(0).mode != "upsert"
+    return is_staged and info.build_sink_context(0).mode != "upsert"
 
 
-def may_commit_at_once(facts: JobFacts) -> bool:
+def may_commit_at_once(info: JobInfo) -> bool:
     """Check whether the job begins a run that can be read again, and that is no more than rows for one table."""
-    job = facts.job
-    has_sink = find_group_sink(facts) or (job.key.kind == JobKind.PLAN and stages_files(facts))
+    job = info.job
+    has_sink = find_group_sink(info) or (job.key.kind == JobKind.PLAN and stages_files(info))
     if not has_sink or job.past is None or job.resume is not None or job.replay:
         return False
-    if sweeps_by_keys(facts, 0):  # the keys are compared between the last commit and the publication
+    if sweeps_by_keys(info, 0):  # the keys are compared between the last commit and the publication
         return False
 
-    source = facts.registry.get_source(facts.source)
-    expects_each_commit = source.acknowledges and not _may_call_function_again(facts)
-    is_repeatable = source.replayable and not (expects_each_commit or facts.captures_changes)
+    source = info.registry.get_source(info.source)
+    expects_each_commit = source.acknowledges and not _may_call_function_again(info)
+    is_repeatable = source.replayable and not (expects_each_commit or info.captures_changes)
     # A shared commit can apply `on_delete` only from the second run on, when the sink has its table of keys.
-    needs_key_table = deletes_rows(facts.spec.sink[0]) and not job.past.last_run
-    return is_repeatable and not (needs_key_table or has_placeholder(facts.spec.sink[0]))
+    needs_key_table = deletes_rows(info.spec.sink[0]) and not job.past.last_run
+    return is_repeatable and not (needs_key_table or has_placeholder(info.spec.sink[0]))
 
 
-def _may_call_function_again(facts: JobFacts) -> bool:
+def _may_call_function_again(info: JobInfo) -> bool:
     """Check for a target, or the first full run of a Python function, which `acknowledges` only to time its commits.
 
     Other runs ask the sink for the function's state before they call it. A command may read an iterator of its caller.
     """
-    job = facts.job
+    job = info.job
     if job.target:
         return True
     is_new_task = job.is_first_run and job.mode == "full" and not job.run_policy.keeps_state_in_sink
-    return is_new_task and get_traits(facts.spec.source).runs_function
+    return is_new_task and get_traits(info.spec.source).runs_function
 
 
-def may_read_before_sink(facts: JobFacts) -> bool:
+def may_read_before_sink(info: JobInfo) -> bool:
     """Check whether a solo job may read its source before it has asked its sink, and so may share its commit.
 
     If an earlier attempt or run may have reached the sink, that is asked first. It may be down or have the rows, so a
     read would be wasted. A task of a batch that has committed any has a position, and `may_commit_at_once` sees that.
     """
-    job = facts.job
+    job = info.job
     is_in_batch = job.batch is not None and not job.target
     may_continue_run = bool(job.origin) and not is_in_batch
     has_left_sink_alone = job.attempt == 1 or SOURCE_FAILED_HINT in job.hints
-    return has_left_sink_alone and not may_continue_run and may_commit_at_once(facts)
+    return has_left_sink_alone and not may_continue_run and may_commit_at_once(info)
 
 
-def may_run_in_plan(facts: JobFacts) -> bool:
+def may_run_in_plan(info: JobInfo) -> bool:
     """Check whether the job that plans a small run may also read and commit it.
 
     Only a shard's job has a share of the rate. The user's code runs here only with the precautions that
     `small_streams` takes, and not if it may have crashed an earlier attempt.
     """
-    limits = facts.spec.limits
+    limits = info.spec.limits
     has_limits = limits.rate or limits.rate_key or limits.timeout
-    may_run_code = facts.stream_name and facts.job.attempt <= 1
-    allows_transforms = bool(may_run_code) or not list_code_transforms(facts)
-    return allows_transforms and not has_limits and may_commit_at_once(facts)
+    may_run_code = info.stream_name and info.job.attempt <= 1
+    allows_transforms = bool(may_run_code) or not list_code_transforms(info)
+    return allows_transforms and not has_limits and may_commit_at_once(info)
 
 
-def list_code_transforms(facts: JobFacts) -> list[type[Transform]]:
+def list_code_transforms(info: JobInfo) -> list[type[Transform]]:
     """List the transforms of the job's own stream that run the user's code."""
-    transforms = (facts.registry.get_transform(str(table["plugin"])) for table in facts.spec.transform)
+    transforms = (info.registry.get_transform(str(table["plugin"])) for table in info.spec.transform)
     return [transform for transform in transforms if not transform.typed]
 
 
-def is_small_source(facts: JobFacts, source: Source) -> bool:
+def is_small_source(info: JobInfo, source: Source) -> bool:
     """Check whether the job that has planned a single stream with this source should try `publish_plan`."""
     is_small = source.planned_bytes is not None and source.planned_bytes <= MAX_PLANNED_BYTES
-    return is_small and not (facts.spec.limits.shards or facts.stream_name) and may_run_in_plan(facts)
+    return is_small and not (info.spec.limits.shards or info.stream_name) and may_run_in_plan(info)
 
 
 async def publish_plan(plugins: JobPlugins, plan: FixedPlan, control: JobControl) -> FinalProgress | None:
     """Run and commit a plan of one shard. Returns None if the sink has declined."""
-    encoded = plugins.facts.checkpoints.encrypt(msgspec.to_builtins(plan))
+    encoded = plugins.info.checkpoints.encrypt(msgspec.to_builtins(plan))
 
     async def offer_commit(commit: RunCommit) -> bool:
-        return await queue_commit(plugins.facts, dataclasses.replace(commit, build_plan=lambda: encoded))
+        return await queue_commit(plugins.info, dataclasses.replace(commit, build_plan=lambda: encoded))
 
     progress = await run_planned_shard(derive_shard(plugins, plan), control, offer_commit)
     return progress.build_final_fields() if progress else None
@@ -215,7 +215,7 @@ async def publish_plan(plugins: JobPlugins, plan: FixedPlan, control: JobControl
 
 def derive_shard(plugins: JobPlugins, plan: FixedPlan) -> JobPlugins:
     """Return the plugins of the only shard of a plan. Its first dead letter ends it."""
-    job = add_planned_notes(plugins.facts.job, plan)
+    job = add_planned_notes(plugins.info.job, plan)
     (shard,) = plan.shards
     key = replace(job.key, kind=JobKind.SHARD, shard=shard.key)
     return plugins.derive_plugins(replace(job, key=key, plan=shard, schema=plan.schema, notes={}, dead_budget=0))
@@ -264,7 +264,7 @@ async def commit_in_steps(plugins: JobPlugins, commit: RunCommit) -> bool:
 async def finish_steps(plugins: JobPlugins, sink: Sink, run: RunSummary) -> None:
     """Publish the run of `commit_in_steps`. A job that finds its plan in the sink repeats that."""
     await sink.publish(run)
-    if needs_fingerprint(plugins.facts, 0):
+    if needs_fingerprint(plugins.info, 0):
         await store_fingerprint(plugins, 0, sink)
 
 
@@ -278,7 +278,7 @@ class HistoryCheck:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
-        self.needs_fingerprint = needs_fingerprint(plugins.facts, 0)
+        self.needs_fingerprint = needs_fingerprint(plugins.info, 0)
 
     def accepts_history(self, history: SinkHistory, has_lost_rows: bool) -> bool:  # noqa: FBT001 -- a callback
         return accepts_history(self._plugins, history, has_lost_rows)
@@ -291,17 +291,17 @@ def build_run_commit(
     plugins: JobPlugins, batches: Sequence[Batch], end: Checkpoint, *, sink: PluginContext, check: HistoryCheck
 ) -> RunCommit:
     """Describe a whole run for the job's only sink, whose context is `sink`. `end` has the number of its records."""
-    facts = plugins.facts
-    cipher = facts.checkpoints
-    shard = facts.build_sink_context(0)
+    info = plugins.info
+    cipher = info.checkpoints
+    shard = info.build_sink_context(0)
     return RunCommit(
         plugin=sink,
         shard=shard,
         batches=list(map(cipher.encrypt_batch, batches)),
         to=cipher.encrypt_checkpoint(Checkpoint(end.position, max_cursor=end.max_cursor)),
-        run=facts.build_summary(0, (shard.shard,), end.committed_records or 0, build_bookmark(plugins, end)),
-        is_full=facts.job.mode == "full",
-        allows_receipts=facts.job.is_mesh_upgraded,
+        run=info.build_summary(0, (shard.shard,), end.committed_records or 0, build_bookmark(plugins, end)),
+        is_full=info.job.mode == "full",
+        allows_receipts=info.job.is_mesh_upgraded,
         needs_fingerprint=check.needs_fingerprint,
         accepts_history=check.accepts_history,
         build_identity=check.build_identity,
@@ -400,18 +400,18 @@ class DeferredSinks(ShardSinks):
     def _remember_empty_fields(self) -> None:
         """Put the fields without a value into the bookmark, which is built before the sink can report them."""
         plugins = self._plugins
-        if get_draft(plugins.facts.job) is None:
+        if get_draft(plugins.info.job) is None:
             return
 
         names = [name for batch, _ in self._held or () for name in _list_null_fields(batch)]
         if names:
-            plugins.new_fields = merge_fields(plugins.new_fields, {plugins.facts.stream_name + EMPTY: names})
+            plugins.new_fields = merge_fields(plugins.new_fields, {plugins.info.stream_name + EMPTY: names})
 
     async def _open_late(self) -> None:
         """Check and open the sink, and give it the batches so far. Raises PositionMoved if it has some already."""
         if (held := self._held) is None:
             return
-        if self._plugins.facts.job.key.kind != JobKind.SOLO:
+        if self._plugins.info.job.key.kind != JobKind.SOLO:
             raise _Declined
 
         self._held = None

@@ -26,7 +26,7 @@ from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent, Po
 from collect_node.plugin.ordering import advance_cursor
 from node.core.forecast.streams import merge_profiles
 from node.core.protocol.jobs import FixedPlan
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.loop import JobControl
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
@@ -80,16 +80,16 @@ async def adopt_copied_stream(
     for totals in (stream.copied for stream in agreed.streams if stream.copied is not None):
         if not _commits_plans(sink):
             copied = plugins.derive_plugins(
-                replace(add_planned_notes(plugins.facts.job, agreed), run_names=totals.names)
+                replace(add_planned_notes(plugins.info.job, agreed), run_names=totals.names)
             )
             bookmark = build_bookmark(copied, Checkpoint(max_cursor=agreed.streams[0].cursor))
-            run = plugins.facts.build_summary(0, [agreed.shards[0].key], totals.written, bookmark)
+            run = plugins.info.build_summary(0, [agreed.shards[0].key], totals.written, bookmark)
             await finish_steps(plugins, sink, run)
         if shards and (warning := explain_other_snapshot(agreed.shards[0], shards[0])):
             notices.warn(warning)
 
 
-def _may_copy_stream(facts: JobFacts) -> bool:
+def _may_copy_stream(info: JobInfo) -> bool:
     """Check whether the job that plans may copy this stream.
 
     It must have no limit for a whole run, because only the steward applies these.
@@ -97,12 +97,12 @@ def _may_copy_stream(facts: JobFacts) -> bool:
     The mesh learns the new cursors when the plan is done. If the run ends before that, the next one must not store the
     same rows again. So a stream with a cursor must upsert, or leave that cursor in a bookmark.
     """
-    job = facts.job
-    is_limited = facts.spec.limit or job.min_records or facts.byte_quota is not None
+    job = info.job
+    is_limited = info.spec.limit or job.min_records or info.byte_quota is not None
     draft = get_draft(job)
-    stores_once = facts.spec.sink[0].get("mode") == "upsert" or (draft is not None and not draft.is_hidden)
+    stores_once = info.spec.sink[0].get("mode") == "upsert" or (draft is not None and not draft.is_hidden)
     is_repeatable = job.mode == "full" or stores_once
-    return is_repeatable and not is_limited and may_run_in_plan(facts)
+    return is_repeatable and not is_limited and may_run_in_plan(info)
 
 
 class CodeBudget:
@@ -185,14 +185,14 @@ class _CopiedStream:
             source_state=self.plan.notes,
         )
         self.plan = replace(self.plan, streams=(copied,))
-        return self.plugins.facts.checkpoints.encrypt(msgspec.to_builtins(self.plan))
+        return self.plugins.info.checkpoints.encrypt(msgspec.to_builtins(self.plan))
 
 
 class SmallStreamCopier:
     """Copies the small ones among `streams`. `plans`: of those that are published. `profiles`: see `BaseReport`."""
 
     def __init__(self, streams: Sequence[JobPlugins], hints: Mapping[str, Any], fix_plan: FixPlan) -> None:
-        self._streams = {stream.facts.stream_name: stream for stream in streams}
+        self._streams = {stream.info.stream_name: stream for stream in streams}
         self._hints = hints
         self._fix_plan = fix_plan
         self._parents: dict[str, Sequence[str]] = {}
@@ -206,7 +206,7 @@ class SmallStreamCopier:
 
     async def copy_streams(self, source: ReadsSmallStreams) -> None:
         """Copy the small streams. The others are planned as usual, and those that meet an error again report it."""
-        chosen = {name: stream for name, stream in self._streams.items() if _may_copy_stream(stream.facts)}
+        chosen = {name: stream for name, stream in self._streams.items() if _may_copy_stream(stream.info)}
         if not chosen:
             return
 
@@ -235,14 +235,14 @@ class SmallStreamCopier:
 
     async def _order_streams(self, sink: Sink) -> list[str]:
         """List parents before their children. Leaves out the streams that must be published together with others."""
-        tables = {name: stream.facts.spec.sink[0].get("table", "") for name, stream in self._streams.items()}
+        tables = {name: stream.info.spec.sink[0].get("table", "") for name, stream in self._streams.items()}
         known = await sink.list_references(list(tables.values())) if isinstance(sink, CommitsGroups) else {}
         references = {(0, name): known[table] for name, table in tables.items() if table in known}
-        first, *others = ({**stream.facts.spec.sink[0], "table": ""} for stream in self._streams.values())
+        first, *others = ({**stream.info.spec.sink[0], "table": ""} for stream in self._streams.values())
         if all(options == first for options in others):  # otherwise, `sink` may have looked in the wrong schema
             self.references = references
 
-        plans = [plan for stream in self._streams.values() if (plan := stream.facts.job.stream)]
+        plans = [plan for stream in self._streams.values() if (plan := stream.info.job.stream)]
         self._parents = {plan.name: plan.after for plan in order_by_references(plans, references) if not plan.together}
 
         # These tables have triggers that write other tables.
@@ -251,9 +251,9 @@ class SmallStreamCopier:
         return [name for name in ordered if name in self._parents and name not in writing]
 
     def _build_context(self, stream: JobPlugins, sink: Sink) -> CollectContext:
-        facts = stream.facts
-        context = stream.build_collect_context(facts.registry.get_source(facts.source), None)
-        encoding = sink.accepted_encoding if isinstance(sink, AcceptsEncodedRows) and not facts.spec.transform else ""
+        info = stream.info
+        context = stream.build_collect_context(info.registry.get_source(info.source), None)
+        encoding = sink.accepted_encoding if isinstance(sink, AcceptsEncodedRows) and not info.spec.transform else ""
         return replace(context, request=replace(context.request, hints={**self._hints}), accepts_encoding=encoding)
 
     async def _commit_group(self, sink: Sink, group: Mapping[str, SmallStream], log: Callable[..., None]) -> None:
@@ -262,11 +262,11 @@ class SmallStreamCopier:
         streams: dict[RunCommit, _CopiedStream] = {}
         transformed = []
         for name, read in group.items():
-            has_effect = read.batch.records or self._streams[name].facts.job.cursor is None
+            has_effect = read.batch.records or self._streams[name].info.job.cursor is None
             parents = [parent for parent in self._parents[name] if has_effect and parent not in self.plans]
             if not set(parents) <= commits.keys():  # a parent is neither published nor in this group
                 continue
-            if list_code_transforms(self._streams[name].facts) and read.batch.records:
+            if list_code_transforms(self._streams[name].info) and read.batch.records:
                 if self._budget.is_spent:
                     continue
                 transformed.append(name)
@@ -278,7 +278,7 @@ class SmallStreamCopier:
 
         for commit in await _store_commits(sink, streams):
             stream = streams[commit]
-            self.plans[stream.plugins.facts.stream_name] = stream.plan
+            self.plans[stream.plugins.info.stream_name] = stream.plan
             self.profiles = merge_profiles(self.profiles, stream.progress.build_final_fields()["streams"])
             self._rows += stream.progress.counts.read
         for name in transformed:
@@ -296,12 +296,12 @@ class SmallStreamCopier:
 
         source = _ReadStream(read, self._budget.start_clock)
         plan = self._fix_plan(source, plugins, [read.shard])
-        schema = msgspec.to_builtins(read.batch.schema) if plugins.facts.spec.transform else None
+        schema = msgspec.to_builtins(read.batch.schema) if plugins.info.spec.transform else None
         shard = derive_shard(plugins, replace(plan, schema=schema))
         shard.disposable_state = self._code_state
         changed = {**read.changed}
         progress = None
-        async with self._budget.limit_stream() if list_code_transforms(plugins.facts) else contextlib.nullcontext():
+        async with self._budget.limit_stream() if list_code_transforms(plugins.info) else contextlib.nullcontext():
             progress = await run_planned_shard(shard, JobControl(), hold_commit, source.restart)
         read.changed.clear()  # the pipeline may have decoded a sample, but the sink gets the rows as they were
         read.changed.update(changed)

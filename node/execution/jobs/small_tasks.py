@@ -56,16 +56,16 @@ from state.facts import FIRST_RUN
 
 def _may_be_small_task(plugins: JobPlugins) -> bool:
     """Check that a job is the only run of its task, and needs to know nothing of its sink before it reads."""
-    facts = plugins.facts
-    job = facts.job
-    is_only_run = job.mode == "full" and job.sink_run == FIRST_RUN and not (job.target or facts.spec.is_recurring)
-    compares_with_sink = job.run_policy.keeps_state_in_sink or facts.source_class.compares_runs
+    info = plugins.info
+    job = info.job
+    is_only_run = job.mode == "full" and job.sink_run == FIRST_RUN and not (job.target or info.spec.is_recurring)
+    compares_with_sink = job.run_policy.keeps_state_in_sink or info.source_class.compares_runs
     if compares_with_sink or not is_only_run:
         return False
     # The key and the time zone of the table would then depend on the source, which differs among the tasks.
-    if needs_source_key(facts.spec, facts.registry) or issubclass(facts.source_class, HasTimeZone):
+    if needs_source_key(info.spec, info.registry) or issubclass(info.source_class, HasTimeZone):
         return False
-    return may_read_before_sink(facts) and has_only_small_task_stages(plugins)
+    return may_read_before_sink(info) and has_only_small_task_stages(plugins)
 
 
 class _SharedHistoryCheck(HistoryCheck):
@@ -101,13 +101,13 @@ class LeaseSetup:
     """
 
     def __init__(self, plugins: JobPlugins, source_access: PluginAccess, sink: Sink) -> None:
-        facts = plugins.facts
+        info = plugins.info
         self.plugins = plugins
         self.source_access = source_access
-        self._collect_context = plugins.build_collect_context(facts.source_class, None)
-        self.rejects_error_documents = may_replace_by_document(facts)
+        self._collect_context = plugins.build_collect_context(info.source_class, None)
+        self.rejects_error_documents = may_replace_by_document(info)
 
-        self.can_write_together = can_share_transforms(facts)
+        self.can_write_together = can_share_transforms(info)
         self.transforms = SharedTransforms(plugins) if needs_transforms(plugins) and self.can_write_together else None
         self.sink = GroupSink(type(sink), sink.context)
         self.history_check = _SharedHistoryCheck(plugins)
@@ -132,7 +132,7 @@ class LeaseContext:
         setup = await asyncio.shield(self._opening)  # the other small tasks wait for it too
 
         # This is the one option of a source that the identity in a sink depends on.
-        if setup is None or small_task.facts.spec.source.get("filter") != setup.plugins.facts.spec.source.get("filter"):
+        if setup is None or small_task.info.spec.source.get("filter") != setup.plugins.info.spec.source.get("filter"):
             return None
         small_task.join_lease(setup.plugins, setup.source_access)
         return setup
@@ -164,10 +164,10 @@ class LateBundles:
 
     def ensure_lease(self, plugins: JobPlugins) -> LeaseContext | None:
         """Return the context that the job shares with similar ones. None: it could be in no bundle."""
-        facts = plugins.facts
-        job = facts.job
+        info = plugins.info
+        job = info.job
         task = parse_task_id(job.key.task)
-        if task is None or job.key.kind != JobKind.SOLO or job.batch is None or not can_queue_in_bulk(facts.task_spec):
+        if task is None or job.key.kind != JobKind.SOLO or job.batch is None or not can_queue_in_bulk(info.task_spec):
             return None
 
         other_fields = encode(replace(job, key=replace(job.key, task=""), spec=b""))
@@ -194,7 +194,7 @@ class SmallTask:
         """Read, transform and commit. Returns whether the run is published. Raises only the errors of its source."""
         self.progress.on_sinks_opened(Checkpoint(committed_records=0))
         with self._setup.sink.announce_commit():
-            context = self._setup.build_collect_context(self._plugins.facts.job.key.task)
+            context = self._setup.build_collect_context(self._plugins.info.job.key.task)
             try:
                 await self.source.read_ahead(context, self._control, is_small_run)
             finally:
@@ -223,7 +223,7 @@ class SmallTask:
         except CollectError:
             return None
 
-        sink = plugins.adopt_context(self._setup.sink.context, plugins.facts.spec.sink[0]["plugin"])
+        sink = plugins.adopt_context(self._setup.sink.context, plugins.info.spec.sink[0]["plugin"])
         end = Checkpoint(self.source.position, records)
         return build_run_commit(plugins, batches, end, sink=sink, check=self._setup.history_check)
 
@@ -247,7 +247,7 @@ class SmallTask:
         if not (self._setup.rejects_error_documents and batch.records):
             return False
         is_first = not self.progress.has_read_records
-        return reject_error_document(self._plugins.facts, batch, is_first=is_first) is not batch
+        return reject_error_document(self._plugins.info, batch, is_first=is_first) is not batch
 
     async def _store_run(self, commit: RunCommit) -> bool:
         notices = self._plugins.notices.pending

@@ -52,7 +52,7 @@ async def draft_bookmarks(
     plugins: JobPlugins, source: Source, streams: Sequence[JobPlugins], *, is_named: bool, is_piped: bool
 ) -> dict[str, BookmarkDraft]:
     """Identify the source of each stream. `is_piped`: its path is a temporary one."""
-    if not has_endpoints(plugins.facts.spec):
+    if not has_endpoints(plugins.info.spec):
         return await _draft_for_source(plugins, source, streams, is_named=is_named, is_piped=is_piped)
 
     drafts: dict[str, BookmarkDraft] = {}
@@ -65,7 +65,7 @@ async def draft_bookmarks(
 async def _draft_for_source(
     plugins: JobPlugins, source: Source, streams: Sequence[JobPlugins], *, is_named: bool, is_piped: bool
 ) -> dict[str, BookmarkDraft]:
-    table = plugins.facts.spec.source
+    table = plugins.info.spec.source
     options = drop_operational_options(type(source), table)
     options = {name: value for name, value in options.items() if name not in (*CONNECTION_KEYS, *source.stream_filters)}
     if is_piped:
@@ -86,12 +86,12 @@ async def _draft_for_source(
     drafts = {}
     for stream in streams:
         place, steps, *reading = _describe_stream(stream, options, server.schema)
-        spec = stream.facts.spec
+        spec = stream.info.spec
         own_filter = hash_filter(spec) if keeps_rows(spec.sink[0]) else ""  # it leaves the other rows alone
         by_server = hash_parts(common, [place, steps, *reading])
         by_address = hash_parts(address, [place, steps, *reading])
-        outlives_server = is_named and server.database and needs_server_id(stream.facts)
-        drafts[stream.facts.stream_name] = BookmarkDraft(
+        outlives_server = is_named and server.database and needs_server_id(stream.info)
+        drafts[stream.info.stream_name] = BookmarkDraft(
             source=by_server,
             aliases=(by_server, by_address) if outlives_server else (),
             rows=hash_parts(common, place, own_filter) if spec.sink[0].get("mode") == "upsert" else "",
@@ -104,19 +104,19 @@ async def _draft_for_source(
 
 def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema: str) -> list[object]:
     """Return what is equal whether a table is copied alone or with others."""
-    facts = stream.facts
-    if facts.stream_name:
-        options = options | {find_table_option(facts.source) or "stream": facts.stream_name}
+    info = stream.info
+    if info.stream_name:
+        options = options | {find_table_option(info.source) or "stream": info.stream_name}
     if default_schema:
         place = (options.get("schema") or default_schema, options.get("table", ""))
         schema, table = split_name(place[1], default_schema) if place[0] == ALL_SCHEMAS else place
         options = options | {"schema": schema, "table": table}
 
-    spec = facts.task_spec
-    field = choose_cursor_field(spec, merge_stream_rules(spec, facts.stream_name))
-    find = facts.registry.get_transform
-    steps = [drop_operational_options(find(step["plugin"]), step) for step in facts.spec.transform]
-    filters = [] if facts.stream_name else [spec.streams, *map(spec.source.get, facts.source_class.stream_filters)]
+    spec = info.task_spec
+    field = choose_cursor_field(spec, merge_stream_rules(spec, info.stream_name))
+    find = info.registry.get_transform
+    steps = [drop_operational_options(find(step["plugin"]), step) for step in info.spec.transform]
+    filters = [] if info.stream_name else [spec.streams, *map(spec.source.get, info.source_class.stream_filters)]
     start = spec.incremental and ordering.to_canonical(spec.incremental.start)
     return [options, steps, spec.mode, field, start, list(filter(None, filters))]
 
@@ -131,17 +131,17 @@ def _hash_account(table: dict[str, Any], source: Source, salt: str) -> str:
 
 async def may_reveal_values(stream: JobPlugins, source: Source) -> bool:
     """Check whether the state of a stream may hold a hidden value. That of files and offsets has no values of rows."""
-    facts = stream.facts
-    spec = facts.task_spec
-    if not hides_values(spec) or facts.spec.mode == "full" or (source.tracks_changes and not spec.incremental):
+    info = stream.info
+    spec = info.task_spec
+    if not hides_values(spec) or info.spec.mode == "full" or (source.tracks_changes and not spec.incremental):
         return False
-    if hides_cursor(spec, facts.stream_name):
+    if hides_cursor(spec, info.stream_name):
         return True
     # Besides the cursor, a source that `deduplicates_overlap` may save the keys of the rows near it, so that it does
     # not deliver them twice. It has no need to if the sink merges rows by key.
-    if not source.deduplicates_overlap or (has_keys_in_all_sinks(facts.spec) and not facts.get_sink_traits(0).is_log):
+    if not source.deduplicates_overlap or (has_keys_in_all_sinks(info.spec) and not info.get_sink_traits(0).is_log):
         return False
 
-    key = spec.source.get("key") or (await source.describe_stream(facts.stream_name)).schema.key  # see `BoundaryState`
-    is_hidden = functools.partial(hides_field, spec, facts.stream_name)
+    key = spec.source.get("key") or (await source.describe_stream(info.stream_name)).schema.key  # see `BoundaryState`
+    is_hidden = functools.partial(hides_field, spec, info.stream_name)
     return not key or any(map(is_hidden, [key] if isinstance(key, str) else key))

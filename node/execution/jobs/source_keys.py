@@ -30,10 +30,10 @@ class _UnknownKey(Permanent):
 
 async def identify_source_server(plugins: JobPlugins, source: Source) -> None:
     """Set `SourceFindings.server`, if the run may delete rows."""
-    facts = plugins.facts
-    if isinstance(source, ListsKeys) and any(map(deletes_rows, facts.spec.sink)):
-        server = await source.identify_origin(facts.stream_name)
-        options = drop_operational_options(facts.source_class, strip_connection_url(facts.spec.source))
+    info = plugins.info
+    if isinstance(source, ListsKeys) and any(map(deletes_rows, info.spec.sink)):
+        server = await source.identify_origin(info.stream_name)
+        options = drop_operational_options(info.source_class, strip_connection_url(info.spec.source))
         parts = (server.database, options.get("url", ""), server.instance)
         plugins.source_findings.server = tuple(part and hash_parts(part) for part in parts)
 
@@ -50,7 +50,7 @@ async def read_source_keys(
 
     """
     if read_rows is None:
-        read_rows = functools.partial(require_capability(source, ListsKeys).read_fields, plugins.facts.stream_name)
+        read_rows = functools.partial(require_capability(source, ListsKeys).read_fields, plugins.info.stream_name)
     read_keys = functools.partial(_read_keys, plugins, source, key, read_rows)
 
     try:
@@ -66,7 +66,7 @@ async def read_source_keys(
 def _list_inputs(plugins: JobPlugins, key: Sequence[str]) -> set[str]:
     """List the names that the fields of the key and their inputs have at any step."""
     names = set(key)
-    for plugin, options in reversed(plugins.facts.bind_transforms()):
+    for plugin, options in reversed(plugins.info.bind_transforms()):
         computed = plugin.describe_names(options).computed
         for name in list(names):
             names.update(computed.get(name, ()))
@@ -92,11 +92,11 @@ async def _read_keys(
                 continue
 
             keys = batch
-            if plugins.facts.spec.transform:
+            if plugins.info.spec.transform:
                 keys = await transforms.run_steps(functools.partial(_transform_keys, transforms, batch))
             names = spell_names(keys, key)
             # A document without the key was never stored, unless a transform gives it one.
-            may_lack_key = not (source.declares_fields or plugins.facts.spec.transform)
+            may_lack_key = not (source.declares_fields or plugins.info.spec.transform)
             if not (may_lack_key or _has_fields(keys, names)):
                 raise _UnknownKey(
                     f"the key {', '.join(key)} does not follow from each row of the source; choose another key",

@@ -6,7 +6,7 @@ from msgspec.structs import asdict, replace
 from collect_node.plugin import Permanent
 from collect_node.schema.connections import ConnectionStream
 from collect_node.schema.spec import PluginTable, StreamSpec
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.probe import MAX_STREAMS, limit_probe, list_streams
 from node.spec import streams
@@ -32,15 +32,15 @@ class SourceTable(ConnectionStream, kw_only=True):
 
 async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
     """List up to `MAX_STREAMS` tables. Raises Permanent if the source is not a database, and what the source raises."""
-    facts = plugins.facts
-    spec = facts.spec
-    source, table_option = _build_whole_source(facts)
+    info = plugins.info
+    spec = info.spec
+    source, table_option = _build_whole_source(info)
     listing_spec = replace(spec, source=source, streams=dict.fromkeys(spec.streams, StreamSpec()), transform=[])
     lister = plugins.derive_for_spec(listing_spec)
     async with limit_probe():
         listing, discovered = await list_streams(lister, in_detail=True)
 
-    plugin = facts.source_class
+    plugin = info.source_class
     only_table = spec.source.get(table_option)
     wanted, excluded = streams.list_stream_filters(spec.source, plugin)
     patterns = [pattern for pattern in excluded if is_stream_pattern(pattern)]
@@ -64,13 +64,13 @@ async def list_source_tables(plugins: JobPlugins) -> list[SourceTable]:
     return tables[:MAX_STREAMS]
 
 
-def _build_whole_source(facts: JobFacts) -> tuple[PluginTable, str]:
+def _build_whole_source(info: JobInfo) -> tuple[PluginTable, str]:
     """Return a source that reads all tables of the database without its log, and the option that names one table."""
-    system = load_systems().find_by_plugin(facts.source)
+    system = load_systems().find_by_plugin(info.source)
     if system is None or not (system.table_option and system.source):
         raise Permanent("is not a database, so it has no tables to list", code="options")
-    plugin = facts.registry.get_source(system.source)
+    plugin = info.registry.get_source(system.source)
     options = {field.encode_name for field in msgspec.structs.fields(plugin.Options)}
     kept = (options - _NARROWING_OPTIONS - {system.table_option}) | CONNECTION_KEYS
-    source = {option: value for option, value in facts.spec.source.items() if option in kept}
+    source = {option: value for option, value in info.spec.source.items() if option in kept}
     return source | {"plugin": system.source}, system.table_option

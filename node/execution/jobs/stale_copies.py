@@ -26,7 +26,7 @@ async def find_stale_copies(
 
     `stored`: the tables of the sink, if they are known. The sink is then not asked unless one of them may be stale.
     """
-    table = streams.add_subfolder(plugins.facts.spec.sink[index], plugins.facts.registry)
+    table = streams.add_subfolder(plugins.info.spec.sink[index], plugins.info.registry)
     # A stream whose name differs from another only in case may be stored with a hash; see `assign_stream_labels`.
     known = {*present, *(f"{name}_{streams.hash_stream_name(name)}" for name in present)}
 
@@ -43,7 +43,7 @@ async def find_stale_copies(
     else:
         return []
 
-    selected = [name for name in sorted(names) if not streams.merge_stream_rules(plugins.facts.spec, name).skip]
+    selected = [name for name in sorted(names) if not streams.merge_stream_rules(plugins.info.spec, name).skip]
     return [name for name in selected if await _has_own_rows(plugins, index, name)]
 
 
@@ -56,7 +56,7 @@ def _extract_stream_names(pattern: str, tables: Collection[str]) -> Iterator[str
 
 async def _list_copies(plugins: JobPlugins, index: int) -> Collection[str]:
     async with plugins.open_sink(index) as sink:
-        return await require_capability(sink, ListsCopies).list_copies(plugins.facts.job.key.task)
+        return await require_capability(sink, ListsCopies).list_copies(plugins.info.job.key.task)
 
 
 async def _list_folders(plugins: JobPlugins, index: int, path: str) -> list[str]:
@@ -69,7 +69,7 @@ async def _list_folders(plugins: JobPlugins, index: int, path: str) -> list[str]
 
 async def _has_own_rows(plugins: JobPlugins, index: int, name: str) -> bool:
     with contextlib.suppress(CollectError):  # the destination is of another kind, so it is not the task's
-        narrowed = plugins.derive_plugins(narrow_job(plugins.facts.job, StreamPlan(name), None))
+        narrowed = plugins.derive_plugins(narrow_job(plugins.info.job, StreamPlan(name), None))
         content = await narrowed.read_sink_content(index)
         return content.has_records and not content.is_foreign
     return False

@@ -32,17 +32,17 @@ class StepRunner:
         self._plugins = plugins
         self._given = given
         self._emit = emit
-        self.done: int = plugins.facts.job.resume or 0
+        self.done: int = plugins.info.job.resume or 0
         self.label = ""
         """Names the current step in errors."""
 
     async def run_steps(self) -> bool:
         """Run the steps that remain. Returns True, or raises the error of the first step that fails."""
-        job = self._plugins.facts.job
-        steps = self._plugins.facts.spec.steps
+        job = self._plugins.info.job
+        steps = self._plugins.info.spec.steps
         for step in steps[self.done :]:
             self.label = f"step {self.done + 1} ({step.program or 'sql'}) failed"
-            if not self._plugins.facts.spec.has_only_steps:
+            if not self._plugins.info.spec.has_only_steps:
                 self.label = f"the rows are published, but {self.label}"
             self._emit(ProgressReport(**job.report_header, position=self.done))
             try:
@@ -57,12 +57,12 @@ class StepRunner:
 
     async def _run_sql(self, step: StepSpec) -> None:
         plugins = self._plugins
-        spec = plugins.facts.spec
-        table = step.database or spec.sink[list_sql_sinks(spec, plugins.facts.registry)[0]]
+        spec = plugins.info.spec
+        table = step.database or spec.sink[list_sql_sinks(spec, plugins.info.registry)[0]]
         connection = plugins.credentials.read_connection(table)
         is_granted = connection is not None and connection.spec.allow_sql
         allowed = is_granted or plugins.process_host.policy.has_caller_rights
-        if reason := explain_forbidden_sql(table, isolated=plugins.facts.spec.isolated, allowed=allowed):
+        if reason := explain_forbidden_sql(table, isolated=plugins.info.spec.isolated, allowed=allowed):
             raise Permanent(reason, code="permission")
 
         async with plugins.open_sink_table(table) as sink, asyncio.timeout(step.timeout):
@@ -80,19 +80,19 @@ class StepRunner:
         Version 3.2.0 has run steps in UTC only in MySQL. So only there does a step follow a table that keeps UTC.
         """
         plugins = self._plugins
-        facts = plugins.facts
-        if facts.spec.data_timezone:
-            return normalize_zone(facts.spec.data_timezone)
+        info = plugins.info
+        if info.spec.data_timezone:
+            return normalize_zone(info.spec.data_timezone)
         if "mysql" not in sink.options.dialect.schemes or step.database:
             return ""
 
-        index = list_sql_sinks(facts.spec, facts.registry)[0]
-        table = facts.spec.sink[index]
+        index = list_sql_sinks(info.spec, info.registry)[0]
+        table = info.spec.sink[index]
         if has_placeholder(table):  # the first of its tables stands for all
-            names = await require_capability(sink, ListsCopies).list_copies(facts.job.key.task)
+            names = await require_capability(sink, ListsCopies).list_copies(info.job.key.task)
             table = table | {"table": min(names, default=table["table"])}
         async with plugins.open_sink_table(table) as copy:
-            history = await require_capability(copy, Verifiable).read_history(facts.job.key.task)
+            history = await require_capability(copy, Verifiable).read_history(info.job.key.task)
 
         time_zones = plugins.get_time_zones(index)
         zone = time_zones.choose_zones(history).to_instant
@@ -105,9 +105,9 @@ class StepRunner:
         await plugins.initialize_plugin(program, build_program_table(step))
 
         variables = {
-            "COLLECT_TASK": plugins.facts.spec.name or plugins.facts.job.key.task,
-            "COLLECT_TENANT": plugins.facts.job.tenant,
-            "COLLECT_RUN": plugins.facts.job.sink_run,
+            "COLLECT_TASK": plugins.info.spec.name or plugins.info.job.key.task,
+            "COLLECT_TENANT": plugins.info.job.tenant,
+            "COLLECT_RUN": plugins.info.job.sink_run,
             "COLLECT_RECORDS": str(self._given.records),
         }
         if plugins.process_host.policy.has_caller_rights:

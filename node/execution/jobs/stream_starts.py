@@ -22,15 +22,15 @@ from node.core.starts.inputs import (
     Request,
     SourceState,
 )
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from state.facts import StreamPlan, StreamState
 
 
-def plan_stream_start(facts: JobFacts, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
+def plan_stream_start(info: JobInfo, stream: StreamPlan, state: StreamState | None) -> StreamPlan:
     """Give a stream its generation, its cursor, and the settings that earlier runs have fixed.
 
     Args:
-        facts: Those of the job that plans.
+        info: That of the job that plans.
         stream: The settings that a first run would have now.
         state: What the earlier runs have left; None if there were none.
 
@@ -38,25 +38,25 @@ def plan_stream_start(facts: JobFacts, stream: StreamPlan, state: StreamState | 
         Permanent: If the start is refused.
 
     """
-    start = decide_start(_gather_stream_inputs(facts.job, stream, state))
+    start = decide_start(_gather_stream_inputs(info.job, stream, state))
     if start.action is StartAction.REFUSE:
         assert state is not None
-        raise _build_refusal(facts, stream, state.plan)
+        raise _build_refusal(info, stream, state.plan)
 
     if state and _has_fixed_settings(state) and start.action is not StartAction.START_OVER:
         stream = _keep_settings(stream, state.plan)
     cursor = state.cursor if state and start.keeps_cursor else None
-    refreshes = _asks_for_refresh(facts.job, stream, state) or _is_refresh_pending(state)
+    refreshes = _asks_for_refresh(info.job, stream, state) or _is_refresh_pending(state)
     return replace(stream, generation=start.generation, cursor=cursor, refreshes=refreshes)
 
 
-def continue_only_stream(facts: JobFacts, stream: StreamPlan, before: StreamPlan) -> StreamPlan:
+def continue_only_stream(info: JobInfo, stream: StreamPlan, before: StreamPlan) -> StreamPlan:
     """Give a task's only stream the settings that it has published with. Raises Permanent if they are gone.
 
     Its generation and its cursor were chosen before the source was asked for its key.
     """
     if _describe_lost_setting(stream, before):
-        raise _build_refusal(facts, stream, before)
+        raise _build_refusal(info, stream, before)
     return _keep_settings(stream, before)
 
 
@@ -153,6 +153,6 @@ def _describe_lost_setting(stream: StreamPlan, before: StreamPlan) -> str:
     return ""
 
 
-def _build_refusal(facts: JobFacts, stream: StreamPlan, before: StreamPlan) -> Permanent:
-    remedy = ("undo that in the source, or ", facts.suggest_rerun(stream=stream.name), " to collect it again")
+def _build_refusal(info: JobInfo, stream: StreamPlan, before: StreamPlan) -> Permanent:
+    remedy = ("undo that in the source, or ", info.suggest_rerun(stream=stream.name), " to collect it again")
     return Permanent(_describe_lost_setting(stream, before), code="schema", remedy=remedy)

@@ -104,13 +104,13 @@ async def read_sample(
     `stream`: the one to read, if there are several. By default the first that has records.
     `target`: for a task with targets, the id of the one to read. By default the first that is valid.
     """
-    result = Sample(source=plugins.facts.source)
+    result = Sample(source=plugins.info.source)
     try:
         async with contextlib.AsyncExitStack() as stack, asyncio.timeout(timeout) as limit:
-            if plugins.facts.spec.targets is not None:
+            if plugins.info.spec.targets is not None:
                 plugins = await _narrow_to_target(result, plugins, target)
             source = await stack.enter_async_context(plugins.open_source())
-            if plugins.facts.captures_changes:
+            if plugins.info.captures_changes:
                 await _sample_tables(result, source, plugins, stream, max_records)
             else:
                 await _sample_streams(result, source, plugins, stream, max_records, queues=queues)
@@ -133,14 +133,14 @@ async def read_sample(
 async def _sample_streams(
     result: Sample, whole: Source, plugins: JobPlugins, stream: str, max_records: int, *, queues: bool
 ) -> None:
-    if not get_traits(plugins.facts.spec.source).is_api:  # for an API, the first request of the sample is the check
+    if not get_traits(plugins.info.spec.source).is_api:  # for an API, the first request of the sample is the check
         await whole.check_connection()
     for narrowed in await _narrow_to_streams(result, whole, plugins, stream):
-        source = await whole.open_endpoint(narrowed.facts.stream_name) if isinstance(whole, EndpointSource) else whole
+        source = await whole.open_endpoint(narrowed.info.stream_name) if isinstance(whole, EndpointSource) else whole
         plans = await source.plan(narrowed.build_request())
-        result.stream = narrowed.facts.stream_name
+        result.stream = narrowed.info.stream_name
         result.shards = len(plans)
-        if queues or plugins.facts.replayable:
+        if queues or plugins.info.replayable:
             try:
                 await _fill_sample(result, source, narrowed, plans, max_records)
             finally:  # also when the time is up
@@ -154,10 +154,10 @@ async def _sample_streams(
 
 def _list_notes(result: Sample, source: Source, plugins: JobPlugins) -> list[str]:
     if not isinstance(source, ChoosesOptions):
-        return list_notes({CHOICES: plugins.notices.pending.fields.get(plugins.facts.stream_name + CHOICES, [])})
+        return list_notes({CHOICES: plugins.notices.pending.fields.get(plugins.info.stream_name + CHOICES, [])})
     choices = plugins.notices.mask_text(source.describe_choices())
     times = [name for name, kind in result.fields.items() if kind in INSTANT_KINDS]
-    key = propose_key(plugins.facts, result.records)
+    key = propose_key(plugins.info, result.records)
     return list_notes({CHOICES: [choices] if choices else [], TIMES: times, PROPOSED_KEY: key})
 
 
@@ -166,10 +166,10 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
 
     Its `collect` would create objects on the server, such as a replication slot.
     """
-    changes = build_change_context(plugins.facts.job, plugins.facts.spec, plugins.facts.registry)
+    changes = build_change_context(plugins.info.job, plugins.info.spec, plugins.info.registry)
     preview = await require_capability(source, FollowsLog).preview_changes(changes)
     modes = ["upsert" if changes.mirrors else "append"]
-    find_unmatched_patterns(plugins.facts, list(preview.keys))
+    find_unmatched_patterns(plugins.info, list(preview.keys))
     await bind_shared_names(plugins, list(preview.keys))
 
     result.shards = 1
@@ -193,12 +193,12 @@ async def _sample_tables(result: Sample, source: Source, plugins: JobPlugins, wa
 
 async def _narrow_to_streams(result: Sample, source: Source, plugins: JobPlugins, wanted: str) -> Iterable[JobPlugins]:
     """List the streams in `result`, and return the plugins of each that may give the sample."""
-    if not collects_several_streams(plugins.facts, source):
+    if not collects_several_streams(plugins.info, source):
         if wanted:
             raise Permanent("has a single table; leave out --stream", code="options")
         await bind_shared_names(plugins)
         narrowed = await narrow_to_only_stream(plugins, source)
-        result.streams = [describe_stream_plan(narrowed.facts.job.stream)] if narrowed.facts.job.stream else []
+        result.streams = [describe_stream_plan(narrowed.info.job.stream)] if narrowed.info.job.stream else []
         return [narrowed]
 
     chosen = await RunPlanner(
@@ -229,17 +229,17 @@ async def read_short_sample(plugins: JobPlugins) -> Sample:
         masked = replace_surrogates(mask_record(value, plugins.credentials.secret_values))
         return masked if len(masked) <= MAX_VALUE_LENGTH else f"{masked[: MAX_VALUE_LENGTH - 1]}…"
 
-    if plugins.facts.job.hints.get(TABLES_HINT):
-        if plugins.facts.spec.targets is not None:
+    if plugins.info.job.hints.get(TABLES_HINT):
+        if plugins.info.spec.targets is not None:
             plugins = await _narrow_to_target(Sample(source=""), plugins, "")
-        return Sample(source=plugins.facts.source, tables=await list_source_tables(plugins))
+        return Sample(source=plugins.info.source, tables=await list_source_tables(plugins))
 
     result = await read_sample(
         plugins,
         MAX_RECORDS,
         timeout=TRIAL_TIMEOUT,
         queues=False,
-        stream=str(plugins.facts.job.hints.get(STREAM_HINT, "")),
+        stream=str(plugins.info.job.hints.get(STREAM_HINT, "")),
     )
 
     names = {name: format_value(name)[: MAX_VALUE_LENGTH // 2] for name in list(result.fields)[:MAX_FIELDS]}
@@ -342,7 +342,7 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
             result.fields[name] = str(field.type)
 
     result.columns = {}
-    for index, table in enumerate(plugins.facts.spec.sink):
+    for index, table in enumerate(plugins.info.spec.sink):
         sink, options = plugins.read_sink_options(index)
         chosen = {name: sink.choose_column(options, field) for name, field in fields.items()}
         if columns := {name: _format_column(column) for name, column in chosen.items() if column}:
@@ -352,13 +352,13 @@ def _describe_types(result: Sample, schema: Schema, plugins: JobPlugins) -> None
 
 def _may_become_time(name: str, plugins: JobPlugins) -> bool:
     """Check whether a sink would give a new column the type of the times that its texts spell."""
-    if not TRAITS[plugins.facts.source].is_api:
+    if not TRAITS[plugins.info.source].is_api:
         return False
     return any(
-        plugins.facts.get_sink_traits(index).typed
+        plugins.info.get_sink_traits(index).typed
         and not get_traits(table).stores_documents
         and name not in (*(table.get("key") or ()), *table.get("types", ()))
-        for index, table in enumerate(plugins.facts.spec.sink)
+        for index, table in enumerate(plugins.info.spec.sink)
     )
 
 

@@ -13,7 +13,7 @@ from collect_node.plugin.remedies import SetOption
 from collect_node.plugin.values import to_json_value
 from collect_node.plurals import format_count
 from node.execution.checks.rewinds import name_rewind
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.missing_rows import describe_table
 from node.execution.pipeline.bookmarks import read_incremental_state
@@ -27,18 +27,18 @@ from node.spec.streams import trace_key_field
 from plugins.capabilities import ListsKeys, RunsSql, TracksNewestRows, require_capability
 
 
-def _may_be_weekly(facts: JobFacts, index: int) -> bool:
+def _may_be_weekly(info: JobInfo, index: int) -> bool:
     # Runs with and without a cursor can alternate only if no edit lies between them.
-    may_alternate = not (facts.job.run_policy.tracks_edits or facts.job.target)
-    return may_alternate and facts.sweeps_absent_rows(index) and can_read_copy(facts, index)
+    may_alternate = not (info.job.run_policy.tracks_edits or info.job.target)
+    return may_alternate and info.sweeps_absent_rows(index) and can_read_copy(info, index)
 
 
 async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: Source, sink: Sink) -> None:
     """Set `SourceFindings` as the next night would. Call it before the sink is verified, which stores that."""
-    facts = plugins.facts
-    if not (_may_be_weekly(facts, index) and isinstance(source, ListsKeys)):
+    info = plugins.info
+    if not (_may_be_weekly(info, index) and isinstance(source, ListsKeys)):
         return
-    history = await require_capability(sink, Verifiable).read_history(facts.job.key.task)
+    history = await require_capability(sink, Verifiable).read_history(info.job.key.task)
     nightly = read_incremental_state(plugins, history)
     if nightly is None or (nightly.cursor is None and not nightly.is_lost):
         return
@@ -47,18 +47,18 @@ async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: S
         return
 
     field = nightly.settings.cursor_field
-    highest = await source.find_highest_cursor(facts.stream_name, field)
+    highest = await source.find_highest_cursor(info.stream_name, field)
     if highest is None:  # an empty source is left to `delete_holds`
         return
 
-    column = trace_key_field(facts.stream, field, types.INT64, facts.bind_transforms())  # a cast keeps the order
+    column = trace_key_field(info.stream, field, types.INT64, info.bind_transforms())  # a cast keeps the order
     if nightly.is_lost and not column:
         plugins.source_findings.lacks_cursor = True
         return
 
-    rewind = name_rewind(nightly, highest, facts.stream_name)
+    rewind = name_rewind(nightly, highest, info.stream_name)
     if nightly.is_lost:  # only the copy's rows can tell
-        rewind = build_dismissal_id([facts.stream_name, highest])
+        rewind = build_dismissal_id([info.stream_name, highest])
     # The cursor stays ahead of the source after a confirmed run has deleted the newest rows.
     if rewind and await _may_have_rows_above(plugins, index, sink, (field, column), highest):
         plugins.source_findings.rewind = rewind
@@ -69,11 +69,11 @@ async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, pair
 
     `pair`: the cursor field in the source, and its column; "" if a transform hides or changes it.
     """
-    facts = plugins.facts
+    info = plugins.info
     field, column = pair
     if not column:
         return True
-    copy = facts.build_copy_context(index)
+    copy = info.build_copy_context(index)
     if isinstance(sink, TracksNewestRows):
         stored = await sink.find_highest_value(copy, column, plugins.process_host.clock())
         stored = await restore_cursor_value(plugins, index, field, stored)
@@ -93,13 +93,13 @@ async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run
 
     That is so if both had run before identities had a `provenance`. It may shut the sink down.
     """
-    facts = plugins.facts
-    has_swept = _may_be_weekly(facts, index) and run.replaces and run.complete
+    info = plugins.info
+    has_swept = _may_be_weekly(info, index) and run.replaces and run.complete
     if not (has_swept and isinstance(sink, TracksNewestRows)):  # other sinks warn of any other writer themselves
         return
 
     name = build_dismissal_id("separate twin")
-    if name in list_dismissed(facts):
+    if name in list_dismissed(info):
         return
     if not (await sink.check_rows(run.task, run.generation)).has_other_writer:
         return
@@ -107,25 +107,25 @@ async def warn_of_separate_twin(plugins: JobPlugins, index: int, sink: Sink, run
     await sink.shutdown()  # the pool may have no second connection
     if not await _has_separate_twin(plugins, index):
         return
-    stored = await require_capability(sink, Comparable).count_copy(facts.build_copy_context(index)) or 0
+    stored = await require_capability(sink, Comparable).count_copy(info.build_copy_context(index)) or 0
     if stored <= run.records:
         return
 
     remedy = "point both to a new collection"
-    if facts.get_sink_traits(index).has(RunsSql):  # only an SQL table forgets its writers when it is emptied
+    if info.get_sink_traits(index).has(RunsSql):  # only an SQL table forgets its writers when it is emptied
         remedy = "empty the table and run this again, if you need none of these rows"
     plugins.notices.warn(
-        f"despite on_delete, {describe_table(facts, index)} keeps {format_count(stored - run.records, 'row')} that "
+        f"despite on_delete, {describe_table(info, index)} keeps {format_count(stored - run.records, 'row')} that "
         "this run did not read: the same copy with a cursor counts as another writer. To join the two, give them the "
         f"same name or none, then {remedy}; to dismiss this, {SetOption('expect.dismiss', name)}"
     )
 
 
 async def _has_separate_twin(plugins: JobPlugins, index: int) -> bool:
-    facts = plugins.facts
-    task = facts.job.key.task
-    assert facts.job.past is not None
+    info = plugins.info
+    task = info.job.key.task
+    assert info.job.past is not None
     writers = await read_all_writers(plugins, index)
     others = [decode_identity(identity) for writer, identity in writers.items() if writer != task]
-    request = facts.job.past.request
-    return any(other and other.run and other.copies_same_rows(request, facts.spec) for other in others)
+    request = info.job.past.request
+    return any(other and other.run and other.copies_same_rows(request, info.spec) for other in others)

@@ -22,7 +22,7 @@ from collect_node.schema.spec import DISMISS_REJECTED, TaskSpec
 from node.core.protocol.jobs import BookmarkDraft, FixedPlan, Job, JobKind
 from node.core.protocol.run_notes import EMPTY, select_source_fields
 from node.execution.host.checkpoints import CheckpointCipher
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.spec.masks import list_mask_secrets
 from node.spec.streams import list_all_transforms, merge_stream_rules, replaces_copy
@@ -82,8 +82,8 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
 
     `end`: that of its only shard, if this job has run it. `rejected`: the number of its dead letters.
     """
-    facts = plugins.facts
-    job = facts.job
+    info = plugins.info
+    job = info.job
     # The job of a target gets its bookmark from the job that runs it. If `rejected` is None, it is not counted.
     if plugins.build_bookmark is not None:
         bookmark = plugins.build_bookmark(end or Checkpoint())
@@ -100,13 +100,13 @@ def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int
     plan = job.stream or StreamPlan("", cursor_field=job.since.field if job.since else "")
     fields = merge_fields(job.known, plugins.new_fields)
     state = SavedState(
-        names=select_names(names, facts.stream_name),
-        known=select_fields(select_source_fields(fields), facts.stream_name),
-        settings=StreamPlan("", mode=facts.spec.mode, cursor_field=plan.cursor_field, sinks=plan.sinks),
-        rules=_hash_rules(facts),
+        names=select_names(names, info.stream_name),
+        known=select_fields(select_source_fields(fields), info.stream_name),
+        settings=StreamPlan("", mode=info.spec.mode, cursor_field=plan.cursor_field, sinks=plan.sinks),
+        rules=_hash_rules(info),
         places=draft.places,
         aliases=draft.aliases,
-        empty_fields=tuple(sorted({*draft.empty_fields, *fields.get(facts.stream_name + EMPTY, ())})),
+        empty_fields=tuple(sorted({*draft.empty_fields, *fields.get(info.stream_name + EMPTY, ())})),
     )
 
     cursor = draft.cursor if end is None else find_cursor(job, end)
@@ -186,8 +186,8 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
 
     state = _decode_state(plugins, bookmark)
     settings = state.settings
-    if settings and (state.rules != _hash_rules(plugins.facts) or replaces_copy(settings)):  # they no longer bind
-        if settings.mode != plugins.facts.spec.mode:
+    if settings and (state.rules != _hash_rules(plugins.info) or replaces_copy(settings)):  # they no longer bind
+        if settings.mode != plugins.info.spec.mode:
             state = state.drop_cursor()
         state = replace(state, settings=None)
     return replace(state, run=bookmark.run, generation=bookmark.generation)
@@ -195,7 +195,7 @@ def read_saved_state(plugins: JobPlugins, history: SinkHistory, source: str) -> 
 
 def read_incremental_state(plugins: JobPlugins, history: SinkHistory) -> SavedState | None:
     """Return the state of the last run that has upserted the same rows as this command, but with a cursor."""
-    draft = get_draft(plugins.facts.job)
+    draft = get_draft(plugins.info.job)
     if draft is None:
         return None
     for bookmark in sorted(decode_bookmarks(history.bookmarks).values(), key=lambda saved: saved.run, reverse=True):
@@ -225,15 +225,15 @@ def read_empty_fields(history: SinkHistory) -> tuple[str, ...]:
 
 
 def create_mask_cipher(plugins: JobPlugins) -> CheckpointCipher:
-    secrets = list_mask_secrets(list_all_transforms(plugins.facts.task_spec))
+    secrets = list_mask_secrets(list_all_transforms(plugins.info.task_spec))
     key = "\0".join(sorted(map(plugins.credentials.read_first_secret, secrets)))
     return CheckpointCipher(key=key, encrypts=bool(key))
 
 
-def _hash_rules(facts: JobFacts) -> str:
-    rule = merge_stream_rules(facts.task_spec, facts.stream_name)
-    sink = facts.task_spec.sink[0]
-    return hash_parts(facts.stream_name, rule.mode, rule.key, sink.get("mode"), sink.get("key"))
+def _hash_rules(info: JobInfo) -> str:
+    rule = merge_stream_rules(info.task_spec, info.stream_name)
+    sink = info.task_spec.sink[0]
+    return hash_parts(info.stream_name, rule.mode, rule.key, sink.get("mode"), sink.get("key"))
 
 
 def select_names(names: BoundNames, stream: str) -> BoundNames:

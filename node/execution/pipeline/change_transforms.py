@@ -41,7 +41,7 @@ from collect_node.plugin.types import NULL
 from node.core.protocol.jobs import JobStep
 from node.execution.host.change_rules import holds_mirror, publishes_changes
 from node.execution.host.dead_letters import DeadLetters
-from node.execution.host.facts import list_table_transforms
+from node.execution.host.job_info import list_table_transforms
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.reserved_names import rename_reserved_fields
 from node.execution.pipeline.traced_transforms import (
@@ -62,10 +62,10 @@ from state.facts import Fields
 
 def create_transforms(plugins: JobPlugins) -> ShardTransforms:
     """Return the transforms for the kind of source that the job has."""
-    if plugins.facts.follows_log:
+    if plugins.info.follows_log:
         return ChangeTransforms(plugins)
-    compares_runs = plugins.facts.source_class.compares_runs
-    return ComparedTransforms(plugins) if compares_runs and plugins.facts.spec.transform else ShardTransforms(plugins)
+    compares_runs = plugins.info.source_class.compares_runs
+    return ComparedTransforms(plugins) if compares_runs and plugins.info.spec.transform else ShardTransforms(plugins)
 
 
 class ComparedTransforms(TracedTransforms):
@@ -77,7 +77,7 @@ class ComparedTransforms(TracedTransforms):
             return self.apply(batch, letters)
 
         rows = remove_fields(batch, [CHANGE])
-        is_replay = bool(self._plugins.facts.job.replay)
+        is_replay = bool(self._plugins.info.job.replay)
         deletes = [number for number, kind in enumerate(kinds) if kind == "delete" and not is_replay]
         others = sorted(set(range(len(kinds))).difference(deletes))
 
@@ -89,7 +89,7 @@ class ComparedTransforms(TracedTransforms):
         # A delete may have only the key, so it cannot go through the transforms as a whole row.
         if deletes:
             keys = replace(rows, records=take_records(rows.records, deletes))
-            key = next((table["key"] for table in self._plugins.facts.spec.sink if table.get("key")), ())
+            key = next((table["key"] for table in self._plugins.info.spec.sink if table.get("key")), ())
             results |= _renumber_groups(self.find_keys(narrow_batch(keys, list(keys.records[0])), key), deletes)
 
         records = [record | {CHANGE: kinds[number]} for number in sorted(results) for record in results[number]]
@@ -116,7 +116,7 @@ class ChangeTransforms(ShardTransforms):
         if not (batch.stream or batch.records):  # a checkpoint
             return batch
         if batch.stream not in self._tables:
-            spec = self._plugins.facts.spec
+            spec = self._plugins.info.spec
             own = self._plugins.derive_for_spec(replace(spec, transform=list_table_transforms(spec, batch.stream)))
             self._tables[batch.stream] = TableTransforms(own, self._plugins)
             await self._tables[batch.stream].open(batch.stream)
@@ -154,14 +154,14 @@ class TableTransforms(TracedTransforms):
     """The transforms of one table. `plugins` has them in its spec, and `task` is the job that reports to the user."""
 
     def __init__(self, plugins: JobPlugins, task: JobPlugins) -> None:
-        facts = plugins.facts
+        info = plugins.info
         super().__init__(plugins)
         self._task = task
-        self._mirrors = holds_mirror(facts.spec, facts.registry)
+        self._mirrors = holds_mirror(info.spec, info.registry)
         self._reserved = CHANGE_FIELDS if self._mirrors else (*CHANGE_FIELDS, TABLE, SEQUENCE, LOG_POSITION)
-        self._publishes = publishes_changes(facts.spec, facts.registry)
-        self._steps = facts.bind_transforms()
-        self._keyed_sinks = [table for table in facts.spec.sink if table.get("mode") == "upsert" or self._publishes]
+        self._publishes = publishes_changes(info.spec, info.registry)
+        self._steps = info.bind_transforms()
+        self._keyed_sinks = [table for table in info.spec.sink if table.get("mode") == "upsert" or self._publishes]
         self._needs_key = bool(self._keyed_sinks)
         self._may_drop_rows = not all(plugin.describe_names(options).keeps_rows for plugin, options in self._steps)
         self._has_whole_key = False
@@ -222,7 +222,7 @@ class TableTransforms(TracedTransforms):
         if not self._needs_key:
             return tuple(traced)
 
-        rule = streams.merge_stream_rules(self._plugins.facts.spec, rows.stream)
+        rule = streams.merge_stream_rules(self._plugins.info.spec, rows.stream)
         several = self._plugins.binder.has_several_streams
         table = self._keyed_sinks[0]
         key = streams.choose_sink_key(table, rule.key or traced, stream, rule, self._steps, several=several)
@@ -234,7 +234,7 @@ class TableTransforms(TracedTransforms):
 
         spellings = {name.casefold(): name for name in traced}  # many sinks ignore the case of a key
         return tuple(
-            spellings.get(name.casefold(), name) for name in self._plugins.facts.drop_site_field(key, rows.stream)
+            spellings.get(name.casefold(), name) for name in self._plugins.info.drop_site_field(key, rows.stream)
         )
 
     def _pass_records(self, batch: Batch, letters: DeadLetters) -> Batch:
@@ -464,7 +464,7 @@ class TableTransforms(TracedTransforms):
             f"{problem} from that.",
             remedy=(
                 f"Keep the primary key as the key; or {remedy}, and then ",
-                self._task.facts.suggest_rerun(stream=rows.stream if several else ""),
+                self._task.info.suggest_rerun(stream=rows.stream if several else ""),
             ),
             code="key",
         )

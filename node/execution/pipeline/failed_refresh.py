@@ -10,12 +10,12 @@ its own bookmark, or fails because its staged rows are gone.
 from msgspec.structs import replace
 
 from collect_node.plugin import Sink, SinkHistory, Verifiable
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.task_identity import decode_identity, encode_identity
 from plugins.capabilities import ReopensGenerations, require_capability
 
 
-def has_failed_refresh(facts: JobFacts, index: int, history: SinkHistory) -> bool:
+def has_failed_refresh(info: JobInfo, index: int, history: SinkHistory) -> bool:
     """Check whether a command has begun a refresh of this sink that `roll_back_refresh` can withdraw."""
     identity = decode_identity(history.identity)
     if identity is None or not identity.is_command or identity.generation <= history.generation:
@@ -25,7 +25,7 @@ def has_failed_refresh(facts: JobFacts, index: int, history: SinkHistory) -> boo
 
     # The run "0" stands for the rows of others, which the refresh has taken over.
     has_earlier_copy = history.run not in ("", "0") and identity.before_refresh != ""
-    return has_earlier_copy and facts.get_sink_traits(index).has(ReopensGenerations)
+    return has_earlier_copy and info.get_sink_traits(index).has(ReopensGenerations)
 
 
 async def roll_back_refresh(sink: Sink, task: str, history: SinkHistory) -> None:

@@ -19,7 +19,7 @@ def select_present_values(plugins: JobPlugins, batch: Batch, highest: Any) -> li
     Without sink keys, a cursor that stayed back would store the rows above it again. So it moves, and the run warns.
     """
     now = plugins.process_host.clock()
-    if not future.is_ahead(highest, now) or issubclass(plugins.facts.source_class, HandlesFutureTimes):
+    if not future.is_ahead(highest, now) or issubclass(plugins.info.source_class, HandlesFutureTimes):
         return None
     since = plugins.build_request().since
     assert since is not None

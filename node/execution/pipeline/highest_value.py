@@ -17,13 +17,13 @@ async def find_highest_value(plugins: JobPlugins, index: int, sink: Sink | Track
     Times in the future are ignored. Returns None if there is no value, if a transform changes the field, or if the
     sink cannot tell. The rows of other writers count too, so the caller must check that the table is not shared.
     """
-    facts = plugins.facts
-    field = facts.trace_cursor_field()
+    info = plugins.info
+    field = info.trace_cursor_field()
     if not (field and isinstance(sink, TracksNewestRows)):
         return None
-    copy = CopyContext(task=facts.job.key.task, stream=facts.stream)
+    copy = CopyContext(task=info.job.key.task, stream=info.stream)
     stored = await sink.find_highest_value(copy, field, plugins.process_host.clock())
-    name = facts.spec.incremental.field if facts.spec.incremental else field
+    name = info.spec.incremental.field if info.spec.incremental else field
     return await restore_cursor_value(plugins, index, name, stored)
 
 
@@ -35,14 +35,14 @@ async def restore_cursor_value(plugins: JobPlugins, index: int, name: str, store
     if zones.get_conversion_zone("timestamp" if has_zone(stored) else "datetime") == UTC:
         return stored
 
-    facts = plugins.facts
+    info = plugins.info
     async with plugins.open_source() as source:
-        fields = (await source.describe_stream(facts.stream_name)).schema.index_fields()
+        fields = (await source.describe_stream(info.stream_name)).schema.index_fields()
     field = fields.get(name)
     if field is not None and field.type.kind in INSTANT_KINDS:
         was_instant = field.type.kind == "timestamp"
-    elif facts.job.cursor is not None:
-        was_instant = has_zone(ordering.unwrap_cursor(facts.job.cursor))
+    elif info.job.cursor is not None:
+        was_instant = has_zone(ordering.unwrap_cursor(info.job.cursor))
     else:
         return None
     return to_json_value(zones.restore_time(stored, was_instant=was_instant))

@@ -39,10 +39,10 @@ class LogIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 
 def build_log_identity(plugins: JobPlugins) -> LogIdentity:
-    facts = plugins.facts
-    spec = facts.task_spec
-    registry = facts.registry
-    source, source_options = _split_options(plugins, facts.source_class, spec.source)
+    info = plugins.info
+    spec = info.task_spec
+    registry = info.registry
+    source, source_options = _split_options(plugins, info.source_class, spec.source)
     sink, sink_options = _split_options(plugins, registry.get_sink(spec.sink[0]["plugin"]), spec.sink[0])
     steps = [drop_operational_options(registry.get_transform(step["plugin"]), step) for step in spec.transform]
     rules = {name: digest for name in spec.streams if (digest := hash_stream_rules(spec, name, registry))}
@@ -51,7 +51,7 @@ def build_log_identity(plugins: JobPlugins) -> LogIdentity:
         route=hash_parts(source, sink if get_traits(spec.source).has_replication_slot else None),
         options=hash_parts(source_options, sink_options, steps, rules, spec.combine_streams),
         is_temporary=bool(spec.source.get("temporary_slot")),
-        key=cipher.encrypt(facts.job.checkpoint_key) if cipher.encrypts else None,
+        key=cipher.encrypt(info.job.checkpoint_key) if cipher.encrypts else None,
     )
 
 

@@ -89,14 +89,14 @@ class TableReview:
     is_settled: bool
 
     def __post_init__(self) -> None:
-        self._facts = self.plugins.facts
-        self._appends = not has_keys_in_all_sinks(self._facts.spec)
-        self._run = "" if self.has_begun else self._facts.job.sink_run
+        self._info = self.plugins.info
+        self._appends = not has_keys_in_all_sinks(self._info.spec)
+        self._run = "" if self.has_begun else self._info.job.sink_run
         self._highest: Any = None
         """The cursor value up to which a restored table has all rows of the job; None if it is unknown."""
 
     async def describe_rows(self) -> NewestRows:
-        job = self._facts.job
+        job = self._info.job
         loss = await self._inspect_table()
         return NewestRows(
             loss=loss,
@@ -133,7 +133,7 @@ class TableReview:
         are no marks to rule it out.
         """
         check = self.check
-        cursor = self._facts.job.cursor
+        cursor = self._info.job.cursor
         if self.pending:
             return RowLoss.REWINDING
         if check.loss and not check.has_rows:
@@ -172,7 +172,7 @@ class TableReview:
     @property
     def _dismisses_restore(self) -> bool:
         """With several sinks, the others would get the rows twice."""
-        spec = self._facts.spec
+        spec = self._info.spec
         dismiss = spec.expect.dismiss
         return len(spec.sink) == 1 and DISMISS_RESTORED in ([dismiss] if isinstance(dismiss, str) else dismiss)
 
@@ -182,7 +182,7 @@ class TableReview:
 
     @property
     def _is_unsure(self) -> bool:
-        spec = self._facts.spec
+        spec = self._info.spec
         has_evidence = self.went_back or self._has_marks or self.check.loss or self._has_lost_marked_row()
         return not has_evidence and bool(spec.transform or self.has_deleted or deletes_rows(spec.sink[self.index]))
 
@@ -196,18 +196,18 @@ class TableReview:
         if check.has_other_writer:  # its upsert may have brought the older version, so that alone proves nothing
             return is_older and (bool(check.loss) or "missing" in check.marks)
         # Transformed values may have no order. Then any change counts, unless a run of this job has made it.
-        return is_older if self._facts.trace_cursor_field() else self.is_settled
+        return is_older if self._info.trace_cursor_field() else self.is_settled
 
     async def _find_highest_value(self) -> Any:
         """Return it in the spelling of the cursor; None if the two cannot be compared."""
-        cursor = self._facts.job.cursor
+        cursor = self._info.job.cursor
         highest = await find_highest_value(self.plugins, self.index, self.sink)
         return spell_like(highest, cursor) if ordering.get_domain(highest) == ordering.get_domain(cursor) else None
 
     def _is_end_of_own_rows(self, highest: Any) -> bool:
         """Check that the table has all rows of the job up to its highest value."""
         has_later_rows = _is_below(self.check.marked_value, highest)  # written after the loss, or by somebody else
-        is_unordered = self._facts.source_class.tracks_changes  # a late file may have brought any value
+        is_unordered = self._info.source_class.tracks_changes  # a late file may have brought any value
         return not (self.check.is_shared or has_later_rows or is_unordered)
 
     async def _renew_reread(self, pending: Reread) -> Reread:
@@ -225,46 +225,46 @@ class TableReview:
 
     @property
     def _table(self) -> str:
-        options = self._facts.spec.sink[self.index]
+        options = self._info.spec.sink[self.index]
         return f"table {options['table']!r}" if "table" in options else f"collection {options.get('collection')!r}"
 
     def _announce(self, reread: Reread) -> Reread:
         if reread.cause == "emptied":
             self.plugins.notices.warn(f"the earlier copy in {self._table} was gone, so all rows were copied again")
         elif reread.cause == "restored":
-            run = "this run" if reread.run == self._facts.job.sink_run else "the next run"
+            run = "this run" if reread.run == self._info.job.sink_run else "the next run"
             rows = "all rows again" if reread.value is None else f"again from {self._format_value(reread.value)}"
             self.plugins.notices.warn(f"{self._table} lacked its newest rows, as after a restore; {run} reads {rows}")
         return reread
 
     def _warn_of_erased_rows(self) -> None:
         """The text has no count, so that the checks before and after a run give one warning."""
-        remedy = "" if self._appends else f"; to bring them back, {self._facts.suggest_rerun('reload')}"
+        remedy = "" if self._appends else f"; to bring them back, {self._info.suggest_rerun('reload')}"
         self.plugins.notices.warn(f"rows were deleted from {self._table} since the last run, and stay deleted{remedy}")
 
     def explain_restore(self) -> tuple[str, str]:
         """Return why an append stops in a restored table, and how to close the gap; "" if there is no way."""
-        facts = self._facts
+        info = self._info
         highest = self._highest
         problem = f"published rows are missing: {self._table} lacks its newest rows, as after a restore"
         dismiss = f"{SetOption('expect.dismiss', DISMISS_RESTORED)} once"
-        if highest is None and facts.job.run_policy.inspects_sinks_first:
+        if highest is None and info.job.run_policy.inspects_sinks_first:
             return f"{problem}. To accept the gap, {dismiss}", ""
         if highest is None:  # the error offers --accept-sink
             return problem, ""
 
         problem += f", and ends at {self._format_value(highest)}"
         value = ordering.unwrap_cursor(highest)
-        if len(facts.spec.sink) > 1:  # the other sinks would get the rows twice
+        if len(info.spec.sink) > 1:  # the other sinks would get the rows twice
             return problem, ""
-        if facts.job.run_policy.keeps_state_in_sink or facts.job.target:
+        if info.job.run_policy.keeps_state_in_sink or info.job.target:
             return problem, dismiss
-        stream = f" --stream {shlex.quote(facts.stream_name)}" if facts.stream_name else ""
-        command = f"collect state set {facts.suggest_rerun().task} {shlex.quote(str(value))}{stream}"
+        stream = f" --stream {shlex.quote(info.stream_name)}" if info.stream_name else ""
+        command = f"collect state set {info.suggest_rerun().task} {shlex.quote(str(value))}{stream}"
         return problem, f"run `{command}`"
 
     def _format_value(self, value: Any) -> str:
-        return f"{self._facts.trace_cursor_field()} = {ordering.unwrap_cursor(value)}"
+        return f"{self._info.trace_cursor_field()} = {ordering.unwrap_cursor(value)}"
 
 
 def require_rewound(job: Job, index: int, reread: Reread | None) -> None:
@@ -275,12 +275,12 @@ def require_rewound(job: Job, index: int, reread: Reread | None) -> None:
 
 def rewind_job(plugins: JobPlugins, needed: RewindNeeded) -> JobPlugins:
     """Return the plugins of the same job, which now begins at the lost rows."""
-    facts = plugins.facts
-    job = facts.job
+    info = plugins.info
+    job = info.job
     since = job.since
     assert since is not None
 
-    value, inclusive = compute_lower_bound(facts.spec, needed.reread.value)
+    value, inclusive = compute_lower_bound(info.spec, needed.reread.value)
     if value is None or not (since.value is None or _is_below(since.value, value)):
         since = replace(since, value=value, inclusive=inclusive)
     stream = job.stream
@@ -291,7 +291,7 @@ def rewind_job(plugins: JobPlugins, needed: RewindNeeded) -> JobPlugins:
     job = replace(job, since=since, stream=stream, hints=hints)
     if needed.reread.cause == "emptied":
         job = replace(job, cursor=None, notes={})
-    elif facts.source_class.tracks_changes:  # it would skip the files that it has read
+    elif info.source_class.tracks_changes:  # it would skip the files that it has read
         job = replace(job, notes={key: note for key, note in job.notes.items() if key.startswith(_NODE_KEY_PREFIX)})
 
     rewound = plugins.derive_plugins(job)

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Permanent, SinkHistory, Transform
 from collect_node.plugin.faults import FULL_REFRESH
 from node.core.protocol.jobs import JobKind
-from node.execution.host.facts import JobFacts, UsedKey
+from node.execution.host.job_info import JobInfo, UsedKey
 from node.execution.host.plugins import JobPlugins
 from node.spec.masks import get_mask_secret, list_mask_secrets
 from node.spec.streams import find_last_reset, list_all_transforms
@@ -60,33 +60,33 @@ class KeyBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def bind_run_keys(plugins: JobPlugins) -> None:
     """Bind the keys to a run that has not written a row yet."""
-    if not plugins.facts.follows_log:
-        for secret in _list_secrets(plugins.facts):
+    if not plugins.info.follows_log:
+        for secret in _list_secrets(plugins.info):
             _bind_run_key(plugins, secret, plugins.credentials.read_first_secret(secret))
 
 
 def bind_table_keys(plugins: JobPlugins) -> None:
     """If the sinks keep rows, bind the keys to the job's table or change stream, unless it has bindings already."""
-    facts = plugins.facts
-    table = facts.stream_name
-    reset = _find_newest_reset(facts)
-    for secret in _list_secrets(facts):
+    info = plugins.info
+    table = info.stream_name
+    reset = _find_newest_reset(info)
+    for secret in _list_secrets(info):
         known = _list_known(plugins, table, secret)
-        if _keeps_rows(facts) and not _select_of_table(known, facts.job.generation, reset):
+        if _keeps_rows(info) and not _select_of_table(known, info.job.generation, reset):
             _bind_table_key(plugins, table, secret, plugins.credentials.read_first_secret(secret), reset)
 
 
 def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
     """Bind the keys of a run without a plan. Warn if it continues rows of which neither mesh nor sink has a binding."""
-    facts = plugins.facts
+    info = plugins.info
     if not is_resumed:
         bind_run_keys(plugins)
-    elif facts.job.resume is None and not facts.writes_to_buffer:
-        for secret in _list_secrets(facts):
-            if not _list_known(plugins, facts.stream_name, secret):
+    elif info.job.resume is None and not info.writes_to_buffer:
+        for secret in _list_secrets(info):
+            if not _list_known(plugins, info.stream_name, secret):
                 plugins.notices.warn(
                     f"the run continues after a crash, and the value of the mask_key {secret} in its first rows is "
-                    f"unknown; if it has changed since, {facts.suggest_rerun()}"
+                    f"unknown; if it has changed since, {info.suggest_rerun()}"
                 )
     bind_table_keys(plugins)
 
@@ -97,18 +97,18 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
     `published`: for a replay or a comparison, the run that the sink has published, or "" if it cannot tell. A replay
     then takes the run of its dead letter, because a run that replaces the table also discards the earlier dead letters.
     """
-    facts = plugins.facts
-    job = facts.job
-    table = batch.stream if facts.follows_log else facts.stream_name  # a replay cannot name a single stream
+    info = plugins.info
+    job = info.job
+    table = batch.stream if info.follows_log else info.stream_name  # a replay cannot name a single stream
     replay = job.replay
     # A replay has one dead letter in each batch, and its positions count from 1.
     letter_run = replay.letter_runs[batch.end - 1] if replay and replay.letter_runs else ""
 
     for step, secret, key in _iter_mask_keys(plugins, transforms, table):
         known = _list_known(plugins, table, secret)
-        reset = find_last_reset(job.stream_resets, table) if facts.captures_changes else 0
-        of_table = _select_of_table(known, job.generation, reset) if _keeps_rows(facts) else []
-        if facts.follows_log:
+        reset = find_last_reset(job.stream_resets, table) if info.captures_changes else 0
+        of_table = _select_of_table(known, job.generation, reset) if _keeps_rows(info) else []
+        if info.follows_log:
             inherited = _select_of_table(_list_known(plugins, "", secret), job.generation, reset)
         elif published is None:
             inherited = _select_of_run(known, job.sink_run)
@@ -120,14 +120,14 @@ def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: 
         _require_same_key(plugins, table, secret, key, expected)
         is_masked_already = replay is not None and replay.count_passed_transforms(batch.end) > step
         if letter_run and is_masked_already:
-            _check_masked_letter(facts, known, letter_run, key)
+            _check_masked_letter(info, known, letter_run, key)
 
-        if facts.writes_to_buffer and not buffered:
-            check_value = _compute_check_value(key, _derive_salt(facts))
+        if info.writes_to_buffer and not buffered:
+            check_value = _compute_check_value(key, _derive_salt(info))
             plugins.buffer_status.mask_keys[table, secret] = UsedKey(table, secret, reset, check_value)
-        if _keeps_rows(facts) and not of_table:
+        if _keeps_rows(info) and not of_table:
             _bind_table_key(plugins, table, secret, key, reset)
-        if job.replay and not facts.follows_log:  # the sink then names the replay as its published run
+        if job.replay and not info.follows_log:  # the sink then names the replay as its published run
             _bind_run_key(plugins, secret, key)
 
 
@@ -147,7 +147,7 @@ def find_changed_secret(plugins: JobPlugins, used: Sequence[KeyBinding]) -> str:
 
     One task with the same value is enough, because version 3.4.0 may have filled a table with several keys.
     """
-    for secret in _list_secrets(plugins.facts):
+    for secret in _list_secrets(plugins.info):
         key = plugins.credentials.read_first_secret(secret)
         known = [binding for binding in used if binding.secret == secret]
         if known and not any(binding.has_key(key) for binding in known):
@@ -155,41 +155,41 @@ def find_changed_secret(plugins: JobPlugins, used: Sequence[KeyBinding]) -> str:
     return ""
 
 
-def has_new_secret(facts: JobFacts, used: Sequence[KeyBinding]) -> bool:
+def has_new_secret(info: JobInfo, used: Sequence[KeyBinding]) -> bool:
     """Check whether the job hashes with a secret that other tasks have not `used`."""
-    return not set(_list_secrets(facts)) <= {binding.secret for binding in used}
+    return not set(_list_secrets(info)) <= {binding.secret for binding in used}
 
 
 def discard_new_bindings(plugins: JobPlugins) -> None:
     """Forget the keys that this job has bound to its table, so that a retry may use others. It must have no rows."""
-    table = plugins.facts.stream_name
+    table = plugins.info.stream_name
     names = [name for name in plugins.binder.list_bound_names(table) if name.startswith(_PREFIX)]
     plugins.binder.discard_matches(table, names)
 
 
 def recover_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory, *, is_own: bool) -> None:
     """Take the bindings from the identity in a sink. Those of another task count only if its rows are kept."""
-    facts = plugins.facts
-    generation = facts.job.generation
+    info = plugins.info
+    generation = info.job.generation
     if is_own:
         for binding in stored:
-            _record_binding(plugins, facts.stream_name, binding)
-    elif _keeps_rows(facts):
+            _record_binding(plugins, info.stream_name, binding)
+    elif _keeps_rows(info):
         for binding in _iter_stored(stored, generation, history.run if history.generation == generation else ""):
-            kept = replace(binding, generation=generation, reset=_find_newest_reset(facts))
-            _record_binding(plugins, facts.stream_name, kept)
+            kept = replace(binding, generation=generation, reset=_find_newest_reset(info))
+            _record_binding(plugins, info.stream_name, kept)
 
 
 def adopt_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory) -> None:
     """Let a comparison without state use the keys of the rows that a sink has. `stored`: from its identity."""
     for binding in _iter_stored(stored, history.generation, history.run):
-        _record_binding(plugins, plugins.facts.stream_name, replace(binding, run="", generation=None))
+        _record_binding(plugins, plugins.info.stream_name, replace(binding, run="", generation=None))
 
 
 def warn_of_earlier_keys(plugins: JobPlugins, stored: Sequence[KeyBinding]) -> None:
     """Warn if a history that is never replaced starts over with another key. `stored`: from its identity."""
-    now = (plugins.facts.job.generation, _find_newest_reset(plugins.facts))
-    for secret in _list_secrets(plugins.facts):
+    now = (plugins.info.job.generation, _find_newest_reset(plugins.info))
+    for secret in _list_secrets(plugins.info):
         versions = {(binding.generation or 0, binding.reset): binding for binding in stored if binding.secret == secret}
         if (
             versions
@@ -207,22 +207,22 @@ def list_bindings(plugins: JobPlugins, table: str) -> list[KeyBinding]:
     return [msgspec.json.decode(name.removeprefix(_PREFIX), type=KeyBinding) for name in names]
 
 
-def has_mask_keys(facts: JobFacts) -> bool:
-    return bool(_list_secrets(facts))
+def has_mask_keys(info: JobInfo) -> bool:
+    return bool(_list_secrets(info))
 
 
 def _list_known(plugins: JobPlugins, table: str, secret: str) -> list[KeyBinding]:
     return [binding for binding in list_bindings(plugins, table) if binding.secret == secret]
 
 
-def _list_secrets(facts: JobFacts) -> list[str]:
-    steps = list_all_transforms(facts.spec) if facts.follows_log else facts.spec.transform
+def _list_secrets(info: JobInfo) -> list[str]:
+    steps = list_all_transforms(info.spec) if info.follows_log else info.spec.transform
     return list_mask_secrets(steps)
 
 
 def _iter_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], table: str) -> Iterator[tuple[int, str, str]]:
     """Yield the index of each transform that may hash a field of this table, and the name and value of its secret."""
-    for index, (step, transform) in enumerate(zip(plugins.facts.spec.transform, transforms, strict=True)):
+    for index, (step, transform) in enumerate(zip(plugins.info.spec.transform, transforms, strict=True)):
         if (secret := get_mask_secret(step)) and (not table or _hashes_table(plugins, transform, table)):
             yield index, secret, transform.options.mask_key
 
@@ -235,12 +235,12 @@ def _hashes_table(plugins: JobPlugins, transform: Transform, table: str) -> bool
     return has_field and transform.options.stream in ("", table)
 
 
-def _keeps_rows(facts: JobFacts) -> bool:
-    return facts.job.mode != "full" or any(map(facts.keeps_deleted_rows, range(len(facts.spec.sink))))
+def _keeps_rows(info: JobInfo) -> bool:
+    return info.job.mode != "full" or any(map(info.keeps_deleted_rows, range(len(info.spec.sink))))
 
 
-def _find_newest_reset(facts: JobFacts) -> int:
-    return max(facts.job.stream_resets.values(), default=0) if facts.captures_changes else 0
+def _find_newest_reset(info: JobInfo) -> int:
+    return max(info.job.stream_resets.values(), default=0) if info.captures_changes else 0
 
 
 def _iter_stored(stored: Sequence[KeyBinding], generation: int, run: str) -> Iterator[KeyBinding]:
@@ -260,14 +260,14 @@ def _select_of_buffer(plugins: JobPlugins, table: str, secret: str, reset: int) 
     used = plugins.buffer_status.mask_keys.get((table, secret))
     if used is None or used.reset < reset:
         return []
-    return [KeyBinding(secret=secret, salt=_derive_salt(plugins.facts), check_value=used.check_value, run="")]
+    return [KeyBinding(secret=secret, salt=_derive_salt(plugins.info), check_value=used.check_value, run="")]
 
 
 def _select_before_reload(plugins: JobPlugins, known: Sequence[KeyBinding], reset: int) -> list[KeyBinding]:
     """A site that has lost its buffer reloads in a new generation, but its sink keeps the rows of the last one."""
     generations = [binding.generation for binding in known if binding.generation is not None]
-    earlier = [generation for generation in generations if generation < plugins.facts.job.generation]
-    if not (earlier and plugins.buffer_status.is_reload and _keeps_rows(plugins.facts)):
+    earlier = [generation for generation in generations if generation < plugins.info.job.generation]
+    if not (earlier and plugins.buffer_status.is_reload and _keeps_rows(plugins.info)):
         return []
     return _select_of_table(known, max(earlier), reset)
 
@@ -283,10 +283,10 @@ def _select_latest(known: Sequence[KeyBinding], run: str) -> list[KeyBinding]:
     return [binding for binding in earlier if binding.run == latest]
 
 
-def _check_masked_letter(facts: JobFacts, known: Sequence[KeyBinding], run: str, key: str) -> None:
+def _check_masked_letter(info: JobInfo, known: Sequence[KeyBinding], run: str, key: str) -> None:
     """Raise Permanent if a dead letter of this run has the hashes of another key. It may outlive a full refresh."""
     of_tables = [binding for binding in known if binding.generation is not None]
-    for binding in _select_latest(of_tables, run) if _keeps_rows(facts) else _select_of_run(known, run):
+    for binding in _select_latest(of_tables, run) if _keeps_rows(info) else _select_of_run(known, run):
         if not binding.has_key(key):
             raise Permanent(
                 f"a dead letter of run {run} was masked with an earlier value of the mask_key {binding.secret}, so "
@@ -297,15 +297,15 @@ def _check_masked_letter(facts: JobFacts, known: Sequence[KeyBinding], run: str,
 
 def _bind_run_key(plugins: JobPlugins, secret: str, key: str) -> None:
     """Record only a change, so that the bindings do not grow with the number of runs."""
-    run = plugins.facts.job.sink_run
-    current = _select_of_run(_list_known(plugins, plugins.facts.stream_name, secret), run)
+    run = plugins.info.job.sink_run
+    current = _select_of_run(_list_known(plugins, plugins.info.stream_name, secret), run)
     if not current or (current[0].run != run and not all(binding.has_key(key) for binding in current)):
-        _record_binding(plugins, plugins.facts.stream_name, _create_binding(plugins, secret, key, run))
+        _record_binding(plugins, plugins.info.stream_name, _create_binding(plugins, secret, key, run))
 
 
 def _bind_table_key(plugins: JobPlugins, table: str, secret: str, key: str, reset: int) -> None:
-    binding = _create_binding(plugins, secret, key, plugins.facts.job.key.run)
-    _record_binding(plugins, table, replace(binding, generation=plugins.facts.job.generation, reset=reset))
+    binding = _create_binding(plugins, secret, key, plugins.info.job.key.run)
+    _record_binding(plugins, table, replace(binding, generation=plugins.info.job.generation, reset=reset))
 
 
 def _create_binding(plugins: JobPlugins, secret: str, key: str, run: str) -> KeyBinding:
@@ -318,17 +318,17 @@ def _choose_salt(plugins: JobPlugins, secret: str) -> str:
 
     The shards, targets and sites of a task must arrive at the same binding, so they derive theirs.
     """
-    facts = plugins.facts
-    is_only_job = facts.job.key.kind == JobKind.SOLO and not (facts.writes_to_buffer or facts.job.target)
+    info = plugins.info
+    is_only_job = info.job.key.kind == JobKind.SOLO and not (info.writes_to_buffer or info.job.target)
     if is_only_job:
-        return plugins.process_host.prepared.ensure_salt(facts.job.tenant, secret)
-    return _derive_salt(facts)
+        return plugins.process_host.prepared.ensure_salt(info.job.tenant, secret)
+    return _derive_salt(info)
 
 
-def _derive_salt(facts: JobFacts) -> str:
+def _derive_salt(info: JobInfo) -> str:
     """All sites of a task use its id in the main mesh, which can then compare their keys."""
-    task = facts.spec.sink[0]["task"] if facts.writes_to_buffer else facts.job.key.task
-    if facts.job.target:
+    task = info.spec.sink[0]["task"] if info.writes_to_buffer else info.job.key.task
+    if info.job.target:
         task = name_main_task(task)
     return hashlib.blake2b(task.encode(), digest_size=8).hexdigest()
 
@@ -345,7 +345,7 @@ def describe_changed_key(secret: str) -> str:
 
 
 def _explain_changed_key(plugins: JobPlugins, table: str, secret: str) -> Permanent:
-    rerun = plugins.facts.suggest_rerun(FULL_REFRESH if _keeps_rows(plugins.facts) else "run")
+    rerun = plugins.info.suggest_rerun(FULL_REFRESH if _keeps_rows(plugins.info) else "run")
     rerun = rerun.narrow(table if plugins.binder.has_several_streams else "")
     return Permanent(
         describe_changed_key(secret),

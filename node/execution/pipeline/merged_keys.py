@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from collect_node.plugin import Batch, Permanent
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.traced_transforms import narrow_batch
 from node.execution.pipeline.versions import spell_names
 from node.spec.streams import has_placeholder, has_several_streams
@@ -30,32 +30,32 @@ class SharedKey(Permanent):
         super().__init__(f"{self.problem}, which would overwrite each other in one table; {REMEDY}", code="key")
 
 
-def list_merged_keys(facts: JobFacts) -> list[tuple[str, ...]]:
+def list_merged_keys(info: JobInfo) -> list[tuple[str, ...]]:
     """List the keys of the sinks that keep one row for each key, and get the rows of several tables in one place."""
-    if facts.stream_name or facts.captures_changes or facts.job.replay:
+    if info.stream_name or info.captures_changes or info.job.replay:
         return []
 
     keys = [
-        tuple(facts.drop_site_field(table["key"]))
-        for index, table in enumerate(facts.spec.sink)
+        tuple(info.drop_site_field(table["key"]))
+        for index, table in enumerate(info.spec.sink)
         if table.get("key")
         and table.get("mode") != "append"
         and not has_placeholder(table)
-        and (facts.writes_to_buffer or not facts.get_sink_traits(index).separates_streams)
+        and (info.writes_to_buffer or not info.get_sink_traits(index).separates_streams)
     ]
-    return list(dict.fromkeys(filter(None, keys))) if keys and _merges_tables(facts) else []
+    return list(dict.fromkeys(filter(None, keys))) if keys and _merges_tables(info) else []
 
 
-def _merges_tables(facts: JobFacts) -> bool:
-    spec = facts.spec
-    if TRAITS[facts.source].has_dialect and spec.source.get("stream"):  # one label for all tables merges them too
-        return has_several_streams(replace(spec, source=spec.source | {"stream": ""}), facts.source_class)
+def _merges_tables(info: JobInfo) -> bool:
+    spec = info.spec
+    if TRAITS[info.source].has_dialect and spec.source.get("stream"):  # one label for all tables merges them too
+        return has_several_streams(replace(spec, source=spec.source | {"stream": ""}), info.source_class)
     return spec.combine_streams
 
 
-def can_compare_before_run(facts: JobFacts) -> bool:
+def can_compare_before_run(info: JobInfo) -> bool:
     """Check whether the source can be read once more for its keys: it is a database or a workbook."""
-    traits = TRAITS[facts.source]
+    traits = TRAITS[info.source]
     return traits.has_dialect or traits.has_sheets
 
 

@@ -15,7 +15,7 @@ from collect_node.plugin import Permanent, SinkHistory, Verifiable, WritesFiles
 from collect_node.plugin.notices import Notice
 from collect_node.plugin.tables import MAX_LISTED_WRITERS
 from node.core.protocol.jobs import JobKind
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import (
     KeyBinding,
@@ -50,8 +50,8 @@ class OtherWriter:
         """Whether it is one site or target of a task."""
         return name_main_task(self.task) != self.task
 
-    def has_other_tenant(self, facts: JobFacts) -> bool:
-        return self.tenant is not None and (self.tenant or "default") != facts.spec.tenant
+    def has_other_tenant(self, info: JobInfo) -> bool:
+        return self.tenant is not None and (self.tenant or "default") != info.spec.tenant
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -76,30 +76,30 @@ async def read_all_writers(plugins: JobPlugins, index: int) -> dict[str, str]:
     `Verifiable` has no call for this, but every sink lists its writers to a task that it does not know. So this reads
     the history of an id that no task has, through a new instance, because an instance serves only one task.
     """
-    unused_id = f"{plugins.facts.job.key.task}-unused"
+    unused_id = f"{plugins.info.job.key.task}-unused"
     async with plugins.open_sink(index) as sink:
         return (await require_capability(sink, Verifiable).read_history(unused_id)).others
 
 
-def may_take_over(facts: JobFacts) -> bool:
+def may_take_over(info: JobInfo) -> bool:
     """Check whether the job begins a refresh that the user has confirmed."""
-    job = facts.job
-    return bool(job.past and job.past.may_take_over) and job.key.kind != JobKind.PUBLISH and _can_take_over(facts)
+    job = info.job
+    return bool(job.past and job.past.may_take_over) and job.key.kind != JobKind.PUBLISH and _can_take_over(info)
 
 
-def _can_take_over(facts: JobFacts) -> bool:
+def _can_take_over(info: JobInfo) -> bool:
     """An inspection has asked before the run. A change stream joins a table, and a scope has only a part of one."""
-    job = facts.job
-    return facts.replayable and not (job.run_policy.inspects_sinks_first or job.site or job.target or facts.follows_log)
+    job = info.job
+    return info.replayable and not (job.run_policy.inspects_sinks_first or job.site or job.target or info.follows_log)
 
 
-def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -> OtherWriter | None:
+def find_obstacle(info: JobInfo, index: int, writers: Sequence[OtherWriter]) -> OtherWriter | None:
     """Return the first of `writers` whose table the job must not add rows to; None if it may share the table."""
-    if is_exclusive(facts, index):  # it replaces the rows or follows a log, and the sink checks such a job by itself
+    if is_exclusive(info, index):  # it replaces the rows or follows a log, and the sink checks such a job by itself
         return None
 
-    job = facts.job
-    upserts = facts.spec.sink[index].get("mode") == "upsert"
+    job = info.job
+    upserts = info.spec.sink[index].get("mode") == "upsert"
     # A command sets `accept_sink` by itself after its inspection, so only that of a task is the user's decision.
     is_accepted = job.past is not None and job.past.accept_sink and not job.run_policy.inspects_sinks_first
     for writer in writers:
@@ -108,7 +108,7 @@ def find_obstacle(facts: JobFacts, index: int, writers: Sequence[OtherWriter]) -
             continue
         # Tenants never share a table. A table of sites or targets, or of a task that replaces its rows or follows a
         # log, is shared only if the user has run this task with `--accept-sink`.
-        if writer.has_other_tenant(facts) or ((writer.is_scope or writer.needs_own_table) and not is_accepted):
+        if writer.has_other_tenant(info) or ((writer.is_scope or writer.needs_own_table) and not is_accepted):
             return writer
     return None
 
@@ -120,28 +120,28 @@ async def find_other_owners(
 
     Returns None if the sink has no other writers, or if the job simply shares the table with them.
     """
-    facts = plugins.facts
+    info = plugins.info
     writers = await _read_other_writers(plugins, index, sink, task, history)
     if not writers:
         return None
 
-    obstacle = find_obstacle(facts, index, writers)
+    obstacle = find_obstacle(info, index, writers)
     # The job would replace the rows of another task. The sink would refuse this too, but it knows neither the name of
     # that task nor whether it still exists. A job that could not take the table over is left to that refusal, or to its
     # inspection.
-    if is_exclusive(facts, index) and _can_take_over(facts) and (await sink.read_content(task)).has_records:
+    if is_exclusive(info, index) and _can_take_over(info) and (await sink.read_content(task)).has_records:
         obstacle = writers[0]
     # Even without an obstacle, a confirmed refresh takes the table over if its writers are deleted, as after a rename.
-    if not (obstacle or may_take_over(facts)):
+    if not (obstacle or may_take_over(info)):
         return None
 
     known = {writer.task: await _look_up_writer(plugins, writer) for writer in writers}
     is_list_complete = len(writers) < MAX_LISTED_WRITERS  # otherwise a writer that is not listed may still exist
-    are_deleted = is_list_complete and all(writer.is_deleted for writer in known.values()) and _can_take_over(facts)
+    are_deleted = is_list_complete and all(writer.is_deleted for writer in known.values()) and _can_take_over(info)
     if not (obstacle or are_deleted):
         return None
 
-    if obstacle and is_exclusive(facts, index):  # each of them is in the way, so prefer one that is not deleted
+    if obstacle and is_exclusive(info, index):  # each of them is in the way, so prefer one that is not deleted
         obstacle = min(known.values(), key=lambda writer: writer.is_deleted)
     elif obstacle:
         obstacle = known[obstacle.task]
@@ -175,7 +175,7 @@ async def _read_other_writers(
     """
     identities = history.others
     has_only_tried = history.identity and not history.run
-    if has_only_tried and may_take_over(plugins.facts) and (await sink.read_content(task)).is_foreign:
+    if has_only_tried and may_take_over(plugins.info) and (await sink.read_content(task)).is_foreign:
         identities = await read_all_writers(plugins, index)
         if len(identities) >= MAX_LISTED_WRITERS:  # some may be missing
             return []
@@ -186,12 +186,12 @@ async def is_restart_in_shared_table(
     plugins: JobPlugins, index: int, sink: Verifiable, task: str, history: SinkHistory
 ) -> bool:
     """Check whether an append or upsert starts over in a table that may also have the rows of other tasks."""
-    facts = plugins.facts
-    starts_over = bool(history.run) and history.generation < facts.job.generation
-    if not (starts_over and facts.job.key.kind != JobKind.PUBLISH and _can_take_over(facts)):
+    info = plugins.info
+    starts_over = bool(history.run) and history.generation < info.job.generation
+    if not (starts_over and info.job.key.kind != JobKind.PUBLISH and _can_take_over(info)):
         return False
-    is_folder = facts.get_sink_traits(index).has(WritesFiles)
-    if is_folder or is_exclusive(facts, index) or facts.spec.sink[index].get("replace_by"):
+    is_folder = info.get_sink_traits(index).has(WritesFiles)
+    if is_folder or is_exclusive(info, index) or info.spec.sink[index].get("replace_by"):
         return False
     return (await sink.read_content(task)).is_foreign
 
@@ -202,7 +202,7 @@ async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiabl
     A sink cannot tell an earlier name of this task from a task with another source, whose rows may be the only copy.
     So the user must empty the table. The task then takes it over, and later refreshes work as usual.
     """
-    facts = plugins.facts
+    info = plugins.info
     writers = list_other_writers(await read_all_writers(plugins, index))
     others = [await _look_up_writer(plugins, writer) for writer in writers if writer.task != task]
     deleted = [writer.name or writer.task for writer in others if writer.is_deleted]
@@ -219,11 +219,11 @@ async def settle_former_writers(plugins: JobPlugins, index: int, sink: Verifiabl
     cause = f"the deleted task {deleted[0]}, perhaps an earlier name of this one, also wrote there"
     remedy = "other tasks still do, so choose another table"
     if is_last_writer:
-        remedy = f"to replace all rows, empty the table and {facts.suggest_rerun(stream=facts.stream_name)}"
+        remedy = f"to replace all rows, empty the table and {info.suggest_rerun(stream=info.stream_name)}"
     # An upsert can still update its rows by key. An append has no way to replace them.
-    if facts.spec.sink[index].get("mode") != "upsert":
+    if info.spec.sink[index].get("mode") != "upsert":
         raise Permanent(f"an append cannot start over, because {cause}; {remedy}", code="table-taken")
-    notice = Notice(FORMER_WRITER_NOTICE, facts.stream_name)
+    notice = Notice(FORMER_WRITER_NOTICE, info.stream_name)
     plugins.notices.warn(notice.attach(f"starting over deletes no rows, because {cause}; {remedy}"))
 
 
@@ -233,11 +233,11 @@ def accepts_mask_keys(plugins: JobPlugins, index: int, history: SinkHistory) -> 
     A sink may not list the tasks that have only a receipt. So the first task that uses a secret leaves its identity,
     unless the list is already too long to show it.
     """
-    used = _list_used_bindings(plugins.facts, index, history)
+    used = _list_used_bindings(plugins.info, index, history)
     if used is None:
         return True
 
-    must_be_listed = has_new_secret(plugins.facts, used) and len(history.others) < MAX_LISTED_WRITERS
+    must_be_listed = has_new_secret(plugins.info, used) and len(history.others) < MAX_LISTED_WRITERS
     return not (must_be_listed or find_changed_secret(plugins, used))
 
 
@@ -257,7 +257,7 @@ async def require_same_mask_keys(
 
     discard_new_bindings(plugins)
     restart = "drop the table and collect all rows again"
-    if plugins.facts.get_sink_traits(index).has(WritesFiles):
+    if plugins.info.get_sink_traits(index).has(WritesFiles):
         restart = "collect all rows again under a new path"
     raise Permanent(
         describe_changed_key(secret),
@@ -267,13 +267,13 @@ async def require_same_mask_keys(
 
 
 def _find_changed_mask_key(plugins: JobPlugins, index: int, history: SinkHistory) -> str:
-    used = _list_used_bindings(plugins.facts, index, history)
+    used = _list_used_bindings(plugins.info, index, history)
     return find_changed_secret(plugins, used) if used else ""
 
 
-def _list_used_bindings(facts: JobFacts, index: int, history: SinkHistory) -> list[KeyBinding] | None:
+def _list_used_bindings(info: JobInfo, index: int, history: SinkHistory) -> list[KeyBinding] | None:
     """List the mask keys of the other writers. Returns None unless the job adds hashes to their rows."""
-    if not history.others or not has_mask_keys(facts) or is_exclusive(facts, index):
+    if not history.others or not has_mask_keys(info) or is_exclusive(info, index):
         return None
     others = filter(None, map(decode_identity, history.others.values()))
     return [binding for other in others for binding in select_used_bindings(other.mask_keys, other.generation)]

@@ -24,9 +24,9 @@ async def insert_owner_name(plugins: JobPlugins, error: Exception) -> None:
 
 async def _read_stored_name(plugins: JobPlugins, owner: str) -> str:
     """Return the name that a command, or a task of another mesh, has left in a sink; "" if there is none."""
-    facts = plugins.facts
-    for index in range(len(facts.spec.sink)):
-        if not facts.get_sink_traits(index).has(Verifiable):
+    info = plugins.info
+    for index in range(len(info.spec.sink)):
+        if not info.get_sink_traits(index).has(Verifiable):
             continue
         try:
             writers = await read_all_writers(plugins, index)
@@ -34,6 +34,6 @@ async def _read_stored_name(plugins: JobPlugins, owner: str) -> str:
             continue
 
         identity = decode_identity(writers.get(owner, ""))
-        if identity and identity.tenant == facts.spec.tenant:
+        if identity and identity.tenant == info.spec.tenant:
             return identity.name
     return ""

@@ -62,7 +62,7 @@ class ShardProgress:
     """The progress of one attempt at one shard. `emit` receives the reports; times are monotonic seconds."""
 
     def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[JobReport], None]) -> None:
-        self._job = job = plugins.facts.job
+        self._job = job = plugins.info.job
         self._reported_records = self._job.results.records if self._job.results else 0
         """Those that the steward has from earlier attempts at a solo job."""
         self.cadence = cadence
@@ -76,7 +76,7 @@ class ShardProgress:
         self._spent = dict.fromkeys(STAGES, 0.0)
 
         self._live = JobCounts()
-        self._recurring = bool(plugins.facts.spec.name or plugins.facts.spec.is_recurring)
+        self._recurring = bool(plugins.info.spec.name or plugins.info.spec.is_recurring)
         self._streams: dict[str, StreamProfile] = {}
         self.first_fields: list[str] = []
         """The fields of the first batch that had no value for the cursor."""
@@ -89,7 +89,7 @@ class ShardProgress:
         self.letters = DeadLetters(
             job.key.shard,
             allowed=job.dead_budget,
-            keep=plugins.facts.spec.errors.dead_letters,
+            keep=plugins.info.spec.errors.dead_letters,
             secrets=plugins.credentials.secret_values,
             list_hidden=plugins.list_hidden_fields,
         )
@@ -147,10 +147,8 @@ class ShardProgress:
             self._max_cursor = self._max_cursor.include_cursor(stored.max_cursor)
             self._pending_cursor = self._pending_cursor.include_cursor(stored.max_cursor)
 
-        if has_lost_records and not (
-            self._plugins.facts.replayable or is_same_position(stored.position, self.position)
-        ):
-            raise explain_lost_commits(self._plugins.facts)
+        if has_lost_records and not (self._plugins.info.replayable or is_same_position(stored.position, self.position)):
+            raise explain_lost_commits(self._plugins.info)
         if self._job.key.kind == JobKind.SHARD:  # not solo jobs: they may be tiny and many
             self.send_report(self._now())
 
@@ -207,7 +205,7 @@ class ShardProgress:
 
     def list_uncommitted_letters(self) -> list[DeadLetter]:
         stable_positions = self._job.replay or (
-            self._plugins.facts.source_class.deterministic and self._plugins.facts.replayable
+            self._plugins.info.source_class.deterministic and self._plugins.info.replayable
         )
         return self.letters.uncommitted if stable_positions else add_digests(self.letters.uncommitted, self.start)
 
@@ -279,7 +277,7 @@ class ShardProgress:
 
     def report_commit(self, *, has_letters: bool) -> None:
         """A change stream may commit many times a second, so not each of its commits gets a report."""
-        if has_letters or not self._plugins.facts.captures_changes:
+        if has_letters or not self._plugins.info.captures_changes:
             self.send_report(self.committed_at)
         else:
             self.report_if_due(self.committed_at)
@@ -313,8 +311,8 @@ class ShardProgress:
 
     def _add_warnings(self, counts: JobCounts) -> None:
         """Add all warnings so far. They do not wait for a commit, because none may follow."""
-        facts = self._plugins.facts
-        if self.counts.dead and any(map(facts.sweeps_absent_rows, range(len(facts.spec.sink)))):
+        info = self._plugins.info
+        if self.counts.dead and any(map(info.sweeps_absent_rows, range(len(info.spec.sink)))):
             self._plugins.notices.warn(DELETES_HELD_BACK)
         for source in (self._live, self._plugins.notices.pending):
             if source.warnings:

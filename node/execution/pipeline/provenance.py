@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from collect_node.plugin import Comparable, Sink, SinkHistory, Verifiable, ordering
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Doubt, Provenance
 from node.execution.pipeline.bookmarks import get_draft, hash_parts
@@ -35,31 +35,31 @@ DELETED_KEY_DAYS = 35
 """How long `Provenance.deleted_keys` remembers a key."""
 
 
-def needs_provenance(facts: JobFacts, index: int) -> bool:
+def needs_provenance(info: JobInfo, index: int) -> bool:
     """Check whether the job upserts, and its source does not report deletes itself."""
-    if facts.spec.sink[index].get("mode") != "upsert" or facts.job.site:
+    if info.spec.sink[index].get("mode") != "upsert" or info.job.site:
         return False
-    return not (facts.source_class.captures_changes or facts.source_class.compares_runs)
+    return not (info.source_class.captures_changes or info.source_class.compares_runs)
 
 
-def sweeps_by_keys(facts: JobFacts, index: int) -> bool:
+def sweeps_by_keys(info: JobInfo, index: int) -> bool:
     """Check whether the run has a cursor and `on_delete`, and so can find deletes only by listing keys."""
-    is_incremental = facts.job.mode == "incremental" and not facts.job.replay
-    return is_incremental and deletes_rows(facts.spec.sink[index]) and needs_provenance(facts, index)
+    is_incremental = info.job.mode == "incremental" and not info.job.replay
+    return is_incremental and deletes_rows(info.spec.sink[index]) and needs_provenance(info, index)
 
 
-def can_read_copy(facts: JobFacts, index: int) -> bool:
+def can_read_copy(info: JobInfo, index: int) -> bool:
     """Check whether the sink is one `Comparable` table, and runs within the job."""
-    table = facts.spec.sink[index]
-    if facts.writes_to_buffer or facts.is_sink_remote(index) or has_placeholder(table):
+    table = info.spec.sink[index]
+    if info.writes_to_buffer or info.is_sink_remote(index) or has_placeholder(table):
         return False
-    return issubclass(facts.registry.get_sink(str(table["plugin"])), Comparable)
+    return issubclass(info.registry.get_sink(str(table["plugin"])), Comparable)
 
 
-def can_delete_by_key(facts: JobFacts, index: int) -> bool:
+def can_delete_by_key(info: JobInfo, index: int) -> bool:
     """Like `can_read_copy`, for a sink that `DeletesByKey`."""
-    plugin = str(facts.spec.sink[index]["plugin"])
-    return can_read_copy(facts, index) and issubclass(facts.registry.get_sink(plugin), DeletesByKey)
+    plugin = str(info.spec.sink[index]["plugin"])
+    return can_read_copy(info, index) and issubclass(info.registry.get_sink(plugin), DeletesByKey)
 
 
 def count_days(plugins: JobPlugins) -> int:
@@ -67,39 +67,39 @@ def count_days(plugins: JobPlugins) -> int:
     return int(plugins.process_host.clock() // 86_400)
 
 
-def will_track_keys(before: Provenance, facts: JobFacts, index: int) -> bool:
+def will_track_keys(before: Provenance, info: JobInfo, index: int) -> bool:
     """Return what `Provenance.tracks_keys` is from the job's run on."""
-    has_cursor = before.has_cursor or facts.job.mode == "incremental"
-    return has_cursor and (before.has_deleted or deletes_rows(facts.spec.sink[index]))
+    has_cursor = before.has_cursor or info.job.mode == "incremental"
+    return has_cursor and (before.has_deleted or deletes_rows(info.spec.sink[index]))
 
 
 async def start_tracking_keys(plugins: JobPlugins, index: int, sink: Verifiable) -> None:
     """Let the sink record which rows are the job's, once it has had both a cursor and `on_delete`."""
     provenance = plugins.provenances.get(index)
-    if provenance and provenance.tracks_keys and can_delete_by_key(plugins.facts, index):
-        copy = plugins.facts.build_copy_context(index)
+    if provenance and provenance.tracks_keys and can_delete_by_key(plugins.info, index):
+        copy = plugins.info.build_copy_context(index)
         await require_capability(sink, DeletesByKey).track_keys(copy, has_untracked_rows=provenance.has_untracked_rows)
 
 
 async def compare_highest_values(plugins: JobPlugins, index: int, sink: Sink) -> None:
     """Notice a source that went back in a run without a cursor, such as a reload. The copy's rows take its place."""
-    facts = plugins.facts
+    info = plugins.info
     findings = plugins.source_findings
-    if not (sweeps_by_keys(facts, index) and facts.job.cursor is None and findings.highest is not None):
+    if not (sweeps_by_keys(info, index) and info.job.cursor is None and findings.highest is not None):
         return
 
-    findings.lacks_cursor = not facts.trace_cursor_field()
+    findings.lacks_cursor = not info.trace_cursor_field()
     stored = await find_highest_value(plugins, index, sink)
     if ordering.to_sort_key(stored) is not None and is_below(findings.highest, stored):
-        findings.rewind = build_dismissal_id([facts.stream_name, stored])
+        findings.rewind = build_dismissal_id([info.stream_name, stored])
 
 
 async def clear_settled_rewind(plugins: JobPlugins, index: int, sink: Sink, before: Provenance | None) -> None:
     """Raise no doubt if the source is below the cursor only by rows that a weekly run has already deleted."""
-    facts = plugins.facts
+    info = plugins.info
     findings = plugins.source_findings
     # A run that compares keys sees for itself that no row is at stake. Several sinks share the findings.
-    is_nightly = before and before.has_deleted and not sweeps_by_keys(facts, index) and len(facts.spec.sink) == 1
+    is_nightly = before and before.has_deleted and not sweeps_by_keys(info, index) and len(info.spec.sink) == 1
     if is_nightly and findings.rewind and findings.highest is not None:
         stored = await find_highest_value(plugins, index, sink)
         if ordering.to_sort_key(stored) is not None and not is_below(findings.highest, stored):
@@ -108,10 +108,10 @@ async def clear_settled_rewind(plugins: JobPlugins, index: int, sink: Sink, befo
 
 def advance_provenance(before: Provenance, plugins: JobPlugins, index: int, history: SinkHistory) -> Provenance:
     """Return the record that holds from the job's run on. All jobs of a run may repeat this."""
-    facts = plugins.facts
+    info = plugins.info
     findings = plugins.source_findings
-    job = facts.job
-    source = _describe_source(facts)
+    job = info.job
+    source = _describe_source(info)
     before = _apply_refresh(before, history)
     doubts = dict(before.doubts)
 
@@ -122,25 +122,25 @@ def advance_provenance(before: Provenance, plugins: JobPlugins, index: int, hist
         doubts["went-back"] = findings.rewind
     if findings.lacks_cursor:
         doubts["no-cursor"] = build_dismissal_id("no-cursor")
-    if _hides_added_rows(before, facts, index, history):
+    if _hides_added_rows(before, info, index, history):
         doubts.setdefault("uncounted", build_dismissal_id(history.run))
 
-    dismissed = list_dismissed(facts)
+    dismissed = list_dismissed(info)
     if ALL_REWINDS in dismissed:
         doubts.pop("went-back", None)
         doubts.pop("no-cursor", None)
 
     first_day = count_days(plugins) - DELETED_KEY_DAYS
-    deletes = deletes_rows(facts.spec.sink[index])
+    deletes = deletes_rows(info.spec.sink[index])
     return Provenance(
-        name="" if job.run_policy.tracks_edits else str(facts.spec.name),
+        name="" if job.run_policy.tracks_edits else str(info.spec.name),
         generation=history.generation if history.run else job.generation,
         source=source,
         server=findings.server or before.server,
         has_cursor=before.has_cursor or job.mode == "incremental",
-        has_untracked_rows=before.has_untracked_rows or not (deletes or will_track_keys(before, facts, index)),
+        has_untracked_rows=before.has_untracked_rows or not (deletes or will_track_keys(before, info, index)),
         has_deleted=before.has_deleted or deletes,
-        first_sweep=before.first_sweep or (job.sink_run if sweeps_by_keys(facts, index) else ""),
+        first_sweep=before.first_sweep or (job.sink_run if sweeps_by_keys(info, index) else ""),
         doubts={doubt: name for doubt, name in doubts.items() if name not in dismissed},
         hold=before.hold,
         deleted_keys={day: digests for day, digests in before.deleted_keys.items() if day >= first_day},
@@ -153,20 +153,20 @@ def _apply_refresh(before: Provenance, history: SinkHistory) -> Provenance:
     return replace(before, doubts={}, hold=None, deleted_keys={}) if was_refreshed else before
 
 
-def _hides_added_rows(before: Provenance, facts: JobFacts, index: int, history: SinkHistory) -> bool:
+def _hides_added_rows(before: Provenance, info: JobInfo, index: int, history: SinkHistory) -> bool:
     """Check whether the run records a new count of an untracked table without having compared the last one."""
-    is_later_full_run = facts.job.mode == "full" and history.run not in ("", facts.job.sink_run)
-    return is_later_full_run and before.has_untracked_rows and not will_track_keys(before, facts, index)
+    is_later_full_run = info.job.mode == "full" and history.run not in ("", info.job.sink_run)
+    return is_later_full_run and before.has_untracked_rows and not will_track_keys(before, info, index)
 
 
 def infer_provenance(
-    facts: JobFacts, index: int, history: SinkHistory, *, had_cursor: bool, is_same_source: bool
+    info: JobInfo, index: int, history: SinkHistory, *, had_cursor: bool, is_same_source: bool
 ) -> Provenance:
     """Build the record of rows that were written without one; see `TaskIdentity.provenance`."""
     provenance = Provenance(generation=history.generation, has_cursor=had_cursor)
     if not is_same_source:
         return replace(provenance, doubts={"other-source": build_dismissal_id("other-source")})
-    if had_cursor and deletes_rows(facts.spec.sink[index]):
+    if had_cursor and deletes_rows(info.spec.sink[index]):
         return replace(provenance, doubts={"history": HISTORY_ID})
     return provenance
 
@@ -178,18 +178,18 @@ def suspect_added_rows(before: Provenance, history: SinkHistory, doubt: Doubt) -
     return replace(before, generation=history.generation, doubts=doubts)
 
 
-def _describe_source(facts: JobFacts) -> dict[str, str]:
+def _describe_source(info: JobInfo) -> dict[str, str]:
     """Return `Provenance.source`. A task with other transforms is still the same job, but a command may not be."""
-    spec = facts.spec
-    if facts.job.run_policy.tracks_edits:
-        options = drop_operational_options(facts.source_class, spec.source)
-        ignored = {"url", *CONNECTION_KEYS, *facts.source_class.stream_filters}
+    spec = info.spec
+    if info.job.run_policy.tracks_edits:
+        options = drop_operational_options(info.source_class, spec.source)
+        ignored = {"url", *CONNECTION_KEYS, *info.source_class.stream_filters}
         return {"table": hash_parts({name: value for name, value in options.items() if name not in ignored})}
 
-    find = facts.registry.get_transform
+    find = info.registry.get_transform
     steps = [drop_operational_options(find(step["plugin"]), step) for step in spec.transform]
     source = {"steps": hash_parts(steps, hash_filter(spec))}
-    if draft := get_draft(facts.job):
+    if draft := get_draft(info.job):
         source["rows"] = draft.rows
     return source
 
@@ -215,6 +215,6 @@ def build_dismissal_id(subject: object) -> str:
     return f"{ALL_REWINDS}-{hashlib.blake2b(msgspec.json.encode(subject), digest_size=3).hexdigest()}"
 
 
-def list_dismissed(facts: JobFacts) -> list[str]:
-    dismiss = facts.spec.expect.dismiss
+def list_dismissed(info: JobInfo) -> list[str]:
+    dismiss = info.spec.expect.dismiss
     return [dismiss] if isinstance(dismiss, str) else dismiss

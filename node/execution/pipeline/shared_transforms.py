@@ -17,8 +17,8 @@ import msgspec
 from collect_node.grouping import chunk_by_size
 from collect_node.plugin import Batch, CollectError, Transform
 from node.execution.host.dead_letters import DeadLetters
-from node.execution.host.facts import JobFacts
 from node.execution.host.fallbacks import suppress_shortcut_error
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.pipeline.mask_keys import bind_mask_keys, bind_solo_keys
 from node.execution.pipeline.transform_thread import TransformThread
@@ -33,9 +33,9 @@ StepResults = list[Batch]
 """What each transform has made of one batch."""
 
 
-def can_share_transforms(facts: JobFacts) -> bool:
+def can_share_transforms(info: JobInfo) -> bool:
     """Check whether one instance of each transform may serve many tasks. The user's code may remember its rows."""
-    classes = (facts.registry.get_transform(str(table["plugin"])) for table in facts.spec.transform)
+    classes = (info.registry.get_transform(str(table["plugin"])) for table in info.spec.transform)
     return all(issubclass(plugin, TransformsManyRuns) for plugin in classes)
 
 
@@ -51,7 +51,7 @@ class SharedTransforms:
     async def open(self) -> None:
         """Create the transforms. Raises the errors that a shard would."""
         plugins = self._plugins
-        for index in range(len(plugins.facts.spec.transform)):
+        for index in range(len(plugins.info.spec.transform)):
             self._transforms.append(await plugins.create_transform(index))
         bind_solo_keys(plugins, is_resumed=False)
         bind_mask_keys(plugins, self._transforms, Batch("", [], None, None), None)
@@ -99,7 +99,7 @@ class SharedTransforms:
         return [None] * len(batches)
 
 
-def _describe_transform(transform: Transform, reads_clock: bool) -> Hashable:  # noqa: FBT001 -- a fact, not a mode
+def _describe_transform(transform: Transform, reads_clock: bool) -> Hashable:  # noqa: FBT001 -- a value, not a mode
     """Return all that the results of a transform depend on. Its options include the value of a mask key."""
     context = transform.context
     run = (context.run, context.load_time) if reads_clock else None

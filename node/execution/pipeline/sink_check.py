@@ -21,7 +21,7 @@ from collect_node.plugin.data import SinkContent
 from node.core.protocol.jobs import Job, JobKind, TaskPast, hash_position
 from node.core.starts.answers import StartAction, TableStart
 from node.core.starts.decide import decide_start
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Provenance
@@ -94,10 +94,10 @@ async def verify_sink(
     `task`: the id of a task in a bundle. `may_rewind`: the run is about to begin, and the caller handles
     RewindNeeded.
     """
-    facts = plugins.facts
-    job = facts.job
-    past = facts.job.past
-    task = task or facts.job.key.task
+    info = plugins.info
+    job = info.job
+    past = info.job.past
+    task = task or info.job.key.task
     # Only a job that plans or publishes has `past`. A job for one shard of a larger run relies on their checks.
     if past is None:
         return
@@ -108,7 +108,7 @@ async def verify_sink(
 
     if await is_restart_in_shared_table(plugins, index, sink, task, state.history):
         await settle_former_writers(plugins, index, sink, task)
-    if has_mask_keys(facts):
+    if has_mask_keys(info):
         await require_same_mask_keys(plugins, index, sink, task, state.history)
         await _bind_mask_keys(plugins, index, sink, state, past)
     # `on_delete` must know whether the source was restored from a backup, and is now behind the published rows.
@@ -120,14 +120,14 @@ async def verify_sink(
     identity = msgspec.structs.replace(build_identity(plugins, index, past), reread=reread)
     # Except in an upsert, the earlier rows stay as they are until the run is published. So their fingerprint stays too:
     # if the run fails, the next copy can still notice that somebody has edited them.
-    if state.identity and facts.spec.sink[index].get("mode") != "upsert":
+    if state.identity and info.spec.sink[index].get("mode") != "upsert":
         known = state.identity
         identity = msgspec.structs.replace(identity, fingerprint=known.fingerprint, fingerprinted=known.fingerprinted)
     # A full run always `replaces`, so only in an incremental run does that flag mean a refresh.
     is_refresh = job.replaces and job.mode == "incremental"
-    if is_refresh and await _has_stale_rows(facts, index, sink, state):
+    if is_refresh and await _has_stale_rows(info, index, sink, state):
         identity = msgspec.structs.replace(identity, has_stale_rows=True)
-        plugins.notices.warn(describe_stale_rows(facts))
+        plugins.notices.warn(describe_stale_rows(info))
     # A command is starting over. If that fails, its next call returns to the identity of the published rows.
     if job.run_policy.keeps_state_in_sink and state.history.run and state.history.generation < job.generation:
         identity = msgspec.structs.replace(identity, before_refresh=await _recall_published_identity(sink, task, state))
@@ -158,7 +158,7 @@ async def _settle_start(
         start = decide_start(findings.inputs)
 
     if start.action is StartAction.REFUSE:
-        raise build_sink_conflict(plugins.facts, index, findings, start)
+        raise build_sink_conflict(plugins.info, index, findings, start)
     return findings, start
 
 
@@ -179,24 +179,24 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkState) -> Prove
 
     The result is also kept in `plugins.provenances` for `build_identity`. Returns None if the job needs no record.
     """
-    facts = plugins.facts
+    info = plugins.info
     history = sink.history
     identity = sink.identity
     before = identity.provenance if identity else None
     # A task can get a cursor only by an edit, which is checked for losses. A command can have one in any call. A task
     # that has had one keeps its record (`before`) up to date.
-    may_have_cursor = before or not facts.job.run_policy.tracks_edits or facts.spec.mode == "incremental"
-    if not (may_have_cursor and needs_provenance(facts, index)):
+    may_have_cursor = before or not info.job.run_policy.tracks_edits or info.spec.mode == "incremental"
+    if not (may_have_cursor and needs_provenance(info, index)):
         return None
 
     # The table has published rows but no record, as when a task without a cursor or an older release wrote them. The
     # transforms, and the bookmarks of a command, show whether they came from the same source.
     if before is None and identity and history.run:
-        draft = get_draft(facts.job)
+        draft = get_draft(info.job)
         copied = {bookmark.rows for bookmark in decode_bookmarks(history.bookmarks).values()}
         # A task has no `draft`, and the bookmark of an append has "" for its `rows`.
-        is_same = identity.transforms == hash_transforms(facts.spec) and (not draft or copied <= {"", draft.rows})
-        before = infer_provenance(facts, index, history, had_cursor=bool(identity.run), is_same_source=is_same)
+        is_same = identity.transforms == hash_transforms(info.spec) and (not draft or copied <= {"", draft.rows})
+        before = infer_provenance(info, index, history, had_cursor=bool(identity.run), is_same_source=is_same)
 
     if before and sink.doubt:  # somebody may have inserted rows by hand
         before = suspect_added_rows(before, history, sink.doubt)
@@ -223,11 +223,11 @@ async def _alert_of_other_rows(
     plugins: JobPlugins, index: int, past: TaskPast, state: SinkState, identity: TaskIdentity
 ) -> None:
     """Raise alerts if the sink has rows of other jobs or runs that may be deleted or stored twice."""
-    facts = plugins.facts
-    job = facts.job
+    info = plugins.info
+    job = info.job
     history = state.history
     # A mirror applies the deletes of a log by key. Either the other job is one, or this job is.
-    is_mirror = facts.follows_log and not identity.keeps_rows
+    is_mirror = info.follows_log and not identity.keeps_rows
     if _joins_mirror(history) or (history.others and is_mirror):
         await plugins.notices.raise_alert(
             "a mirror shares this table with another job. A delete in the mirror's source removes the row with that "
@@ -235,7 +235,7 @@ async def _alert_of_other_rows(
         )
 
     # This run appends from its cursor, and is not the one that the sink has published last.
-    repeats = job.mode != "full" and not deduplicates_rows(facts, index) and history.run != job.sink_run
+    repeats = job.mode != "full" and not deduplicates_rows(info, index) and history.run != job.sink_run
     # The user may have turned a command into a task. Under another name, the task does not find the command's cursor.
     if repeats and not job.run_policy.keeps_state_in_sink and _has_incremental_command(history):
         await plugins.notices.raise_alert(
@@ -245,7 +245,7 @@ async def _alert_of_other_rows(
     # A run has failed after this sink had published it, or the user has accepted a run that the mesh does not know.
     if repeats and has_later_run(job, past, history):
         await plugins.notices.raise_alert(
-            f"sink {facts.spec.sink[index]['plugin']} has the rows of run {history.run}, which did not move the "
+            f"sink {info.spec.sink[index]['plugin']} has the rows of run {history.run}, which did not move the "
             f"task's cursor; run {job.key.run} may store them a second time"
         )
 
@@ -262,24 +262,24 @@ def _has_incremental_command(history: SinkHistory) -> bool:
     return any(other and other.is_command and other.run for other in others)
 
 
-def describe_stale_rows(facts: JobFacts) -> str:
-    refresh = facts.suggest_rerun().narrow(facts.stream_name, at_site=bool(facts.job.site))
+def describe_stale_rows(info: JobInfo) -> str:
+    refresh = info.suggest_rerun().narrow(info.stream_name, at_site=bool(info.job.site))
     return (
         "the sink has rows of a run that never finished, and this refresh may keep those that the source no longer "
         f"has; to remove them, {refresh} once more"
     )
 
 
-async def _has_stale_rows(facts: JobFacts, index: int, sink: Verifiable, state: SinkState) -> bool:
+async def _has_stale_rows(info: JobInfo, index: int, sink: Verifiable, state: SinkState) -> bool:
     """Check whether this refresh upserts among the rows of a run that was never published.
 
     A refresh replaces only a published result, but the rows of an upsert are visible before they are published.
     """
-    job = facts.job
+    job = info.job
     known = state.identity
     if known is None or state.history.run:
         return False
-    if facts.captures_changes or not (deduplicates_rows(facts, index) and facts.replayable):
+    if info.captures_changes or not (deduplicates_rows(info, index) and info.replayable):
         return False
 
     if (known.generation, known.run) == (job.generation, job.sink_run):  # an earlier job of this run has looked
@@ -289,59 +289,59 @@ async def _has_stale_rows(facts: JobFacts, index: int, sink: Verifiable, state: 
 
 async def _bind_mask_keys(plugins: JobPlugins, index: int, sink: Verifiable, state: SinkState, past: TaskPast) -> None:
     """Complete the bindings that the identity must have before the first row is written."""
-    facts = plugins.facts
+    info = plugins.info
     if identity := state.identity:
         recover_bindings(plugins, identity.mask_keys, state.history, is_own=identity.created_ms in past.created_ms)
-        if facts.captures_changes and facts.get_sink_traits(index).has(WritesFiles):
+        if info.captures_changes and info.get_sink_traits(index).has(WritesFiles):
             warn_of_earlier_keys(plugins, identity.mask_keys)
     bind_table_keys(plugins)
-    if facts.job.key.kind == JobKind.SOLO and index == 0 and not facts.follows_log:  # no sink is ahead of the first
-        positions = await sink.verify_shards(facts.build_sink_context(index), ("0",), discard=False)
+    if info.job.key.kind == JobKind.SOLO and index == 0 and not info.follows_log:  # no sink is ahead of the first
+        positions = await sink.verify_shards(info.build_sink_context(index), ("0",), discard=False)
         if positions.get("0") is None:
             bind_run_keys(plugins)
 
 
 async def read_hashed_history(plugins: JobPlugins, index: int) -> SinkHistory:
     """Read the history of a sink if its published run decides which mask keys it has. Otherwise it is empty."""
-    facts = plugins.facts
-    if not has_mask_keys(facts) or facts.follows_log or facts.job.site:
+    info = plugins.info
+    if not has_mask_keys(info) or info.follows_log or info.job.site:
         return SinkHistory()
     return await read_sink_history(plugins, index)
 
 
 async def read_sink_history(plugins: JobPlugins, index: int) -> SinkHistory:
     """Read the history through another instance of the sink. It is empty if the sink has none, or is out of reach."""
-    facts = plugins.facts
-    if facts.writes_to_buffer or not facts.get_sink_traits(index).has(Verifiable):
+    info = plugins.info
+    if info.writes_to_buffer or not info.get_sink_traits(index).has(Verifiable):
         return SinkHistory()
     async with plugins.open_sink(index) as sink:
-        return await require_capability(sink, Verifiable).read_history(facts.job.key.task)
+        return await require_capability(sink, Verifiable).read_history(info.job.key.task)
 
 
-def needs_fingerprint(facts: JobFacts, index: int) -> bool:
+def needs_fingerprint(info: JobInfo, index: int) -> bool:
     """Check whether the run stores a fingerprint of its rows, so that the next copy notices the changes of others.
 
     A copy that keeps rows needs none, because starting it over is always confirmed. Neither does a stated
     replacement, which is never confirmed. Steps may change the rows.
     """
     is_replaced = (
-        facts.job.run_policy.inspects_sinks_first and facts.spec.mode == "full" and not facts.keeps_deleted_rows(index)
+        info.job.run_policy.inspects_sinks_first and info.spec.mode == "full" and not info.keeps_deleted_rows(index)
     )
-    if not is_replaced or facts.spec.sink[index].get("mode") == "replace":
+    if not is_replaced or info.spec.sink[index].get("mode") == "replace":
         return False
-    return facts.job.past is not None and not (facts.spec.steps or facts.job.target)
+    return info.job.past is not None and not (info.spec.steps or info.job.target)
 
 
 async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None:
     """After a publish, note what the destination holds, so that the next copy notices the changes of others."""
-    facts = plugins.facts
-    if isinstance(sink, Verifiable) and (fingerprint := await read_fingerprint(facts, plugins.notices, sink, "")):
-        await sink.write_identity(facts.job.key.task, encode_published_identity(plugins, index, fingerprint))
+    info = plugins.info
+    if isinstance(sink, Verifiable) and (fingerprint := await read_fingerprint(info, plugins.notices, sink, "")):
+        await sink.write_identity(info.job.key.task, encode_published_identity(plugins, index, fingerprint))
 
 
 def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str) -> str:
     """Return the identity that a sink has after the job's run is published. `fingerprint`: "" if there is none."""
-    job = plugins.facts.job
+    job = plugins.info.job
     assert job.past is not None
     published = (job.generation, job.sink_run) if fingerprint else None
     identity = build_identity(plugins, index, job.past)
@@ -355,18 +355,18 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     It has no trace of that run yet. False is no error: the run then takes the usual steps, including `verify_sink`.
     A small run has only one sink, whose index is 0. `has_lost_rows`: it has fewer rows than its last run has left.
     """
-    facts = plugins.facts
-    job = facts.job
+    info = plugins.info
+    job = info.job
     assert job.past is not None
 
     # The mesh may never learn that a plan has refreshed a stream. The next run would then take the table for empty, and
     # leave the rows there that its transforms drop by now.
     is_refresh = job.mode != "full" and job.replaces and history.run
-    if is_refresh and facts.stream_name and facts.spec.transform:
+    if is_refresh and info.stream_name and info.spec.transform:
         return False
     # Other tasks write the table, and that may call for a takeover, a refusal or an alert.
     writers = list_other_writers(history.others)
-    if writers and (may_take_over(facts) or find_obstacle(facts, 0, writers) or _joins_mirror(history)):
+    if writers and (may_take_over(info) or find_obstacle(info, 0, writers) or _joins_mirror(history)):
         return False
     if not accepts_mask_keys(plugins, 0, history):
         return False
@@ -378,11 +378,11 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     continues_rows = job.mode != "full" and history.generation == job.generation  # its cursor skips the sink's rows
     if continues_rows:
         # Rows were deleted from the table, or it has a run that did not move the cursor. The user may have to be told.
-        is_loss = has_lost_rows and not facts.spec.expect.consumed
+        is_loss = has_lost_rows and not info.spec.expect.consumed
         if is_loss or has_later_run(job, job.past, history):
             return False
         # The last run has not recorded its newest rows, so finding a restore may need a query of the table.
-        if identity and not identity.keeps_marks and facts.choose_marked_field(0):
+        if identity and not identity.keeps_marks and info.choose_marked_field(0):
             return False
     if find_pending_reread(job, history, identity):  # an earlier run has found a gap that is still open
         return False
@@ -390,12 +390,12 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
     # The sink may know of a mask key that the job does not, if a node died before it could report the key. The keys of
     # another generation do not bind this one.
     stored = identity.mask_keys if identity and identity.generation == job.generation else ()
-    knows_keys = not stored or set(stored) <= set(list_bindings(plugins, facts.stream_name))
+    knows_keys = not stored or set(stored) <= set(list_bindings(plugins, info.stream_name))
     state = SinkState(history=history, identity=identity, has_leftovers=False, missing="", doubt=None)
     provenance = _trace_provenance(plugins, 0, state)
     if provenance and provenance.tracks_keys:  # the sink must be told to record the run's keys, for `on_delete`
         return False
-    start = decide_start(compare_with_sink(facts, 0, state, owners=None, rows=None))
+    start = decide_start(compare_with_sink(info, 0, state, owners=None, rows=None))
     return knows_keys and start.action is StartAction.CONTINUE
 
 
@@ -405,19 +405,19 @@ async def recover_sink_bindings(plugins: JobPlugins) -> None:
     `verify_sink` normally does this. A small run masks its rows before its sink is checked, and so calls this first.
     It has only one sink, whose index is 0.
     """
-    facts = plugins.facts
-    past = facts.job.past
-    if past is None or not has_mask_keys(facts):
+    info = plugins.info
+    past = info.job.past
+    if past is None or not has_mask_keys(info):
         return
     # The sink is read only if the mesh may lack a binding. An earlier attempt at a run without a plan (`solo`) may have
     # died before it reported one. Or the table may keep rows from runs that the mesh does not know.
-    if facts.job.key.kind == JobKind.SOLO or (facts.keeps_deleted_rows(0) and (past.accept_sink or not past.last_run)):
+    if info.job.key.kind == JobKind.SOLO or (info.keeps_deleted_rows(0) and (past.accept_sink or not past.last_run)):
         history = await read_hashed_history(plugins, 0)
         if identity := decode_identity(history.identity):
             is_own = identity.created_ms in past.created_ms
             # The bindings of another task count if the user has accepted the sink, or if `collect copy` continues its
             # rows.
-            if is_own or past.accept_sink or facts.job.bookmarks:
+            if is_own or past.accept_sink or info.job.bookmarks:
                 recover_bindings(plugins, identity.mask_keys, history, is_own=is_own)
 
 
@@ -429,11 +429,11 @@ async def has_added_rows(sink: Sink, task: str, copied_rows: int | None) -> bool
 
 
 async def is_copy_edited(
-    facts: JobFacts, notices: JobNotices, sink: Sink, content: SinkContent, identity: TaskIdentity | None
+    info: JobInfo, notices: JobNotices, sink: Sink, content: SinkContent, identity: TaskIdentity | None
 ) -> bool:
     """Check whether the rows differ from the fingerprint that `store_fingerprint` has stored. False without one."""
     stored = get_fingerprint(content, identity)
-    return bool(stored) and await read_fingerprint(facts, notices, sink, stored) not in ("", stored)
+    return bool(stored) and await read_fingerprint(info, notices, sink, stored) not in ("", stored)
 
 
 def get_fingerprint(content: SinkContent, identity: TaskIdentity | None) -> str:
@@ -442,37 +442,37 @@ def get_fingerprint(content: SinkContent, identity: TaskIdentity | None) -> str:
     return identity.fingerprint if identity and identity.fingerprinted == published and content.has_records else ""
 
 
-async def read_fingerprint(facts: JobFacts, notices: JobNotices, sink: Sink, previous: str) -> str:
+async def read_fingerprint(info: JobInfo, notices: JobNotices, sink: Sink, previous: str) -> str:
     """Call `compute_fingerprint`. If the destination cannot be read, warn and return ""."""
     if not isinstance(sink, Comparable):
         return ""
     try:
-        return await sink.compute_fingerprint(facts.job.key.task, previous)
+        return await sink.compute_fingerprint(info.job.key.task, previous)
     except Permanent as error:
         notices.warn(f"the copy cannot be read back, so changes that others make to it are replaced unnoticed: {error}")
         return ""
 
 
 async def require_shards(
-    facts: JobFacts, notices: JobNotices, index: int, sink: Verifiable, reported: Mapping[str, int]
+    info: JobInfo, notices: JobNotices, index: int, sink: Verifiable, reported: Mapping[str, int]
 ) -> None:
     """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
 
     `reported`: shard -> `hash_position`. A queue cannot deliver lost records again, so it raises SinkConflict.
     """
-    job = facts.job
-    past = facts.job.past
+    job = info.job
+    past = info.job.past
     if past is None or not reported:
         return
     # With a queue, only the last sink is certain to be at the reported position: after a crash, an earlier one may be
     # ahead. And with `--accept-sink`, the user has chosen to go on without the records that are lost.
-    if not facts.replayable and (past.accept_sink or index < len(facts.spec.sink) - 1):
+    if not info.replayable and (past.accept_sink or index < len(info.spec.sink) - 1):
         return
 
     # Commits are lost if, for example, the sink was restored during the run. What is left of such a shard is discarded,
     # so that it can run again from its start.
-    positions = await sink.verify_shards(facts.build_sink_context(index), list(reported), discard=facts.replayable)
-    positions = {shard: facts.checkpoints.decrypt(stored) for shard, stored in positions.items()}
+    positions = await sink.verify_shards(info.build_sink_context(index), list(reported), discard=info.replayable)
+    positions = {shard: info.checkpoints.decrypt(stored) for shard, stored in positions.items()}
     lost = [shard for shard, digest in reported.items() if hash_position(positions.get(shard)) != digest]
     if not lost:
         return
@@ -480,8 +480,8 @@ async def require_shards(
     history = await sink.read_history(job.key.task)
     if (history.generation, history.run) > (job.generation, job.sink_run):
         return  # a newer run has cleaned up after this one; `publish` decides what that means
-    if not facts.replayable:
-        raise explain_lost_commits(facts)
+    if not info.replayable:
+        raise explain_lost_commits(info)
     error = ShardsLost(lost)
-    await notices.raise_alert(f"sink {facts.spec.sink[index]['plugin']}: {error}")
+    await notices.raise_alert(f"sink {info.spec.sink[index]['plugin']}: {error}")
     raise error

@@ -8,7 +8,7 @@ from collect_node.plugin.bookmarks import CURSOR_MOVED
 from collect_node.plugin.faults import FULL_REFRESH, NO_FAULT, OTHER_WRITER, REPLACE_SINK, Fault
 from node.core.protocol.jobs import REGION_UNREACHABLE, Job
 from node.core.starts.answers import Acceptance, StartReason, TableStart
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.other_writers import OtherOwners
 from node.execution.pipeline.sink_inputs import SinkFindings
 from node.execution.pipeline.task_identity import TaskIdentity, is_exclusive
@@ -45,17 +45,17 @@ class _Explanation:
     is_overlap: bool = False
 
 
-def build_sink_conflict(facts: JobFacts, index: int, findings: SinkFindings, refusal: TableStart) -> SinkConflict:
+def build_sink_conflict(info: JobInfo, index: int, findings: SinkFindings, refusal: TableStart) -> SinkConflict:
     """Build the error for a run that must not write to the sink `index`."""
     if refusal.reason in (StartReason.TAKEN, StartReason.ABANDONED):
         assert findings.owners is not None
-        return _build_taken_error(facts, index, findings.owners)
+        return _build_taken_error(info, index, findings.owners)
 
-    if text := explain_unheard_run(facts.job, refusal.reason):
+    if text := explain_unheard_run(info.job, refusal.reason):
         return SinkConflict(text, code=REGION_UNREACHABLE, generation=findings.state.newest_generation)
 
-    explanation = _explain_refusal(facts.job, findings, refusal.reason)
-    return _add_remedies(facts, explanation, refusal.acceptance, findings.state.newest_generation)
+    explanation = _explain_refusal(info.job, findings, refusal.reason)
+    return _add_remedies(info, explanation, refusal.acceptance, findings.state.newest_generation)
 
 
 def explain_unheard_run(job: Job, reason: StartReason) -> str | None:
@@ -73,10 +73,10 @@ def explain_unheard_run(job: Job, reason: StartReason) -> str | None:
     )
 
 
-def explain_lost_commits(facts: JobFacts) -> SinkConflict:
+def explain_lost_commits(info: JobInfo) -> SinkConflict:
     """Build the error for a sink that has lost commits of a source that delivers each record only once."""
     text = "it has lost rows that this run committed, and the source cannot deliver them again"
-    return _add_remedies(facts, _Explanation("sink-behind", text), Acceptance.KEEPS_ROWS, facts.job.generation)
+    return _add_remedies(info, _Explanation("sink-behind", text), Acceptance.KEEPS_ROWS, info.job.generation)
 
 
 def _explain_refusal(job: Job, findings: SinkFindings, reason: StartReason) -> _Explanation:
@@ -146,16 +146,16 @@ def _describe_gap(job: Job, findings: SinkFindings, reason: StartReason) -> str:
 
 
 def _add_remedies(
-    facts: JobFacts, explanation: _Explanation, acceptance: Acceptance | None, generation: int
+    info: JobInfo, explanation: _Explanation, acceptance: Acceptance | None, generation: int
 ) -> SinkConflict:
     """Build the error with the ways on: a repair or else a full refresh, and accepting the sink."""
     if explanation.is_overlap:
         fault = Fault(cause=explanation.cause)
         return SinkConflict(explanation.text, code=explanation.code, generation=generation, fault=fault)
 
-    spec = facts.spec
+    spec = info.spec
     remedies = []
-    if facts.replayable and not explanation.repair:
+    if info.replayable and not explanation.repair:
         remedies.append(FULL_REFRESH)
     if acceptance:
         remedies.append("accept-sink")
@@ -165,18 +165,18 @@ def _add_remedies(
     sentences = [explanation.text]
     # For a full task, accepting the sink and a full refresh both replace all rows, so only one is suggested.
     takes_over = acceptance is Acceptance.REPLACES_ROWS
-    is_same_remedy = takes_over and facts.replayable and spec.mode == "full" and not spec.sites
+    is_same_remedy = takes_over and info.replayable and spec.mode == "full" and not spec.sites
     if explanation.repair:
         sentences.append(f"To append the rows after that, {explanation.repair}")
-    elif facts.replayable:
+    elif info.replayable:
         refresh = _TAKE_OVER if is_same_remedy else "delete its rows and collect everything again"
         if spec.mode == "range":
             refresh = "collect the task's current range again and delete the rows of all other ranges"
-        sentences.append(f"To {refresh}, {facts.suggest_rerun(stream=facts.stream_name)}")
-        if facts.job.past and facts.job.past.accept_sink and generation > facts.job.generation:
+        sentences.append(f"To {refresh}, {info.suggest_rerun(stream=info.stream_name)}")
+        if info.job.past and info.job.past.accept_sink and generation > info.job.generation:
             sentences.append("If this run was a full refresh, repeat it: the task now knows the sink's version")
     if acceptance and not is_same_remedy:
-        accept = str(facts.suggest_rerun("accept-sink"))
+        accept = str(info.suggest_rerun("accept-sink"))
         if accept:
             sentences.append(f"To {_describe_acceptance(acceptance, explanation)}, {accept}")
 
@@ -192,24 +192,24 @@ def _describe_acceptance(acceptance: Acceptance, explanation: _Explanation) -> s
     return explanation.risk
 
 
-def _build_taken_error(facts: JobFacts, index: int, owners: OtherOwners) -> SinkConflict:
+def _build_taken_error(info: JobInfo, index: int, owners: OtherOwners) -> SinkConflict:
     writer = owners.obstacle
     assert writer is not None
-    replaces = is_exclusive(facts, index)
-    code = "folder-taken" if replaces and facts.get_sink_traits(index).has(WritesFiles) else "table-taken"
+    replaces = is_exclusive(info, index)
+    code = "folder-taken" if replaces and info.get_sink_traits(index).has(WritesFiles) else "table-taken"
     # A folder keeps the runs of its earlier owner, so the refresh that takes it must exceed their generation.
-    generation = max(facts.job.generation, owners.generation)
-    if writer.has_other_tenant(facts):
+    generation = max(info.job.generation, owners.generation)
+    if writer.has_other_tenant(info):
         return SinkConflict("it belongs to another tenant; choose another sink", code=code, generation=generation)
 
     text = f"it belongs to task {writer.name or writer.task}"
     fault = NO_FAULT
     if owners.are_deleted:
-        keep = "choose another sink" if replaces else facts.suggest_rerun("accept-sink")
-        refresh = facts.suggest_rerun(stream=facts.stream_name)
+        keep = "choose another sink" if replaces else info.suggest_rerun("accept-sink")
+        refresh = info.suggest_rerun(stream=info.stream_name)
         text += f", which was deleted; to take it over and replace its rows, {refresh}. To keep them, {keep}"
         fault = Fault(cause=OTHER_WRITER, remedies=(FULL_REFRESH,) if replaces else (FULL_REFRESH, "accept-sink"))
-    elif replaces and facts.spec.mode == "full" and not facts.job.run_policy.inspects_sinks_first:
+    elif replaces and info.spec.mode == "full" and not info.job.run_policy.inspects_sinks_first:
         place = "folder" if code == "folder-taken" else "table"
         options = 'mode = "append"' if place == "folder" else 'a key or mode = "append"'
         text += f"; this task would replace its rows. To let many tasks write one {place}, give each sink {options}"
@@ -220,6 +220,6 @@ def _build_taken_error(facts: JobFacts, index: int, owners: OtherOwners) -> Sink
         text += ", or if that task is gone, remove its copy" if writer.needs_own_table else ", or another write mode"
     else:
         text += ", which replaces or mirrors it; choose another sink"
-        if not facts.job.run_policy.inspects_sinks_first:
-            text += f", or if that task is gone, {facts.suggest_rerun('accept-sink')}"
+        if not info.job.run_policy.inspects_sinks_first:
+            text += f", or if that task is gone, {info.suggest_rerun('accept-sink')}"
     return SinkConflict(text, code=code, generation=generation, fault=fault)

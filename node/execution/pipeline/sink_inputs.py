@@ -16,7 +16,7 @@ from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import Job, JobKind, TaskPast
 from node.core.starts.inputs import BookmarkState, HistoryState, NewestRows, Owner, RunIntent, SinkInputs
 from node.execution.host.change_rules import holds_mirror
-from node.execution.host.facts import JobFacts, decode_job_spec
+from node.execution.host.job_info import JobInfo, decode_job_spec
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Doubt, Provenance
@@ -98,8 +98,8 @@ async def gather_sink_inputs(
         Permanent: If the table would mix two time zones.
 
     """
-    facts = plugins.facts
-    job = facts.job
+    info = plugins.info
+    job = info.job
     past = job.past
     assert past is not None
     history = await sink.read_history(task)
@@ -110,16 +110,16 @@ async def gather_sink_inputs(
 
     # Missing rows are no conflict if the user has accepted the sink, if another program removes them on purpose
     # (`consumed`), or if `collect copy` (which has `bookmarks`) continues no earlier run.
-    accepts = past.accept_sink or facts.spec.expect.consumed or bool(job.bookmarks and not past.last_run)
-    check = await _check_newest_rows(facts, index, sink, task, history) if continues and not accepts else None
+    accepts = past.accept_sink or info.spec.expect.consumed or bool(job.bookmarks and not past.last_run)
+    check = await _check_newest_rows(info, index, sink, task, history) if continues and not accepts else None
 
     # This must come before the rows are accepted, which overwrites their recorded count.
-    doubt = await _check_untracked_rows(facts, index, sink, history, identity, check)
+    doubt = await _check_untracked_rows(info, index, sink, history, identity, check)
     missing = check.loss if check else ""
     if continues and check is None:  # the newest rows were not looked up, so use the sink's general check
-        missing = await _find_missing_records(facts, plugins.notices, sink, task, accept=accepts)
+        missing = await _find_missing_records(info, plugins.notices, sink, task, accept=accepts)
 
-    has_leftovers = identity is None and await _has_leftovers(facts, index, sink, past)
+    has_leftovers = identity is None and await _has_leftovers(info, index, sink, past)
     state = SinkState(history=history, identity=identity, has_leftovers=has_leftovers, missing=missing, doubt=doubt)
 
     owners = None if has_taken_over else await find_other_owners(plugins, index, sink, task, history)
@@ -130,15 +130,15 @@ async def gather_sink_inputs(
             review = _begin_review(plugins, index, sink, state, check, may_rewind=may_rewind)
 
     rows = await review.describe_rows() if review else None
-    compared = compare_with_sink(facts, index, state, owners=owners, rows=rows)
+    compared = compare_with_sink(info, index, state, owners=owners, rows=rows)
     return SinkFindings(inputs=compared, state=state, owners=owners, review=review)
 
 
 def compare_with_sink(
-    facts: JobFacts, index: int, state: SinkState, *, owners: OtherOwners | None, rows: NewestRows | None
+    info: JobInfo, index: int, state: SinkState, *, owners: OtherOwners | None, rows: NewestRows | None
 ) -> SinkInputs:
     """Compare what was read with the job's past. A commit of several small tables reads their state by itself."""
-    job = facts.job
+    job = info.job
     past = job.past
     assert past is not None
     run = RunIntent(
@@ -146,26 +146,26 @@ def compare_with_sink(
         follows_run=bool(past.last_run),
         refreshes_table=bool(job.stream and job.stream.refreshes),
         accepts_sink=past.accept_sink,
-        may_take_over=may_take_over(facts),
-        is_replayable=facts.replayable,
-        deduplicates=deduplicates_rows(facts, index),
-        is_consumed=facts.spec.expect.consumed,
+        may_take_over=may_take_over(info),
+        is_replayable=info.replayable,
+        deduplicates=deduplicates_rows(info, index),
+        is_consumed=info.spec.expect.consumed,
     )
     return SinkInputs(
         run=run,
-        owner=_find_owner(facts, past, state, owners),
-        history=_compare_history(facts, past, state),
-        bookmark=_compare_bookmark(facts, past, state),
+        owner=_find_owner(info, past, state, owners),
+        history=_compare_history(info, past, state),
+        bookmark=_compare_bookmark(info, past, state),
         has_older_generation=bool(state.history.run) and state.history.generation < job.generation,
         lacks_rows=bool(state.missing),
         rows=rows,
     )
 
 
-def deduplicates_rows(facts: JobFacts, index: int) -> bool:
+def deduplicates_rows(info: JobInfo, index: int) -> bool:
     """Check whether a repeated run stores nothing twice: the sink merges keys, or the source delivers rows once."""
-    merges_keys = facts.spec.sink[index].get("mode") == "upsert" and not facts.get_sink_traits(index).is_log
-    return merges_keys or not facts.replayable
+    merges_keys = info.spec.sink[index].get("mode") == "upsert" and not info.get_sink_traits(index).is_log
+    return merges_keys or not info.replayable
 
 
 # ---- the owner
@@ -192,34 +192,34 @@ def _is_unused_identity(job: Job, past: TaskPast, history: SinkHistory, identity
     return is_earlier and not history.run and not identity.belongs_to_task(past)
 
 
-async def _has_leftovers(facts: JobFacts, index: int, sink: Verifiable, past: TaskPast) -> bool:
+async def _has_leftovers(info: JobInfo, index: int, sink: Verifiable, past: TaskPast) -> bool:
     """The id of a named task derives from its name, so an earlier task may have left commits under the same ids."""
-    job = facts.job
+    job = info.job
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
-    if not (facts.spec.name and is_new):
+    if not (info.spec.name and is_new):
         return False
-    positions = await sink.verify_shards(facts.build_sink_context(index), ("plan", "0"), discard=False)
+    positions = await sink.verify_shards(info.build_sink_context(index), ("plan", "0"), discard=False)
     return any(position is not None for position in positions.values())
 
 
 def _find_owner(
-    facts: JobFacts, past: TaskPast, state: SinkState, owners: OtherOwners | None
+    info: JobInfo, past: TaskPast, state: SinkState, owners: OtherOwners | None
 ) -> Literal[Owner.THIS_JOB, Owner.NAMESAKE, Owner.OTHER_TASK, Owner.DELETED_TASK]:
     if owners:
         return Owner.DELETED_TASK if owners.are_deleted else Owner.OTHER_TASK
-    return Owner.NAMESAKE if _is_foreign(facts, past, state) else Owner.THIS_JOB
+    return Owner.NAMESAKE if _is_foreign(info, past, state) else Owner.THIS_JOB
 
 
-def _is_foreign(facts: JobFacts, past: TaskPast, state: SinkState) -> bool:
+def _is_foreign(info: JobInfo, past: TaskPast, state: SinkState) -> bool:
     """Check whether the sink was written by another task with the same id.
 
     Ids derive from names, and all first runs have the same id. So the sink would take that task's run for this one.
     """
-    job = facts.job
+    job = info.job
     identity = state.identity
     if identity is None:
         # A sink may have no identity. The id of a task without a name is random, so such a sink is its own.
-        return facts.spec.name is not None and (state.has_leftovers or _has_unknown_run(job, past, state))
+        return info.spec.name is not None and (state.has_leftovers or _has_unknown_run(job, past, state))
     if not identity.belongs_to_task(past):
         return True
 
@@ -231,12 +231,12 @@ def _is_foreign(facts: JobFacts, past: TaskPast, state: SinkState) -> bool:
 # ---- the history
 
 
-def _compare_history(facts: JobFacts, past: TaskPast, state: SinkState) -> HistoryState:
-    job = facts.job
+def _compare_history(info: JobInfo, past: TaskPast, state: SinkState) -> HistoryState:
+    job = info.job
     if state.newest_generation > job.generation:
         return HistoryState.LATER_VERSION
     if _has_unknown_run(job, past, state):
-        has_missed_edit = state.identity and _has_missed_edit(job, facts.spec, past, state.identity)
+        has_missed_edit = state.identity and _has_missed_edit(job, info.spec, past, state.identity)
         return HistoryState.MISSED_EDIT if has_missed_edit else HistoryState.AHEAD
     if _lacks_last_run(job, past, state.history):
         return HistoryState.BEHIND if state.history.run else HistoryState.GONE
@@ -284,8 +284,8 @@ def _lacks_last_run(job: Job, past: TaskPast, history: SinkHistory) -> bool:
 # ---- the bookmark
 
 
-def _compare_bookmark(facts: JobFacts, past: TaskPast, state: SinkState) -> BookmarkState:
-    job = facts.job
+def _compare_bookmark(info: JobInfo, past: TaskPast, state: SinkState) -> BookmarkState:
+    job = info.job
     if _continues_bookmark(job, past, state):
         return BookmarkState.CONTINUED
     if _find_bookmarked_run(job, state.history) not in ("", past.last_run, job.sink_run):
@@ -324,12 +324,12 @@ def _continues_published_rows(job: Job, past: TaskPast, history: SinkHistory, id
 
 
 async def _check_newest_rows(
-    facts: JobFacts, index: int, sink: Verifiable, task: str, history: SinkHistory
+    info: JobInfo, index: int, sink: Verifiable, task: str, history: SinkHistory
 ) -> RowCheck | None:
     """Let the sink look up its newest rows. Returns None if it has not marked any for this kind of job."""
-    if not (isinstance(sink, TracksNewestRows) and facts.choose_marked_field(index)):
+    if not (isinstance(sink, TracksNewestRows) and info.choose_marked_field(index)):
         return None
-    check = await sink.check_rows(task, facts.job.generation)
+    check = await sink.check_rows(task, info.job.generation)
     return msgspec.structs.replace(check, is_shared=True) if _has_namesakes(history) else check
 
 
@@ -344,7 +344,7 @@ def _has_namesakes(history: SinkHistory) -> bool:
 def _begin_review(
     plugins: JobPlugins, index: int, sink: Verifiable, state: SinkState, check: RowCheck, *, may_rewind: bool
 ) -> TableReview:
-    job = plugins.facts.job
+    job = plugins.info.job
     assert job.past is not None
     identity = state.identity
     begun_run = identity.run if identity else ""
@@ -368,11 +368,11 @@ def find_pending_reread(job: Job, history: SinkHistory, identity: TaskIdentity |
 
 
 async def _find_missing_records(
-    facts: JobFacts, notices: JobNotices, sink: Verifiable, task: str, *, accept: bool
+    info: JobInfo, notices: JobNotices, sink: Verifiable, task: str, *, accept: bool
 ) -> str:
     """Describe what the sink has lost. The mirrors of several tables only get an alert, so that the others go on."""
-    spec = facts.spec
-    if not (facts.follows_log and holds_mirror(spec, facts.registry) and has_several_streams(spec, facts.source_class)):
+    spec = info.spec
+    if not (info.follows_log and holds_mirror(spec, info.registry) and has_several_streams(spec, info.source_class)):
         return await sink.verify_published(task, accept=accept)
 
     try:
@@ -383,21 +383,21 @@ async def _find_missing_records(
         return ""
 
     if missing:
-        text = describe_missing_rows(facts, missing)
+        text = describe_missing_rows(info, missing)
         notices.warn(text)
-        if facts.job.key.kind != JobKind.PUBLISH:
+        if info.job.key.kind != JobKind.PUBLISH:
             await notices.raise_alert(text, critical=True)
     return ""
 
 
-def describe_missing_rows(facts: JobFacts, missing: str) -> str:
+def describe_missing_rows(info: JobInfo, missing: str) -> str:
     """Word the warning for a mirror of several tables."""
-    refresh = facts.suggest_rerun().narrow("TABLE", at_site=bool(facts.job.site))
+    refresh = info.suggest_rerun().narrow("TABLE", at_site=bool(info.job.site))
     return f"published rows are missing: {missing}; unless the task loads it again by itself, {refresh}"
 
 
 async def _check_untracked_rows(
-    facts: JobFacts,
+    info: JobInfo,
     index: int,
     sink: Verifiable,
     history: SinkHistory,
@@ -418,29 +418,29 @@ async def _check_untracked_rows(
         return None
     before = identity.provenance or Provenance()
     # The sink already knows which keys are the job's, or the job could never delete by comparing keys.
-    if before.tracks_keys or not (needs_provenance(facts, index) and can_delete_by_key(facts, index)):
+    if before.tracks_keys or not (needs_provenance(info, index) and can_delete_by_key(info, index)):
         return None
 
     # This run begins to record keys, and from then on the rows that are already there count as the job's own.
-    adopts_rows = before.has_untracked_rows and will_track_keys(before, facts, index)
-    if facts.spec.expect.consumed:  # the count of such a table proves nothing
+    adopts_rows = before.has_untracked_rows and will_track_keys(before, info, index)
+    if info.spec.expect.consumed:  # the count of such a table proves nothing
         return "uncounted" if adopts_rows else None
 
     # An unfinished run adds rows too. So its table is counted only if this is the last chance (`adopts_rows`).
     # A full run leaves `identity.run` empty, so `is_between_runs` holds only after a published incremental run.
     is_between_runs = identity.run == history.run
-    if facts.job.mode == "full":
+    if info.job.mode == "full":
         # Without `on_delete`, a full run does not pay for a count; `provenance` records the doubt instead.
-        compares_count = is_between_runs and deletes_rows(facts.spec.sink[index])
+        compares_count = is_between_runs and deletes_rows(info.spec.sink[index])
     else:
         # This publish overwrites the count that a full run has left, so compare it first.
         follows_full_run = before.has_untracked_rows and not identity.run
         # With a marked field, `check` normally has the count already.
-        compares_count = follows_full_run or (is_between_runs and bool(facts.choose_marked_field(index)))
+        compares_count = follows_full_run or (is_between_runs and bool(info.choose_marked_field(index)))
     if not (compares_count or adopts_rows):
         return None
 
-    rows = check or await sink.check_rows(facts.job.key.task, facts.job.generation)
+    rows = check or await sink.check_rows(info.job.key.task, info.job.generation)
     if rows.has_other_writer:  # another task may have added the rows
         return None
     if rows.has_added_rows:

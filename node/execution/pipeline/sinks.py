@@ -207,7 +207,7 @@ class ShardSinks:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
-        self._facts = plugins.facts
+        self._info = plugins.info
         self._sinks: list[ShardSink] = []
         self.step = NO_STEP
         self.opened_at = Checkpoint()
@@ -218,21 +218,21 @@ class ShardSinks:
         """Whether the sinks have published the run together with their last commit."""
 
     async def open(self) -> None:
-        for index in range(len(self._facts.spec.sink)):
+        for index in range(len(self._info.spec.sink)):
             await self._create_sink(index)
             await self._open_sink(index)
 
     async def _create_sink(self, index: int) -> None:
-        self.step = self._facts.name_sink_step(index)
+        self.step = self._info.name_sink_step(index)
         plugin = await self._plugins.create_sink(index)
         earlier_rejects = DeadLetters(
-            self._facts.job.key.shard,
-            allowed=self._facts.job.dead_budget,
+            self._info.job.key.shard,
+            allowed=self._info.job.dead_budget,
             secrets=self._plugins.credentials.secret_values,
             list_hidden=self._plugins.list_hidden_fields,
         )
 
-        ordinal = 1 + len(self._facts.spec.transform) + index
+        ordinal = 1 + len(self._info.spec.transform) + index
         self._sinks.append(
             ShardSink(
                 plugin,
@@ -241,7 +241,7 @@ class ShardSinks:
                 earlier_rejects,
                 versions=create_version_filter(self._plugins, index),
                 warn=self._plugins.notices.warn,
-                cipher=self._facts.checkpoints,
+                cipher=self._info.checkpoints,
             )
         )
 
@@ -250,7 +250,7 @@ class ShardSinks:
         self.step = sink.step
         if isinstance(sink.plugin, Verifiable):
             await verify_sink(self._plugins, index, sink.plugin, may_rewind=True)
-        context = self._facts.build_sink_context(index)
+        context = self._info.build_sink_context(index)
         if self.resume is not None:
             context = msgspec.structs.replace(context, resume=sink.cipher.encrypt(self.resume))
         self.opened_at = await sink.open(context)
@@ -281,7 +281,7 @@ class ShardSinks:
         for sink in self._sinks:
             if sink.active or sink.finished:
                 continue
-            if not self._facts.replayable or self._facts.captures_changes or is_same_position(sink.position, start):
+            if not self._info.replayable or self._info.captures_changes or is_same_position(sink.position, start):
                 sink.active = True
                 sink.adopt_earlier_rejects(letters)
 
@@ -378,7 +378,7 @@ class ShardSinks:
             if removal is None or not sink.active:
                 continue
             self.step = sink.step
-            if self._facts.get_sink_traits(index).removes_rows:  # the plugin may stand in for a sink elsewhere
+            if self._info.get_sink_traits(index).removes_rows:  # the plugin may stand in for a sink elsewhere
                 await sink.remove_rows(removal if sink.plugin.typed else to_json_batch(removal, None))
             else:
                 sink.warn(

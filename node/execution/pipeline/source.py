@@ -22,7 +22,7 @@ class ShardSource:
     def __init__(self, plugins: JobPlugins, create: CreateSource) -> None:
         self._plugins = plugins
         self._create = create
-        self.step = plugins.facts.source_step
+        self.step = plugins.info.source_step
         self.plugin: Source | None = None
         self.position: Position = None
         """Where the last batch ended, or else where the pass began."""
@@ -37,8 +37,8 @@ class ShardSource:
     @property
     def repeats_batches(self) -> bool:
         """Whether reading the committed batches again gives the same counts. A target would read them all."""
-        facts = self._plugins.facts
-        return not (facts.job.replay or facts.job.target) and facts.source_class.deterministic
+        info = self._plugins.info
+        return not (info.job.replay or info.job.target) and info.source_class.deterministic
 
     async def open(self, resume: Position, sinks: ShardSinks) -> CollectContext:
         """Create the plugin. Returns the context with which it gives its records in the best form for these sinks."""
@@ -46,7 +46,7 @@ class ShardSource:
         self._at_first_batch = True
         self.plugin = await self._create()
         context = self._plugins.build_collect_context(type(self.plugin), resume, structs=sinks.accepts_structs)
-        encoding = "" if self._plugins.facts.spec.transform else sinks.accepted_encoding
+        encoding = "" if self._plugins.info.spec.transform else sinks.accepted_encoding
         return replace(context, accepts_encoding=encoding, interrupted=sinks.has_position)
 
     def check_continuation(self) -> None:
@@ -97,7 +97,7 @@ class ShardSource:
         return has_moved
 
     def _quote_position(self, position: Position) -> str:
-        return repr(conceal_position(self._plugins.facts.spec, position))
+        return repr(conceal_position(self._plugins.info.spec, position))
 
     async def close(self) -> None:
         plugin = self.plugin

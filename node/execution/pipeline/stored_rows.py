@@ -27,11 +27,11 @@ async def read_rows_by_key(
     A time that the sink has converted is given back as the source has it, in the key and in the fields for which
     `samples` has a value of the source.
     """
-    key = plugins.facts.spec.sink[index]["key"]
-    if scope := plugins.facts.scope:
+    key = plugins.info.spec.sink[index]["key"]
+    if scope := plugins.info.scope:
         key = add_scope_to_key(key, scope.column)
         keys = [(scope.value, *values) for values in keys]
-    copy = CopyContext(task=plugins.facts.job.key.task, stream=stream, key=key, mode="upsert")
+    copy = CopyContext(task=plugins.info.job.key.task, stream=stream, key=key, mode="upsert")
     async with plugins.open_sink(index) as sink:
         if isinstance(sink, Comparable):
             described = await sink.describe_copy(copy)

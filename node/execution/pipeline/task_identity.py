@@ -8,7 +8,7 @@ import msgspec
 from collect_node.plugin.state_format import STATE_FORMAT, require_state_format
 from collect_node.schema.spec import TaskSpec
 from node.core.protocol.jobs import TaskPast
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Provenance
 from node.execution.host.time_zones import NO_RECORD, ZoneRecord
@@ -32,7 +32,7 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
     may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
-    `keeps_rows`: see `JobFacts.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
+    `keeps_rows`: see `JobInfo.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
     `row_filter`: see `hash_filter`. `topic_prefix`: that option of the sink. Version 3.0.0 has stored neither.
     `tenant`: that of the task. `is_exclusive`: it replaces its rows or follows a log. Version 3.0.0 stores neither.
     `name`: that of the task, for the errors of others. Version 3.1.0 does not store it.
@@ -98,11 +98,11 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         return self.created_ms in past.created_ms or (repeated and self.request == past.request)
 
 
-def is_exclusive(facts: JobFacts, index: int) -> bool:
+def is_exclusive(info: JobInfo, index: int) -> bool:
     """Check whether the task replaces the rows of this sink or follows a log."""
-    if facts.spec.mode == "full":
-        return facts.spec.sink[index].get("mode") not in ("append", "upsert")
-    return facts.follows_log
+    if info.spec.mode == "full":
+        return info.spec.sink[index].get("mode") not in ("append", "upsert")
+    return info.follows_log
 
 
 def hash_transforms(spec: TaskSpec) -> str:
@@ -115,31 +115,31 @@ def hash_transforms(spec: TaskSpec) -> str:
 
 
 def build_identity(plugins: JobPlugins, index: int, past: TaskPast) -> TaskIdentity:
-    facts = plugins.facts
-    job = facts.job
-    mask_keys = tuple(list_bindings(plugins, facts.stream_name)) if has_mask_keys(facts) else ()
-    log = build_log_identity(plugins) if job.run_policy.keeps_state_in_sink and facts.follows_log else None
+    info = plugins.info
+    job = info.job
+    mask_keys = tuple(list_bindings(plugins, info.stream_name)) if has_mask_keys(info) else ()
+    log = build_log_identity(plugins) if job.run_policy.keeps_state_in_sink and info.follows_log else None
 
     identity = TaskIdentity(
         created_ms=past.created_ms[0],
         request=past.request,
         generation=job.generation,
-        keeps_rows=facts.keeps_deleted_rows(index),
-        transforms=hash_transforms(facts.spec),
-        row_filter=hash_filter(facts.spec),
+        keeps_rows=info.keeps_deleted_rows(index),
+        transforms=hash_transforms(info.spec),
+        row_filter=hash_filter(info.spec),
         mask_keys=mask_keys,
-        tenant=facts.spec.tenant,
-        name=facts.spec.name or "",
-        is_exclusive=is_exclusive(facts, index),
+        tenant=info.spec.tenant,
+        name=info.spec.name or "",
+        is_exclusive=is_exclusive(info, index),
         state_format=STATE_FORMAT,
-        topic_prefix=facts.spec.sink[index].get("topic_prefix", ""),
+        topic_prefix=info.spec.sink[index].get("topic_prefix", ""),
         provenance=plugins.provenances.get(index),
         log=log,
-        keeps_marks=facts.get_sink_traits(index).has(TracksNewestRows) and bool(facts.choose_marked_field(index)),
-        target_log=job.arguments if job.target and facts.follows_log else None,
+        keeps_marks=info.get_sink_traits(index).has(TracksNewestRows) and bool(info.choose_marked_field(index)),
+        target_log=job.arguments if job.target and info.follows_log else None,
         is_command=job.is_command,
         time_zones=plugins.get_time_zones(index).record,
-        target_list=hash_target_list(facts.spec),
+        target_list=hash_target_list(info.spec),
     )
     return identity if job.mode == "full" else msgspec.structs.replace(identity, run=job.sink_run, after=past.last_run)
 

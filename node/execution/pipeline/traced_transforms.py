@@ -68,7 +68,7 @@ class TracedTransforms(ShardTransforms):
         self._rejected: set[int] = set()
         self._declared: dict[int, Schema] = {}
         """The index of a transform -> the schema of its latest input."""
-        self._declares_fields = plugins.facts.source_class.declares_fields
+        self._declares_fields = plugins.info.source_class.declares_fields
 
     def apply_marked(self, batch: Batch, letters: DeadLetters, marks: Marks) -> Batch:
         """Like `apply`, but dead letters also get their `marks`. Without `origins`, all get those of the first."""

@@ -35,8 +35,8 @@ def check_batch_type(batch: object) -> None:
 
 def needs_transforms(plugins: JobPlugins) -> bool:
     """Check whether the records of a job are transformed, or their fields are bound to names in its task."""
-    spec = plugins.facts.spec
-    return bool(spec.transform) or plugins.binder.is_needed or (plugins.facts.follows_log and reshapes_rows(spec))
+    spec = plugins.info.spec
+    return bool(spec.transform) or plugins.binder.is_needed or (plugins.info.follows_log and reshapes_rows(spec))
 
 
 class ShardTransforms:
@@ -44,7 +44,7 @@ class ShardTransforms:
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
-        self._facts = plugins.facts
+        self._info = plugins.info
         self._transforms: list[Transform] = []
         self._last_untyped_step = -1
         self._thread: TransformThread | None = None
@@ -54,7 +54,7 @@ class ShardTransforms:
     async def open(self, stream: str = "") -> None:
         """Create the transforms. `stream`: the table of a change stream that they are for."""
         self._transforms = []
-        for index, table in enumerate(self._facts.spec.transform):
+        for index, table in enumerate(self._info.spec.transform):
             self.step = JobStep("transform", table["plugin"])
             self._transforms.append(await self._plugins.create_transform(index, stream))
             if not type(self._transforms[index]).typed:
@@ -100,9 +100,9 @@ class ShardTransforms:
 
         A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
         """
-        replay = self._facts.job.replay
+        replay = self._info.job.replay
         binder = self._plugins.binder
-        stream = self._facts.stream_name or batch.stream
+        stream = self._info.stream_name or batch.stream
         binds = binder.is_needed and not replay and bool(batch.records or batch.schema.fields)
         if binds:
             binder.check_streams(batch.stream)
@@ -124,7 +124,7 @@ class ShardTransforms:
         if binds:
             binder.bind_fields(stream, SINK, batch, result, None)
         has_lost_schema = batch.schema.fields and not (batch.records or result.schema.fields)
-        if has_lost_schema and self._facts.job.mode == "full":
+        if has_lost_schema and self._info.job.mode == "full":
             result = self._announce_empty_table(received, result)
         return msgspec.structs.replace(binder.hold_new_fields(stream, batch, result), rejected=(), dropped=dropped)
 
@@ -156,7 +156,7 @@ class ShardTransforms:
         return [*fields, list_batch_fields(batch)]
 
     def _apply_step(self, index: int, batch: Batch, letters: DeadLetters) -> Batch:
-        self.step = JobStep("transform", self._facts.spec.transform[index]["plugin"])
+        self.step = JobStep("transform", self._info.spec.transform[index]["plugin"])
         batch = msgspec.structs.replace(batch, rejected=(), dropped=())
         transform = self._transforms[index]
         rejects = RejectionTracker(letters, batch, self.step, 1 + index)
@@ -164,7 +164,7 @@ class ShardTransforms:
         result = self._call_transform(transform, lambda: apply(transform, batch, rejects))
         if batch.origins is None:
             result = msgspec.structs.replace(result, origins=None)
-        if index == self._last_untyped_step and not self._facts.has_typed_sinks:
+        if index == self._last_untyped_step and not self._info.has_typed_sinks:
             return convert_inferred_fields(result)
         return result
 

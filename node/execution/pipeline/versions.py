@@ -35,9 +35,9 @@ class VersionFilter:
         self._plugins = plugins
         self._index = index
         self._field = field
-        key = plugins.facts.spec.sink[index]["key"]
-        self._key = plugins.facts.drop_site_field(key) if plugins.facts.scope else key
-        self._stored_limit = parse_version(plugins.facts.job.cursor)
+        key = plugins.info.spec.sink[index]["key"]
+        self._key = plugins.info.drop_site_field(key) if plugins.info.scope else key
+        self._stored_limit = parse_version(plugins.info.job.cursor)
         """No row of an earlier run has a higher version."""
         self._newest: dict[RowKey, ordering.SortKey] = {}
         self._highest: ordering.SortKey | None = None
@@ -88,7 +88,7 @@ class VersionFilter:
         self, given: Batch, keys: Sequence[Sequence[Any]]
     ) -> dict[RowKey, ordering.SortKey | None]:
         wanted = {_spell_key(key): to_json_value(key) for key in keys if None not in key}
-        if not self._plugins.facts.get_sink_traits(self._index).has(Comparable):
+        if not self._plugins.info.get_sink_traits(self._index).has(Comparable):
             self._warn_of_unknown_order("the sink cannot be read")
             return {}
 
@@ -110,13 +110,13 @@ class VersionFilter:
 
 def create_version_filter(plugins: JobPlugins, index: int) -> VersionFilter | None:
     """Return None unless the sink upserts by key, and the source may deliver records below the task's cursor."""
-    facts = plugins.facts
-    section = facts.spec.incremental
-    table = facts.spec.sink[index]
-    if section is None or facts.job.replay or table.get("mode") != "upsert" or not table.get("key"):
+    info = plugins.info
+    section = info.spec.incremental
+    table = info.spec.sink[index]
+    if section is None or info.job.replay or table.get("mode") != "upsert" or not table.get("key"):
         return None
-    is_unordered = facts.source_class.repeats_keys
-    return VersionFilter(plugins, index, facts.trace_cursor_field() or section.field) if is_unordered else None
+    is_unordered = info.source_class.repeats_keys
+    return VersionFilter(plugins, index, info.trace_cursor_field() or section.field) if is_unordered else None
 
 
 def list_values(records: Sequence[Record], name: str) -> list[Any]:

@@ -38,25 +38,25 @@ _SMALL_TASK_STAGES = frozenset({ErrorDocumentStage, TransformStage, ChoicesStage
 
 def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
     """List the stages of a job, in the order in which a batch passes them. A plain copy of a table has none."""
-    facts = plugins.facts
-    job = facts.job
+    info = plugins.info
+    job = info.job
     is_needed = {
-        RateLimitStage: facts.needs_rate_limit,
+        RateLimitStage: info.needs_rate_limit,
         QuotaStage: job.policy is not None,
-        ErrorDocumentStage: may_replace_by_document(facts),
-        StartZoneStage: reads_from_start(facts),
+        ErrorDocumentStage: may_replace_by_document(info),
+        StartZoneStage: reads_from_start(info),
         TransformStage: needs_transforms(plugins),
-        LoneMessageStage: may_replace_by_message(facts),
-        MergedKeysStage: bool(list_merged_keys(facts)) and not can_compare_before_run(facts),
-        KeylessAppendStage: appends_for_lack_of_key(facts),
-        ChoicesStage: TRAITS[facts.source].is_api,
-        SampleStage: facts.spec.limit is not None,
+        LoneMessageStage: may_replace_by_message(info),
+        MergedKeysStage: bool(list_merged_keys(info)) and not can_compare_before_run(info),
+        KeylessAppendStage: appends_for_lack_of_key(info),
+        ChoicesStage: TRAITS[info.source].is_api,
+        SampleStage: info.spec.limit is not None,
         ScopeStage: bool(job.target),
-        BufferStage: facts.writes_to_buffer,
-        SharedNamesStage: facts.captures_changes,
-        MirrorStage: facts.captures_changes and not facts.writes_to_buffer,
-        TableStopsStage: facts.source_class.captures_changes,
-        CursorStage: job.cursor is not None or bool(job.notes) or issubclass(facts.source_class, ReadsParents),
+        BufferStage: info.writes_to_buffer,
+        SharedNamesStage: info.captures_changes,
+        MirrorStage: info.captures_changes and not info.writes_to_buffer,
+        TableStopsStage: info.source_class.captures_changes,
+        CursorStage: job.cursor is not None or bool(job.notes) or issubclass(info.source_class, ReadsParents),
     }
     return [stage for stage in is_needed if is_needed[stage]]
 
@@ -75,7 +75,7 @@ def build_pipeline(
 ) -> Pipeline:
     """`emit` receives the progress reports. `sinks`, `source`: in place of those that the task names."""
     host = plugins.process_host
-    progress = ShardProgress(plugins, _SINGLE_COMMIT if plugins.facts.job.replay else host.cadence, emit)
+    progress = ShardProgress(plugins, _SINGLE_COMMIT if plugins.info.job.replay else host.cadence, emit)
     source = source or ShardSource(plugins, plugins.create_source)
     sinks = sinks or ShardSinks(plugins)
     stages = [stage(plugins, source, sinks, progress, control) for stage in list_stages(plugins)]

@@ -23,12 +23,12 @@ class BufferStage(Stage):
         return free_site_field(batch, self.plugins)
 
     async def recover(self, error: Permanent) -> bool:
-        facts = self.plugins.facts
+        info = self.plugins.info
         ask = self.plugins.process_host.ask
         if isinstance(error, LogAhead) and ask:
             from node.execution.host.buffer_calls import ReportLogGap  # only a site needs it
 
-            await ask(ReportLogGap(facts.spec.sink[0]["task"], facts.job.generation))
+            await ask(ReportLogGap(info.spec.sink[0]["task"], info.job.generation))
         return False
 
 
@@ -38,7 +38,7 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
     Raises Permanent if the key of the sink would not name the renamed field.
     """
     # A sink has refused this dead letter, so it was renamed before.
-    replay = plugins.facts.job.replay
+    replay = plugins.info.job.replay
     if replay and replay.count_passed_transforms(batch.end) >= AFTER_ALL_TRANSFORMS - 1:
         return batch
 
@@ -47,10 +47,10 @@ def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
     if not names:
         return batch
 
-    keys = [batch.schema.key, *(table.get("key") or () for table in plugins.facts.spec.sink)]
+    keys = [batch.schema.key, *(table.get("key") or () for table in plugins.info.spec.sink)]
     is_misnamed = any(rename_reserved_field(name, key) != names[name] for key in keys for name in names.keys() & key)
-    is_bound = plugins.facts.captures_changes and SITE in batch.schema.key  # each table of a mirror has its own key
-    if is_misnamed or (plugins.facts.names_site_in_key(batch.stream) and not is_bound):
+    is_bound = plugins.info.captures_changes and SITE in batch.schema.key  # each table of a mirror has its own key
+    if is_misnamed or (plugins.info.names_site_in_key(batch.stream) and not is_bound):
         name = list(names)[-1]
         raise Permanent(
             f"the source has a field {name}, which the key cannot tell from the name of the site; add the transform "

@@ -73,7 +73,7 @@ class TableStopsStage(Stage):
     async def recover(self, error: Permanent) -> bool:
         """Stop the table that has caused an error, or prepare to find it. Returns False if the job must fail."""
         stops = self._stops
-        source = self.plugins.facts.spec.source
+        source = self.plugins.info.spec.source
         if stops is None or (source.get("temporary_slot") and source.get("initial_snapshot") is False):
             return False  # a new temporary replication slot begins after the changes that were rolled back
 
@@ -92,4 +92,4 @@ class TableStopsStage(Stage):
 
     def _create_stops(self, *, mirrors: bool) -> TableStops:
         """Each failed load would repeat rows in a history, and all loads with a temporary replication slot."""
-        return TableStops(retries=mirrors and not self.plugins.facts.spec.source.get("temporary_slot"))
+        return TableStops(retries=mirrors and not self.plugins.info.spec.source.get("temporary_slot"))

@@ -4,18 +4,18 @@ from collections.abc import Sequence
 
 from collect_node.plugin import Batch, Record, Source
 from node.core.protocol.run_notes import CHOICES, PROPOSED_KEY
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.pipeline.stage import Stage
 from node.execution.stages.keyless_appends import ID_FIELDS, appends_for_lack_of_key
 from plugins.capabilities import ChoosesOptions
 
 
-def propose_key(facts: JobFacts, records: Sequence[Record]) -> list[str]:
+def propose_key(info: JobInfo, records: Sequence[Record]) -> list[str]:
     """Return a field such as `id` if it tells the records apart, and a sink without a key could upsert by it."""
     could_upsert = any(
-        not table.get("key") and "upsert" in facts.get_sink_traits(index).modes
-        for index, table in enumerate(facts.spec.sink)
+        not table.get("key") and "upsert" in info.get_sink_traits(index).modes
+        for index, table in enumerate(info.spec.sink)
     )
     if not (could_upsert and records):
         return []
@@ -49,8 +49,8 @@ class ChoicesStage(Stage):
 
         if batch.records and not self._has_seen_records:
             self._has_seen_records = True
-            facts = self.plugins.facts
+            info = self.plugins.info
             # A task gets the proposal from `collect try`, and an append that needs a key gets a warning.
-            if self.plugins.process_host.policy.is_attended and not appends_for_lack_of_key(facts):
-                self.plugins.notices.add_note(PROPOSED_KEY, propose_key(facts, batch.records))
+            if self.plugins.process_host.policy.is_attended and not appends_for_lack_of_key(info):
+                self.plugins.notices.add_note(PROPOSED_KEY, propose_key(info, batch.records))
         return batch

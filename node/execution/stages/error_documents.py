@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from collect_node.plugin import Batch, Record, Rejected
 from collect_node.plugin.remedies import SetOption
 from node.execution.checks.empty_input import replaces_rows
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadTaskBatch, Stage
 from plugins.shared.records.error_messages import may_be_error_message
@@ -30,24 +30,24 @@ class ErrorDocumentStage(Stage):
 
     async def read(self, read_next: ReadTaskBatch) -> Batch:
         batch = await read_next()
-        facts = self.plugins.facts
-        is_first = self.source.position is None or not (self.progress.has_read_records or facts.job.resume)
-        return reject_error_document(facts, batch, is_first=is_first) if batch.records else batch
+        info = self.plugins.info
+        is_first = self.source.position is None or not (self.progress.has_read_records or info.job.resume)
+        return reject_error_document(info, batch, is_first=is_first) if batch.records else batch
 
 
-def may_replace_by_document(facts: JobFacts) -> bool:
+def may_replace_by_document(info: JobInfo) -> bool:
     """Check whether the run replaces rows, and its source could take an error document for data."""
-    replaces = any(replaces_rows(facts, index) for index in range(len(facts.spec.sink)))
-    return replaces and not (facts.job.replay or facts.source_class.reads_tables)
+    replaces = any(replaces_rows(info, index) for index in range(len(info.spec.sink)))
+    return replaces and not (info.job.replay or info.source_class.reads_tables)
 
 
-def reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> Batch:
+def reject_error_document(info: JobInfo, batch: Batch, *, is_first: bool) -> Batch:
     """Reject the records of a batch that are an error page or message. `is_first`: the shard has no records yet."""
     (first,) = _list_records(batch, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     # An error message is the only record of its input. With `expect.records = 1`, the user has declared that to be
     # data.
-    is_message = is_first and len(batch.records) == 1 and facts.spec.expect.records != 1 and _is_message(facts, first)
+    is_message = is_first and len(batch.records) == 1 and info.spec.expect.records != 1 and _is_message(info, first)
     if column is None and not is_message:
         return batch
 
@@ -65,11 +65,11 @@ def reject_error_document(facts: JobFacts, batch: Batch, *, is_first: bool) -> B
     return replace(batch, records=kept, rejected=[*batch.rejected, *rejected])
 
 
-def _is_message(facts: JobFacts, record: Record) -> bool:
+def _is_message(info: JobInfo, record: Record) -> bool:
     if may_be_error_message(record):
         return True
     # The source `http` has judged its envelopes itself, and knows the rules of the task.
-    envelope = None if TRAITS[facts.source].is_api else read_status_envelope(record)
+    envelope = None if TRAITS[info.source].is_api else read_status_envelope(record)
     return envelope is not None and envelope.has_data_field
 
 

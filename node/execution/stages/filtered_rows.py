@@ -52,25 +52,25 @@ class FilteredRows:
     """Follows one key, which the sinks with these `indexes` upsert by."""
 
     def __init__(self, plugins: JobPlugins, key: Sequence[str], indexes: Sequence[int], *, is_resumed: bool) -> None:
-        facts = plugins.facts
-        job = facts.job
+        info = plugins.info
+        job = info.job
         self.indexes = indexes
         self._plugins = plugins
-        self._facts = facts
-        self._key = facts.drop_site_field(key)
-        self._steps = facts.bind_transforms()
+        self._info = info
+        self._key = info.drop_site_field(key)
+        self._steps = info.bind_transforms()
         self._transforms = TracedTransforms(plugins)
-        source = facts.source_class
+        source = info.source_class
         self._is_unordered = source.repeats_keys
         self._reads_tables = source.reads_tables
-        self._asks_for_deletes = all(deletes_rows(facts.spec.sink[index]) for index in indexes)
+        self._asks_for_deletes = all(deletes_rows(info.spec.sink[index]) for index in indexes)
         self._starts_empty = (job.replaces or (job.is_first_run and job.cursor is None)) and not is_resumed
         self._passed: set[RowKey] = set()
         """The keys that this shard has written, where they matter."""
 
     async def open(self) -> None:
         await self._transforms.open()
-        if self._facts.job.replaces:
+        if self._info.job.replaces:
             histories = [await read_sink_history(self._plugins, index) for index in self.indexes]
             buffer = self._plugins.buffer_status
             if buffer.is_reload or buffer.is_unpublished or any(map(self._may_have_rows, histories)):
@@ -79,7 +79,7 @@ class FilteredRows:
     def _may_have_rows(self, history: SinkHistory) -> bool:
         """Check whether a refresh meets unpublished rows. The sink of a small run is not checked yet."""
         identity = None if history.run else decode_identity(history.identity)
-        return identity is not None and (identity.has_stale_rows or identity.run != self._facts.job.sink_run)
+        return identity is not None and (identity.has_stale_rows or identity.run != self._info.job.sink_run)
 
     async def find_removals(
         self, batch: Batch, result: Batch, rejected: int, unique_keys: Sequence[tuple[str, ...]]
@@ -151,7 +151,7 @@ class FilteredRows:
         return gone
 
     def _name_stream(self, batch: Batch) -> str:
-        return self._facts.stream_name or batch.stream
+        return self._info.stream_name or batch.stream
 
     def _is_key_repeated(self, batch: Batch) -> bool:
         return self._plugins.binder.is_bound(self._name_stream(batch), _REPEATED_KEY)
@@ -188,7 +188,7 @@ class FilteredRows:
         """Map those of the keys that are stored to the primary keys of their rows. None: these are unknown."""
         names = [*self._key, *primary]
         records = take_records(keys.records, list(gone.values()))
-        readable = [index for index in self.indexes if self._facts.get_sink_traits(index).has(Comparable)]
+        readable = [index for index in self.indexes if self._info.get_sink_traits(index).has(Comparable)]
         is_plain = all(isinstance(record.get(name), _PLAIN_CLASSES) for record in records for name in names)
         if not (primary and readable and is_plain):
             return None
@@ -274,7 +274,7 @@ class FilteredRows:
         return gone
 
     def _list_versions(self, batch: Batch) -> Sequence[object]:
-        section = self._facts.spec.incremental
+        section = self._info.spec.incremental
         return list_values(batch.records, section.field) if section else ()
 
     def _drop_earlier_versions(self, result: Batch, gone: set[RowKey]) -> Batch:
@@ -288,11 +288,11 @@ class FilteredRows:
         """Each key comes with its version, so that an old record does not remove a newer row; see `versions`."""
         narrowed = narrow_batch(keys, self._key)
         records: list[Record] = [narrowed.records[index] for index in indexes]
-        section = self._facts.spec.incremental
+        section = self._info.spec.incremental
         if section and self._is_unordered:
             versions = self._list_versions(batch)
             origins = [(keys.origins or ())[index] for index in indexes]
-            field = self._facts.trace_cursor_field() or section.field
+            field = self._info.trace_cursor_field() or section.field
             records = [{field: versions[origin]} | key for origin, key in zip(origins, records, strict=True)]
         return Batch(
             batch.stream,
@@ -321,15 +321,15 @@ def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[Filte
 
     `is_resumed`: a sink has committed records of this shard.
     """
-    facts = plugins.facts
+    info = plugins.info
     # A replay (`letters`) reads no new versions of rows, and a change stream makes its deletes in `change_transforms`.
-    if facts.job.mode != "incremental" or facts.job.replay or facts.follows_log:
+    if info.job.mode != "incremental" or info.job.replay or info.follows_log:
         return []
-    steps = facts.bind_transforms()
+    steps = info.bind_transforms()
     if all(plugin.describe_names(options).keeps_rows for plugin, options in steps):
         return []
 
-    upserts = [(index, table) for index, table in enumerate(facts.spec.sink) if table.get("mode") == "upsert"]
+    upserts = [(index, table) for index, table in enumerate(info.spec.sink) if table.get("mode") == "upsert"]
     indexes = group_pairs(
         (tuple(table["key"]), index) for index, table in upserts if table.get("key") and not keeps_rows(table)
     )

@@ -3,7 +3,7 @@
 from collect_node.plugin import Batch
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.remedies import Phrase
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.stage import Stage
 from node.spec.streams import knows_keys
 
@@ -11,22 +11,22 @@ ID_FIELDS = ("id", "_id", "uuid")
 """The usual names of a key, in lower case. The warning proposes the first one that the rows have."""
 
 
-def appends_for_lack_of_key(facts: JobFacts) -> bool:
+def appends_for_lack_of_key(info: JobInfo) -> bool:
     """Check whether a sink would upsert by default, but has neither a key nor a stated mode.
 
     `choose_stream_settings` warns of that if the source knows its keys, or has several streams.
     """
-    job = facts.job
+    job = info.job
     if job.since is None or not job.since.field:
         return False
     # Leave out a replay of dead letters, one of several streams, and a site, which does not know the real sink.
-    if job.replay or facts.stream_name or facts.writes_to_buffer:
+    if job.replay or info.stream_name or info.writes_to_buffer:
         return False
-    if knows_keys(facts.source_class) or job.since.field.casefold() in ID_FIELDS:  # an edit does not raise an id
+    if knows_keys(info.source_class) or job.since.field.casefold() in ID_FIELDS:  # an edit does not raise an id
         return False
 
-    for index, table in enumerate(facts.spec.sink):
-        sink = facts.get_sink_traits(index)
+    for index, table in enumerate(info.spec.sink):
+        sink = info.get_sink_traits(index)
         if "upsert" in sink.modes and sink.upserts_by_default and not (table.get("mode") or table.get("key")):
             return True
     return False
@@ -50,5 +50,5 @@ class KeylessAppendStage(Stage):
         set_mode = Phrase("state-append", 'set mode = "append" in the sink')
         return (
             f"the copy has no key, so a row that is edited in the source is stored again; to update it instead, "
-            f"{set_key} and {self.plugins.facts.suggest_rerun()}; to keep each version, {set_mode}"
+            f"{set_key} and {self.plugins.info.suggest_rerun()}; to keep each version, {set_mode}"
         )

@@ -38,7 +38,7 @@ class QuotaStage(Stage):
     _new_bytes = 0
 
     async def read(self, read_next: ReadTaskBatch) -> Batch:
-        quota = self.plugins.facts.byte_quota
+        quota = self.plugins.info.byte_quota
         if quota is not None and self._new_bytes > max(quota, self.progress.cadence.commit_bytes):
             raise Retryable(
                 f"the shard has read more than the tenant's quota of {quota:,} bytes; it continues when the "
@@ -74,4 +74,4 @@ class SampleStage(Stage):
         return batch
 
     def _count_allowed_records(self) -> int:
-        return (self.plugins.facts.spec.limit or 0) - self.progress.written_records
+        return (self.plugins.info.spec.limit or 0) - self.progress.written_records

@@ -13,7 +13,7 @@ from collect_node.plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin.data import list_batch_fields
 from collect_node.plugin.remedies import SetOption
 from node.execution.checks.empty_input import replaces_rows
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records
 from node.execution.pipeline.stage import ReadTaskBatch, Stage
 from node.execution.stages.error_documents import may_replace_by_document
@@ -28,12 +28,12 @@ MAX_MESSAGE_FIELDS = 5
 _ADDED_PREFIXES = (INTERNAL_PREFIX, "_target", "_site")
 
 
-def may_replace_by_message(facts: JobFacts) -> bool:
+def may_replace_by_message(info: JobInfo) -> bool:
     """Check whether the run reads from an HTTP server, and replaces rows that an earlier run has stored."""
-    reads_responses = TRAITS[facts.source].is_api or is_download(facts.spec.source)
-    has_no_earlier_rows = facts.job.is_first_run and not facts.job.run_policy.keeps_state_in_sink
-    is_declared_data = facts.spec.expect.records == 1
-    return reads_responses and may_replace_by_document(facts) and not (has_no_earlier_rows or is_declared_data)
+    reads_responses = TRAITS[info.source].is_api or is_download(info.spec.source)
+    has_no_earlier_rows = info.job.is_first_run and not info.job.run_policy.keeps_state_in_sink
+    is_declared_data = info.spec.expect.records == 1
+    return reads_responses and may_replace_by_document(info) and not (has_no_earlier_rows or is_declared_data)
 
 
 class LoneMessageStage(Stage):
@@ -47,9 +47,9 @@ class LoneMessageStage(Stage):
         self._is_named_message = False
         self._may_be_message = False
 
-        is_first = not (self.progress.has_read_records or self.plugins.facts.job.resume)
+        is_first = not (self.progress.has_read_records or self.plugins.info.job.resume)
         # Each line of a list has its own response, so all of them may be messages.
-        is_lone = len(batch.records) == 1 or self.plugins.facts.spec.has_one_result
+        is_lone = len(batch.records) == 1 or self.plugins.info.spec.has_one_result
         if is_first and is_lone and batch.records:
             records = [self._select_own_fields(record) for record in list_first_records(batch.records, 100)]
             self._is_named_message = all(map(_is_named_message, records))
@@ -60,7 +60,7 @@ class LoneMessageStage(Stage):
         """Return the fields that come from the response. A record of another class than a dict has none."""
         if not isinstance(record, Mapping):
             return {}
-        added = self.plugins.facts.spec.source.get("add_fields", ())
+        added = self.plugins.info.spec.source.get("add_fields", ())
         return {
             name: value for name, value in record.items() if name not in added and not name.startswith(_ADDED_PREFIXES)
         }
@@ -68,11 +68,11 @@ class LoneMessageStage(Stage):
     async def apply(self, batch: Batch) -> Batch:
         if not (self._may_be_message and batch.records):
             return batch
-        facts = self.plugins.facts
+        info = self.plugins.info
         fields = _fold_names(self._select_own_fields(dict.fromkeys(list_batch_fields(batch))))
 
-        for index in range(len(facts.spec.sink)):
-            stored = await self._read_stored_fields(index) if replaces_rows(facts, index) else set()
+        for index in range(len(info.spec.sink)):
+            stored = await self._read_stored_fields(index) if replaces_rows(info, index) else set()
             if stored and self._has_other_shape(fields, stored):
                 raise Permanent(
                     f"the response looks like an error message: it has the fields {', '.join(sorted(fields))}, which "
@@ -90,9 +90,9 @@ class LoneMessageStage(Stage):
 
     async def _read_stored_fields(self, index: int) -> set[str]:
         """Return the fields of the first stored row. It is empty if there is none, or the sink cannot be read."""
-        facts = self.plugins.facts
-        table = facts.spec.sink[index]
-        if has_placeholder(table) or not facts.get_sink_traits(index).has(Comparable):
+        info = self.plugins.info
+        table = info.spec.sink[index]
+        if has_placeholder(table) or not info.get_sink_traits(index).has(Comparable):
             return set()
 
         # `collect copy` builds a single file in a work folder, and the earlier result is the file that it replaces.
@@ -103,7 +103,7 @@ class LoneMessageStage(Stage):
         else:
             opened = self.plugins.open_sink_table(table | {"path": destination})
 
-        copy = CopyContext(task=facts.job.key.task, stream=facts.stream_name)
+        copy = CopyContext(task=info.job.key.task, stream=info.stream_name)
         async with opened as sink:
             if not isinstance(sink, Comparable):
                 return set()

@@ -14,7 +14,7 @@ class MergedKeysStage(Stage):
     _owners: Sequence[KeyOwners] = ()
 
     async def start(self) -> None:
-        self._owners = [KeyOwners(key) for key in list_merged_keys(self.plugins.facts)]
+        self._owners = [KeyOwners(key) for key in list_merged_keys(self.plugins.info)]
         for owners in self._owners:
             weakref.finalize(self, owners.close)  # a stage is not told when its job ends
 

@@ -23,21 +23,21 @@ class MirrorAlterations:
 
     def __init__(self, plugins: JobPlugins, sinks: ShardSinks, control: JobControl) -> None:
         self._plugins = plugins
-        self._facts = plugins.facts
+        self._info = plugins.info
         self._sinks = sinks
         self._control = control
 
     def explain_obstacle(self, table: str) -> str:
         """Say why the copy of a table cannot be altered in place; "" if it can."""
-        spec = self._plugins.facts.spec
-        if self._plugins.facts.writes_to_buffer:
+        spec = self._plugins.info.spec
+        if self._plugins.info.writes_to_buffer:
             return "other sites may share its copy"
-        if self._facts.job.target:
+        if self._info.job.target:
             return "other targets share its copy"
         if not all(isinstance(sink, AltersMirrors) for sink in self._sinks.plugins):
             return "the sink cannot apply that in place"
 
-        rule = streams.merge_stream_rules(spec, name_table_stream(self._facts, table))
+        rule = streams.merge_stream_rules(spec, name_table_stream(self._info, table))
         if self._plugins.binder.hides or spec.transform or rule.transform:
             return "the task has transforms"
         if rule.key or any(sink.get("key") for sink in spec.sink):
@@ -45,20 +45,20 @@ class MirrorAlterations:
         return ""
 
     async def alter_copy(self, table: str, alteration: Alteration, *, is_only_table: bool) -> str:
-        if not (is_only_table or all(map(streams.has_placeholder, self._facts.spec.sink))):
+        if not (is_only_table or all(map(streams.has_placeholder, self._info.spec.sink))):
             return "other tables share its copy"
-        named = {name.casefold() for sink in self._facts.spec.sink for _, name in list_needed_fields(sink)}
+        named = {name.casefold() for sink in self._info.spec.sink for _, name in list_needed_fields(sink)}
         for name in (*alteration.dropped, *alteration.renamed, *alteration.renamed.values()):
             if name.casefold() in named:
                 return f"the sink's options name the column {name}"
 
         if alteration.new_name:
-            alteration = replace(alteration, new_name=name_table_stream(self._facts, alteration.new_name))
+            alteration = replace(alteration, new_name=name_table_stream(self._info, alteration.new_name))
         self._control.shielded = True  # as in a commit, the sink may be working in a thread
         try:
             for sink, position in zip(self._sinks.plugins, self._sinks.positions, strict=True):
                 await require_capability(sink, AltersMirrors).alter_mirror(
-                    position, name_table_stream(self._facts, table), alteration
+                    position, name_table_stream(self._info, table), alteration
                 )
         except Permanent as error:
             return error.message

@@ -23,7 +23,7 @@ from collect_node.plugin.copies import ALL_ROWS, CopyContext
 from collect_node.plugin.tables import choose_on_delete
 from collect_node.plurals import format_count
 from node.execution.host.change_rules import holds_mirror
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.host.notices import JobNotices
 from node.execution.host.plugins import JobPlugins
 from plugins.shared.network.endpoint_errors import blame_endpoint
@@ -41,21 +41,21 @@ async def _open_mirror(plugins: JobPlugins) -> AsyncIterator[Comparable | None]:
             yield sink if isinstance(sink, Comparable) else None
 
 
-def _deletes_rows(facts: JobFacts) -> bool:
+def _deletes_rows(info: JobInfo) -> bool:
     """Check whether the task has a mirror that deletes deleted rows. A load of any other keeps all rows."""
-    is_mirror = holds_mirror(facts.spec, facts.registry)
-    return is_mirror and choose_on_delete(facts.spec.sink[0].get("on_delete"), changes=True) == "delete"
+    is_mirror = holds_mirror(info.spec, info.registry)
+    return is_mirror and choose_on_delete(info.spec.sink[0].get("on_delete"), changes=True) == "delete"
 
 
-def name_table_stream(facts: JobFacts, table: str) -> str:
+def name_table_stream(info: JobInfo, table: str) -> str:
     """Return the stream under which the sinks get the changes of a table."""
-    return facts.stream_label or table
+    return info.stream_label or table
 
 
-def _locate_copy(facts: JobFacts, table: str, limit: int | None = None) -> CopyContext:
+def _locate_copy(info: JobInfo, table: str, limit: int | None = None) -> CopyContext:
     return CopyContext(
-        task=facts.job.key.task,
-        stream=name_table_stream(facts, table),
+        task=info.job.key.task,
+        stream=name_table_stream(info, table),
         mode="upsert",
         changes=True,
         count_limit=limit,
@@ -63,12 +63,12 @@ def _locate_copy(facts: JobFacts, table: str, limit: int | None = None) -> CopyC
 
 
 async def _count_rows(
-    facts: JobFacts, notices: JobNotices, sink: Comparable | None, table: str, limit: int | None = None
+    info: JobInfo, notices: JobNotices, sink: Comparable | None, table: str, limit: int | None = None
 ) -> int | None:
     """Count the rows of a copy, or at least `limit` of them. None: the sink cannot be read."""
     if sink is None:
         return None
-    copy = _locate_copy(facts, table, limit)
+    copy = _locate_copy(info, table, limit)
     try:
         rows = await sink.count_copy(copy)
         return await _count_by_reading(sink, copy) if rows is None else rows
@@ -91,13 +91,13 @@ async def _count_by_reading(sink: Comparable, copy: CopyContext) -> int:
 async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) -> dict[str, int]:
     """Return the rows of each table's copy that has more than `expected`, and whose next load would delete them."""
     grown = {}
-    if expected and _deletes_rows(plugins.facts):
+    if expected and _deletes_rows(plugins.info):
         async with _open_mirror(plugins) as sink:
             for table, rows in expected.items():
-                stored = await _count_rows(plugins.facts, plugins.notices, sink, table) or 0
+                stored = await _count_rows(plugins.info, plugins.notices, sink, table) or 0
                 if sink is not None and stored > rows:
-                    is_shared = (await sink.describe_copy(_locate_copy(plugins.facts, table))).is_shared
-                    if plugins.facts.scope or not is_shared:
+                    is_shared = (await sink.describe_copy(_locate_copy(plugins.info, table))).is_shared
+                    if plugins.info.scope or not is_shared:
                         grown[table] = stored
     return grown
 
@@ -107,15 +107,15 @@ class MirrorCounts:
 
     def __init__(self, plugins: JobPlugins, count_letters: Callable[[], int]) -> None:
         self._plugins = plugins
-        self._facts = plugins.facts
+        self._info = plugins.info
         self._count_letters = count_letters
         self._now = plugins.process_host.monotonic
-        self.deletes_rows = _deletes_rows(plugins.facts)
+        self.deletes_rows = _deletes_rows(plugins.info)
         self._kinds: dict[str, Counter[str]] = {}
         """Stream -> the kinds of the changes that its visible copy has got since the last checkpoint."""
         self._uncountable: set[str] = set()
         self._is_locked = False
-        self.accepts_gap = bool(plugins.facts.job.past and plugins.facts.job.past.accept_sink)
+        self.accepts_gap = bool(plugins.info.job.past and plugins.info.job.past.accept_sink)
         """The user has accepted the sink as it is, so the next check takes no rows for lost."""
         self._problems: dict[str, tuple[float, str]] = {}
         """A stopped table -> when it was counted, and why it is stopped."""
@@ -131,7 +131,7 @@ class MirrorCounts:
 
     def record_flush(self) -> None:
         """Note that the sink has an open transaction. In a database file, that may lock out readers."""
-        self._is_locked = "path" in self._facts.spec.sink[0]
+        self._is_locked = "path" in self._info.spec.sink[0]
 
     def update_counts(self, tables: Mapping[str, TableState]) -> None:
         written = self._kinds
@@ -141,7 +141,7 @@ class MirrorCounts:
             return
 
         for table, state in tables.items():
-            if not (kinds := written.get(name_table_stream(self._facts, table))):
+            if not (kinds := written.get(name_table_stream(self._info, table))):
                 continue
             state.min_rows = 0 if kinds["truncate"] else max(0, state.min_rows - kinds["delete"])
             state.writes += kinds.total()
@@ -165,7 +165,7 @@ class MirrorCounts:
 
         async with _open_mirror(self._plugins) as sink:
             for table in new:
-                if (rows := await _count_rows(self._facts, self._plugins.notices, sink, table)) is None:
+                if (rows := await _count_rows(self._info, self._plugins.notices, sink, table)) is None:
                     self._uncountable.add(table)
                 else:
                     is_exact = is_loaded and self._keeps_rows(table) and not self._count_letters()
@@ -174,7 +174,7 @@ class MirrorCounts:
                     tables[table].writes = 0
 
     def _keeps_rows(self, table: str) -> bool:
-        steps = self._facts.bind_transforms(name_table_stream(self._facts, table))
+        steps = self._info.bind_transforms(name_table_stream(self._info, table))
         return all(plugin.describe_names(bound).keeps_rows for plugin, bound in steps)
 
     async def find_emptied_copies(self, tables: Mapping[str, TableState], names: Collection[str]) -> list[str]:
@@ -185,17 +185,17 @@ class MirrorCounts:
             for state in tables.values():
                 state.min_rows = 0
         # A database file cannot be counted during a transaction. `consumed`: another program removes rows on purpose.
-        if not names or self._is_locked or self._facts.spec.expect.consumed:
+        if not names or self._is_locked or self._info.spec.expect.consumed:
             return []
         async with _open_mirror(self._plugins) as sink:
             return [name for name in names if sink is not None and await self._was_emptied(sink, name, tables[name])]
 
     async def _was_emptied(self, sink: Comparable, table: str, state: TableState) -> bool:
         limit = SAMPLE_ROWS + state.writes
-        if (stored := await _count_rows(self._facts, self._plugins.notices, sink, table, limit)) is None:
+        if (stored := await _count_rows(self._info, self._plugins.notices, sink, table, limit)) is None:
             return False
         has_lost_rows = stored <= state.writes and 2 * stored < state.min_rows
-        if has_lost_rows and not await sink.was_erased(_locate_copy(self._facts, table)):
+        if has_lost_rows and not await sink.was_erased(_locate_copy(self._info, table)):
             return True
         state.min_rows = stored if stored < limit else max(stored, state.min_rows)
         state.writes = 0
@@ -226,7 +226,7 @@ class MirrorCounts:
         expected = max(0, count.rows)
         if (stored := (await count_grown_mirrors(self._plugins, {table: expected})).get(table)) is None:
             return ""
-        if count.is_estimate or self._facts.job.site:  # a site has gone on already
+        if count.is_estimate or self._info.job.site:  # a site has gone on already
             self._warn_of_deletion(table, f"{cause} deletes up to {format_count(stored - expected, 'row')}")
             return ""
 
@@ -235,7 +235,7 @@ class MirrorCounts:
         problem = (
             f"{need}, but that would delete the rows that somebody else has added to its copy, "
             f"{stored - expected:,} in all; move them to another table, or "
-            f"{self._facts.suggest_rerun(stream=stream)} to give them up"
+            f"{self._info.suggest_rerun(stream=stream)} to give them up"
         )
         self._problems[table] = self._now(), problem
         return problem

@@ -17,7 +17,7 @@ class ScopeStage(Stage):
         return replace(context, accepts_structs=False)
 
     async def apply(self, batch: Batch) -> Batch:
-        scope = self.plugins.facts.scope
+        scope = self.plugins.info.scope
         for name in list_batch_fields(batch):
             if is_scope_field(name, scope.column):
                 raise Permanent(

@@ -4,18 +4,18 @@ import datetime as dt
 
 from collect_node.plugin import Batch
 from collect_node.plugin.time_zones import UTC, load_zone, normalize_zone, to_local_time
-from node.execution.host.facts import JobFacts
+from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.stage import Stage
 from plugins.capabilities import HasTimeZone
 
 
-def reads_from_start(facts: JobFacts) -> bool:
+def reads_from_start(info: JobInfo) -> bool:
     """Check whether the job reads a server with a time zone from `incremental.start`, as a first run does."""
-    section = facts.spec.incremental
-    since = facts.job.since
+    section = info.spec.incremental
+    since = info.job.since
     if section is None or section.start is None or since is None:
         return False
-    return since.value == section.start and issubclass(facts.source_class, HasTimeZone)
+    return since.value == section.start and issubclass(info.source_class, HasTimeZone)
 
 
 class StartZoneStage(Stage):
@@ -24,17 +24,17 @@ class StartZoneStage(Stage):
     _has_zoned_cursor = False
 
     async def apply(self, batch: Batch) -> Batch:
-        since = self.plugins.facts.job.since
+        since = self.plugins.info.job.since
         assert since is not None
         field = batch.schema.index_fields().get(since.field)
         self._has_zoned_cursor |= field is not None and field.type.kind == "timestamp"
         return batch
 
     def on_source_end(self) -> None:
-        facts = self.plugins.facts
-        since = facts.job.since
+        info = self.plugins.info
+        since = info.job.since
         assert since is not None
-        zone = normalize_zone(facts.spec.data_timezone or "") or self.plugins.source_server.zone or UTC
+        zone = normalize_zone(info.spec.data_timezone or "") or self.plugins.source_server.zone or UTC
         if zone == UTC or not self._has_zoned_cursor:
             return
 

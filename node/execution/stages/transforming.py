@@ -26,7 +26,7 @@ class TransformStage(Stage):
         return create_transforms(self.plugins)
 
     async def start(self) -> None:
-        is_replay = self.plugins.facts.job.replay is not None
+        is_replay = self.plugins.info.job.replay is not None
         self._published_run = (await read_hashed_history(self.plugins, 0)).run if is_replay else None
 
     def name_step(self) -> JobStep:
@@ -34,7 +34,7 @@ class TransformStage(Stage):
 
     async def open(self) -> None:
         await self._transforms.open()
-        if self.plugins.facts.job.key.kind == JobKind.SOLO:  # other runs have a plan
+        if self.plugins.info.job.key.kind == JobKind.SOLO:  # other runs have a plan
             bind_solo_keys(self.plugins, is_resumed=self.sinks.has_position)
         self._filtered_rows = follow_filtered_rows(self.plugins, is_resumed=self.sinks.has_position)
         for filtered in self._filtered_rows:
@@ -64,9 +64,9 @@ class TransformStage(Stage):
     async def _remove_filtered_rows(self, filtered: FilteredRows, batch: Batch, result: Batch, rejected: int) -> Batch:
         unique_keys = self.source.plugin.unique_keys if self.source.plugin else ()
         result, removal = await filtered.find_removals(batch, result, rejected, unique_keys)
-        if removal is not None and self.plugins.facts.writes_to_buffer:
+        if removal is not None and self.plugins.info.writes_to_buffer:
             removal = free_site_field(removal, self.plugins)
-        elif removal is not None and self.plugins.facts.scope:
-            removal = add_scope(removal, self.plugins.facts.scope)
+        elif removal is not None and self.plugins.info.scope:
+            removal = add_scope(removal, self.plugins.info.scope)
         await self.sinks.remove_rows(filtered.indexes, removal)
         return result

@@ -23,8 +23,8 @@ from collect_node.schema.access import TenantPolicy
 from node.calls import Ask
 from node.config.credentials import CredentialsConfig
 from node.core.protocol.jobs import UNLEASED_KINDS, BundleReport, Job, JobBundle, JobKey, JobReport
-from node.execution.host.facts import JobFacts, decode_job_spec, read_job_facts
 from node.execution.host.fallbacks import suppress_shortcut_error
+from node.execution.host.job_info import JobInfo, decode_job_spec, read_job_info
 from node.execution.host.loop import JobQueue, StopReason
 from node.execution.host.plugin_context import PluginCounters
 from node.execution.host.plugin_host import Cadence
@@ -268,11 +268,11 @@ class Runner:
 
         try:
             job = self._attach_tenant_policy(self.complete_job(entry.job) if self.complete_job else entry.job)
-            facts = read_job_facts(job, self._registry)
-            scopes = self.memory.find_scopes(job, facts.spec) if self.memory.limits else ()
+            info = read_job_info(job, self._registry)
+            scopes = self.memory.find_scopes(job, info.spec) if self.memory.limits else ()
             entry.pooled = True
-            self._pool.submit_job(job, timeout=_compute_hard_timeout(facts), scopes=scopes)
-            if facts.spec.is_recurring:
+            self._pool.submit_job(job, timeout=_compute_hard_timeout(info), scopes=scopes)
+            if info.spec.is_recurring:
                 self._pool.keep_warm_worker(job.tenant)
         except Exception as error:  # noqa: BLE001 -- the job fails, the runner continues
             self._on_job_report(build_refusal_report(entry.job, error))
@@ -290,20 +290,20 @@ class Runner:
         if suspects and any(key.task in suspects for key in unstarted):  # a suspect may need a worker to itself
             return
 
-        facts = read_job_facts(self._attach_tenant_policy(bundle.first), self._registry)
-        scopes = self.memory.find_scopes(facts.job, facts.spec)
-        timeout = _compute_hard_timeout(facts)
+        info = read_job_info(self._attach_tenant_policy(bundle.first), self._registry)
+        scopes = self.memory.find_scopes(info.job, info.spec)
+        timeout = _compute_hard_timeout(info)
 
         # Even out the load of the workers, because each job may need much CPU time. Jobs that run together
         # share their commits, so the bundle is divided no further than that.
         load = sum(worker.load for worker in self._pool.list_live_workers())
         share = math.ceil((load + len(unstarted)) / self._pool.size)
-        while unstarted and (worker := self._pool.choose_worker(facts.job.tenant, scopes)) is not None:
+        while unstarted and (worker := self._pool.choose_worker(info.job.tenant, scopes)) is not None:
             room = share - worker.load if worker.load < share else len(unstarted)  # the others serve other tenants
             part = {key: unstarted.pop(key) for key in list(unstarted)[:room]}
             number = next(self._numbers)
             self._bundles[number] = _BundleEntry(bundle, set(part))
-            worker.start_bundle(number, JobBundle(facts.job, part), timeout)
+            worker.start_bundle(number, JobBundle(info.job, part), timeout)
 
     def _on_bundle_progress(self, progress: BundleProgress) -> None:
         if (bundle_entry := self._bundles.get(progress.number)) is None:
@@ -349,7 +349,7 @@ class Runner:
         self._timer = loop.call_later(TICK_INTERVAL, self._on_tick)
 
 
-def _compute_hard_timeout(facts: JobFacts) -> float | None:
+def _compute_hard_timeout(info: JobInfo) -> float | None:
     """Return the seconds after which the worker of a job that has not ended is killed."""
-    timeout = None if facts.spec.targets else facts.spec.limits.timeout  # each target has its own
+    timeout = None if info.spec.targets else info.spec.limits.timeout  # each target has its own
     return None if timeout is None else timeout + 2 * COMMIT_GRACE_SECONDS

@@ -42,10 +42,10 @@ class SiteMirrors:
         for name in await self.counts.find_emptied_copies(head.mirrors, followed):
             if self.counts.deletes_rows:
                 with blame_table(name):
-                    raise build_lost_rows_error(name, "site", self._plugins.facts.suggest_rerun())
+                    raise build_lost_rows_error(name, "site", self._plugins.info.suggest_rerun())
             head.mirrors[name].min_rows = 0
             stream = name if self._plugins.binder.has_several_streams else ""
-            refresh = self._plugins.facts.suggest_rerun().narrow(stream, at_site=True)
+            refresh = self._plugins.info.suggest_rerun().narrow(stream, at_site=True)
             self._plugins.notices.warn(str(build_lost_rows_error(name, "site", refresh)))
 
     async def record_batch(self, head: Head, batch: Batch) -> None:

@@ -99,7 +99,7 @@ def _mask_reason(letter: DeadLetter, secrets: frozenset[str]) -> DeadLetter:
 async def receive_deliveries(run: JobRun) -> JobReport:
     """Handle a job of the kind "receive"."""
     receiver = DeliveryReceiver(run.plugins, run.control)
-    run.step = run.plugins.facts.name_sink_step(0)
+    run.step = run.plugins.info.name_sink_step(0)
     await receiver.run()
     return run.describe_success()
 
@@ -108,15 +108,15 @@ class DeliveryReceiver:
     """One session of a site. `plugins`: those of the main mesh's task, with `Job.site`."""
 
     def __init__(self, plugins: JobPlugins, control: JobControl) -> None:
-        facts = plugins.facts
+        info = plugins.info
         assert plugins.process_host.ask is not None
         reader = FrameReader[wire.SiteMessage](wire.SiteMessage, wire.MAX_FRAME_BYTES, is_trusted=False)
-        self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, facts.job.key.run, reader)
+        self._session = SessionEnd(plugins.process_host.ask, control.wait_interruptibly, info.job.key.run, reader)
         self._task_plugins = plugins
-        earlier_specs = [decode_spec(text.encode()) for text in ReceiveJob.from_job(facts.job).earlier_specs]
-        self._rules = SiteRules(facts.spec, facts.registry, earlier_specs)
+        earlier_specs = [decode_spec(text.encode()) for text in ReceiveJob.from_job(info.job).earlier_specs]
+        self._rules = SiteRules(info.spec, info.registry, earlier_specs)
         self._run: _ReceivedRun | None = None
-        self._pacer = Pacer(facts.job.site)
+        self._pacer = Pacer(info.job.site)
 
     async def run(self) -> None:
         """Serve the session until it ends. Raises the errors of the sink, and Permanent for what a site may not do."""
@@ -172,7 +172,7 @@ class _ReceivedRun:
         rules: SiteRules,
         pacer: Pacer,
     ) -> None:
-        job = plugins.facts.job
+        job = plugins.info.job
         run = begin.run
         self._begin = begin
         self._run = run
@@ -186,14 +186,14 @@ class _ReceivedRun:
         )
         self._plugins.notices.key = job.key  # for logs and alerts
         self._context = replace(
-            self._plugins.facts.build_sink_context(0, shard=_SHARD),
+            self._plugins.info.build_sink_context(0, shard=_SHARD),
             key=add_site_to_key(run.key),
             mode=run.mode,
             replaces=run.replaces,
             changes=run.changes,
             version_field=run.version_field,
         )
-        errors = plugins.facts.spec.errors
+        errors = plugins.info.spec.errors
         self._letters = DeadLetters(_SHARD, secrets=frozenset(), allowed=errors.max, keep=errors.dead_letters)
         self._mirrors: SiteMirrors | None = None
         if run.changes and run.mode == "upsert":
@@ -216,7 +216,7 @@ class _ReceivedRun:
     async def check_head(self) -> None:
         """End the session with a `Mismatch` unless the sink is where the site expects it."""
         plugin = await self._plugins.create_sink(0)
-        spec = self._plugins.facts.spec
+        spec = self._plugins.info.spec
         self._sink = ShardSink(
             plugin,
             JobStep("sink", spec.sink[0]["plugin"]),
@@ -263,7 +263,7 @@ class _ReceivedRun:
             head = replace(head, stopped={})
         self._head = head
         # A sink that stages a run would never show the commits that follow its publication.
-        hides_commits = self._plugins.facts.get_sink_traits(0).stages_runs and run.mode != "upsert" and not run.changes
+        hides_commits = self._plugins.info.get_sink_traits(0).stages_runs and run.mode != "upsert" and not run.changes
         self._is_closed_for_commits = hides_commits and published == this
         if identity.run != this:
             head_run = (head.generation, head.run)
@@ -283,7 +283,7 @@ class _ReceivedRun:
             if missing := await plugin.verify_published(self._context.task, accept=accepts):
                 if not (self._may_stop_tables and self._is_mirror):
                     raise Permanent(f"published rows are missing: {missing}", code="sink-behind")
-                self._plugins.notices.warn(describe_missing_rows(self._plugins.facts, missing))
+                self._plugins.notices.warn(describe_missing_rows(self._plugins.info, missing))
 
     async def _check_position(self, plugin: Sink) -> None:
         begin = self._begin
@@ -306,15 +306,15 @@ class _ReceivedRun:
     @property
     def _is_mirror(self) -> bool:
         return (
-            self._run.changes and self._run.mode == "upsert" and self._plugins.facts.get_sink_traits(0).mirrors_changes
+            self._run.changes and self._run.mode == "upsert" and self._plugins.info.get_sink_traits(0).mirrors_changes
         )
 
     @property
     def _may_stop_tables(self) -> bool:
         """Whether the sink gets the changes of several tables, and remembers the head across runs."""
-        spec = self._plugins.facts.spec
+        spec = self._plugins.info.spec
         has_one_table = bool(spec.source.get("table") or spec.source.get("collection"))
-        return self._run.changes and not has_one_table and self._plugins.facts.get_sink_traits(0).has(Verifiable)
+        return self._run.changes and not has_one_table and self._plugins.info.get_sink_traits(0).has(Verifiable)
 
     def open_gate(self) -> None:
         """Set up the filter that leaves out the changes of stopped tables. Call it after `check_head`."""
@@ -339,7 +339,7 @@ class _ReceivedRun:
             return Permanent(
                 f"table {error.table}: {error.narrow().message}", code=error.code, remedy=error.remedy_parts
             )
-        on_delete = choose_on_delete(self._plugins.facts.spec.sink[0].get("on_delete"), changes=True)
+        on_delete = choose_on_delete(self._plugins.info.spec.sink[0].get("on_delete"), changes=True)
         is_exact = self._is_mirror and on_delete == "delete"
         self._session.send(wire.TableRefused(error.table, not (is_exact or self._gate.was_stopped(error.table))))
         return Permanent(str(error.narrow(at_site=True)), code=error.code, fault=error.to_fault())
@@ -378,7 +378,7 @@ class _ReceivedRun:
         self._weight += weight + _FIELD_WEIGHT * (1 + len(batch.schema.fields))
         # `continues`: the next batch belongs to the same commit, as in a large transaction of the source.
         continues = batch.change is not None and batch.change.continues
-        batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.facts.job.site)
+        batch = add_site(self._rules.name_stream(self._run, batch), self._plugins.info.job.site)
         await self._pacer.end_step()
 
         sink = await self._open_sink()
@@ -498,7 +498,7 @@ class _ReceivedRun:
         run = self._run
         is_refresh = run.replaces and run.task_mode == "incremental" and not run.changes
         if is_refresh and run.mode == "upsert" and self._follows_unpublished_run:
-            self._plugins.notices.warn(describe_stale_rows(self._plugins.facts))
+            self._plugins.notices.warn(describe_stale_rows(self._plugins.info))
 
         await self._sink.plugin.publish(summary)
         self._report_notices()
@@ -507,7 +507,7 @@ class _ReceivedRun:
     def _sweeps_absent_rows(self) -> bool:
         run = self._run
         is_full_upsert = run.task_mode == "full" and run.replaces and run.mode == "upsert"
-        return is_full_upsert and deletes_rows(self._plugins.facts.spec.sink[0])
+        return is_full_upsert and deletes_rows(self._plugins.info.spec.sink[0])
 
     async def close(self) -> None:
         if self._spool is not None:

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from collect_node.platform.files import configure_sqlite, path_exists
 from node.execution.host.buffer_calls import AppendBuffer, BufferedShard, OpenBuffer, ShardState
-from node.execution.host.facts import UsedKey
+from node.execution.host.job_info import UsedKey
 from node.problems import build_refusal
 from node.remote.deliveries import MAX_STATE_BYTES, Committed, Published, SinkNotice, SiteRun
 from state.storage.cipher import Cipher, Undecryptable, is_encrypted

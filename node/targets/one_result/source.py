@@ -84,10 +84,10 @@ class TargetsSource(Source[PluginOptions]):
     def __init__(self, task: JobPlugins) -> None:
         self.options = PluginOptions()
         self._task = task
-        self._spec = spec = task.facts.spec
-        self._visits_sites = issubclass(task.facts.registry.get_source(spec.source["plugin"]), VisitsSites)
+        self._spec = spec = task.info.spec
+        self._visits_sites = issubclass(task.info.registry.get_source(spec.source["plugin"]), VisitsSites)
         ask = task.process_host.ask
-        self._cache = NO_CACHE if ask is None else TenantCache(ask, task.facts.job.tenant, "")
+        self._cache = NO_CACHE if ask is None else TenantCache(ask, task.info.job.tenant, "")
 
     async def _read_list(self) -> list[Target]:
         async with asyncio.timeout(LIST_TIMEOUT):
@@ -95,7 +95,7 @@ class TargetsSource(Source[PluginOptions]):
 
     async def describe_stream(self, name: str) -> Stream:
         """Return the key of the first target, after the column of its id."""
-        if not self._task.facts.registry.get_source(self._spec.source["plugin"]).describes_streams:
+        if not self._task.info.registry.get_source(self._spec.source["plugin"]).describes_streams:
             return Stream(name=name)
         for target in await self._read_list():
             if not target.error:
@@ -118,7 +118,7 @@ class TargetsSource(Source[PluginOptions]):
         return [await store_part(self._cache, number, part, hosts=len(groups)) for number, part in enumerate(parts)]
 
     async def collect(self, context: CollectContext) -> AsyncIterator[Batch]:
-        batches = self._replay_letters(context) if self._task.facts.job.replay else self._collect_shard(context)
+        batches = self._replay_letters(context) if self._task.info.job.replay else self._collect_shard(context)
         async with contextlib.aclosing(batches):
             async for batch in batches:
                 yield batch
@@ -140,7 +140,7 @@ class TargetsSource(Source[PluginOptions]):
 
     async def _replay_letters(self, context: CollectContext) -> AsyncGenerator[Batch, None]:
         """Read the failed targets among the dead letters again. The other dead letters are rows, as in any replay."""
-        replay = self._task.facts.job.replay
+        replay = self._task.info.job.replay
         assert replay is not None
         targets = {
             number: parse_failed_entry(self._spec, record)
@@ -153,7 +153,7 @@ class TargetsSource(Source[PluginOptions]):
         async with contextlib.aclosing(self._read_targets(groups, BitMap(), context, hosts=len(groups))) as rounds:
             results = {result.id: [result] async for ended in rounds for result in ended}
 
-        rows = ReplaySource(replay.letters, replay.letter_types, self._task.facts.stream)
+        rows = ReplaySource(replay.letters, replay.letter_types, self._task.info.stream)
         async for batch in rows.collect(context):
             if batch.end in targets:  # a target that has two letters gives its rows only once
                 yield self._merge_results(results.pop(targets[batch.end].id, []), batch.start, batch.end)
@@ -163,7 +163,7 @@ class TargetsSource(Source[PluginOptions]):
     def _merge_results(self, results: Sequence[_Result], start: Position, end: Position) -> Batch:
         batches = [result.batch for result in results]
         return Batch(
-            stream=self._task.facts.stream,
+            stream=self._task.info.stream,
             records=[record for batch in batches for record in batch.records],
             start=start,
             end=end,
@@ -180,13 +180,13 @@ class TargetsSource(Source[PluginOptions]):
 
         `hosts`: their number in the whole list.
         """
-        job = self._task.facts.job
+        job = self._task.info.job
         places, per_host = self._count_places(context)
         bounds = itertools.pairwise(itertools.accumulate(map(len, groups), initial=0))
         indexes = (BitMap(range(*bound)) - done for bound in bounds)
         waits = WaitPolicy(self._spec.retry, hosts, job.run_policy.default_attempts)
         on_wait = functools.partial(report_wait, self._task.notices)
-        queues = TargetQueues(indexes, waits, per_host=per_host, is_retry=is_retry(self._task.facts), on_wait=on_wait)
+        queues = TargetQueues(indexes, waits, per_host=per_host, is_retry=is_retry(self._task.info), on_wait=on_wait)
 
         reader = TargetReader(self._task, connections=per_host * SHARDS_PER_NODE)
         references = ReferenceTargets(self._task, reader, waits)

@@ -76,5 +76,5 @@ async def test_a_submit_decodes_the_spec_twice_and_calls_one_replica(
         await wait_until(lambda: runs["default", "succeeded"] > before, "the task has succeeded")
     finally:
         node.run(set_profiler(None))
-    assert steps.decodes == ["spec/check.py", "host/facts.py"]
+    assert steps.decodes == ["spec/check.py", "host/job_info.py"]
     assert steps.questions == ["submit"]

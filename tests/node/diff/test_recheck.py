@@ -22,7 +22,7 @@ class LateCopy(diff_recheck.RowChecker):
             key=["id"],
             seeks=True,
             copy=SimpleNamespace(seeks=True),
-            plugins=SimpleNamespace(facts=SimpleNamespace(captures_changes=True)),
+            plugins=SimpleNamespace(info=SimpleNamespace(captures_changes=True)),
         )
         super().__init__(subject, rows, ALL_ROWS)
 

@@ -218,7 +218,7 @@ async def test_a_plugin_cannot_change_the_options_of_the_next_job(worker: Worker
 
 async def test_the_least_recently_used_part_is_dropped(worker: Worker, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prepared, "MAX_PARTS", 2)
-    spec = worker.load_plugins(worker.use_secret()).facts.spec
+    spec = worker.load_plugins(worker.use_secret()).info.spec
     a, b, second_a, _, third_a, second_b = (
         worker.host.prepared.ensure_names(tenant, spec, worker.host.registry) for tenant in "abacab"
     )
@@ -229,7 +229,7 @@ async def test_the_least_recently_used_part_is_dropped(worker: Worker, monkeypat
 async def test_the_small_tasks_of_a_tenant_share_the_check_value_of_a_mask_key(worker: Worker) -> None:
     def bind_key(task: str, tenant: str, secret: str) -> KeyBinding:
         mask = {"plugin": "fields", "mask": {"email": "hash"}, "mask_key": {"secret": secret}}
-        job = worker.load_plugins(worker.use_secret(), mask, tenant=tenant).facts.job
+        job = worker.load_plugins(worker.use_secret(), mask, tenant=tenant).info.job
         plugins = JobPlugins(replace(job, key=replace(job.key, task=task)), worker.host)
         bind_run_keys(plugins)
         [binding] = list_bindings(plugins, "")

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from collect_node.plugin import Permanent
-from node.execution.host.facts import read_job_facts
+from node.execution.host.job_info import read_job_info
 from node.execution.jobs.stream_starts import continue_only_stream, plan_stream_start
 from state.facts import SinkSettings, StreamPlan, StreamState
 from tests.node.execution.conftest import job
@@ -22,12 +22,12 @@ BEFORE = StreamPlan("orders", mode="incremental", cursor_field="at", sinks=[Sink
     ],
 )
 def test_only_a_refresh_follows_an_altered_source(before: StreamPlan, now: StreamPlan, error: str) -> None:
-    facts = read_job_facts(job(), registry())
+    info = read_job_info(job(), registry())
     state = StreamState(before, cursor=5, published="run")
     with pytest.raises(Permanent, match=error):
-        plan_stream_start(facts, now, state)
+        plan_stream_start(info, now, state)
     with pytest.raises(Permanent, match=error):
-        continue_only_stream(facts, now, before)
+        continue_only_stream(info, now, before)
 
-    refreshed = plan_stream_start(facts, replace(now, reset=1), state)
+    refreshed = plan_stream_start(info, replace(now, reset=1), state)
     assert (refreshed.generation, refreshed.cursor, refreshed.sinks) == (1, None, now.sinks)

@@ -14,7 +14,7 @@ from node.core.protocol.jobs import BookmarkDraft, Job, JobKey, TaskPast, hash_p
 from node.core.protocol.wire import WireReport
 from node.core.starts.answers import StartAction
 from node.core.starts.decide import decide_start
-from node.execution.host.facts import read_job_facts
+from node.execution.host.job_info import read_job_info
 from node.execution.pipeline.sink_conflicts import build_sink_conflict
 from node.execution.pipeline.sink_inputs import SinkFindings, SinkState, compare_with_sink
 from node.execution.pipeline.task_identity import RESUBMIT_WINDOW_MS, TaskIdentity
@@ -47,15 +47,15 @@ def get_conflict_code(
         bookmark = Bookmark(source="shop", run=bookmarked_run, generation=0, after="", state="")
         history = replace(history, bookmarks=msgspec.json.encode([bookmark]).decode())
 
-    facts = read_job_facts(new_job, samples.registry())
+    info = read_job_info(new_job, samples.registry())
     state = SinkState(history=history, identity=identity, has_leftovers=has_leftovers, missing="", doubt=None)
-    compared = compare_with_sink(facts, 0, state, owners=None, rows=None)
+    compared = compare_with_sink(info, 0, state, owners=None, rows=None)
 
     start = decide_start(compared)
     if start.action is not StartAction.REFUSE:
         return ""
     findings = SinkFindings(inputs=compared, state=state, owners=None, review=None)
-    return build_sink_conflict(facts, 0, findings, start).code
+    return build_sink_conflict(info, 0, findings, start).code
 
 
 def test_a_run_that_the_sink_has_already_counts_only_if_it_began_from_the_same_run() -> None:

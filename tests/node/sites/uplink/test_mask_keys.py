@@ -75,7 +75,7 @@ class OfflineSite:
         (self.folder / name).mkdir()
         host: Any = SimpleNamespace(data=self.folder / name, secrets=SimpleNamespace(cipher=Cipher()))
         self.forwarder = Forwarder(host, self, self)
-        self.forwarder.set_assignments({"main": (ASSIGNMENT, self.task.build_plugins("plan").facts.job.key.task)})
+        self.forwarder.set_assignments({"main": (ASSIGNMENT, self.task.build_plugins("plan").info.job.key.task)})
         running = asyncio.create_task(self.forwarder.run(1 << 20))
         try:
             await wait_until(is_open, "the buffer is open", every=0.01)

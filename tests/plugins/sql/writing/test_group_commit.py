@@ -129,7 +129,7 @@ async def test_of_concurrent_plans_only_one_counts(worker: Worker) -> None:
     async def propose(key: str) -> str:
         plugins = worker.load_plugins("t1", [], {})
         async with plugins.open_sink(0) as sink:
-            return (await agree_on_plan(plugins.facts, 0, sink, FixedPlan((ShardPlan(key=key),)))).shards[0].key
+            return (await agree_on_plan(plugins.info, 0, sink, FixedPlan((ShardPlan(key=key),)))).shards[0].key
 
     [winner] = {*await asyncio.gather(*map(propose, ["east", "west", "north"])), await propose("south")}
     [(stored,)] = worker.select("SELECT position FROM _collect_positions WHERE task = 't1'")

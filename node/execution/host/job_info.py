@@ -66,8 +66,8 @@ def get_task_source(spec: TaskSpec, registry: PluginRegistry) -> type[Source]:
     return registry.get_source(spec.source["plugin"])
 
 
-class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
-    """The facts of one job, which do not change while it runs."""
+class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
+    """Information about one job and its task, which does not change while the job runs."""
 
     job: Job
     registry: PluginRegistry
@@ -362,14 +362,14 @@ class JobFacts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
 
 
-def read_job_facts(job: Job, registry: PluginRegistry) -> JobFacts:
+def read_job_info(job: Job, registry: PluginRegistry) -> JobInfo:
     spec = task_spec = decode_job_spec(job.spec)
     if job.stream is not None or contains_placeholder(job.spec, STREAM_PLACEHOLDER):
         spec = narrow_spec(spec, job.stream, registry)
     source = str(spec.source["plugin"])
     captures_changes = job.mode == "incremental" and not job.replay and registry.get_source(source).captures_changes
     stream_name = job.stream.name if job.stream else ""
-    return JobFacts(
+    return JobInfo(
         job=job,
         registry=registry,
         task_spec=task_spec,
