@@ -171,8 +171,8 @@ def may_read_before_sink(info: JobInfo) -> bool:
     read would be wasted. A task of a batch that has committed any has a position, and `may_commit_at_once` sees that.
     """
     job = info.job
-    is_in_batch = job.batch is not None and not job.target
-    may_continue_run = bool(job.origin) and not is_in_batch
+    is_in_task_batch = job.batch is not None and not job.target
+    may_continue_run = bool(job.origin) and not is_in_task_batch
     has_left_sink_alone = job.attempt == 1 or SOURCE_FAILED_HINT in job.hints
     return has_left_sink_alone and not may_continue_run and may_commit_at_once(info)
 

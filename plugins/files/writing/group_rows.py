@@ -50,7 +50,7 @@ class GroupRows:
     ) -> None:
         self.commits = commits
         self.encoded: list[EncodedBatch] = []
-        self._batch_name = commits[0].plugin.task_batch
+        self._task_batch = commits[0].plugin.task_batch
         self._create_encoder = create_encoder
         self._published = published
         self._guessed = guessed
@@ -81,11 +81,11 @@ class GroupRows:
         return self._update_guesses(self.encoder.list_typed_columns(self.encoder.columns))
 
     def _is_guessed(self, column: str) -> bool:
-        return self._update_guesses([column]).get(column) == self._batch_name
+        return self._update_guesses([column]).get(column) == self._task_batch
 
     def _update_guesses(self, columns: Iterable[str]) -> dict[str, str]:
         older = set(self.encoder.list_typed_columns(self._published))
-        guessed = dict(self._guessed) | {name: self._batch_name for name in columns if name not in older}
+        guessed = dict(self._guessed) | {name: self._task_batch for name in columns if name not in older}
         schemas = {batch.schema for commit in self.commits for batch in commit.batches}
         declared = {field.name for schema in schemas for field in schema.fields if not field.inferred}
         return {name: batch for name, batch in guessed.items() if batch and name not in declared}

@@ -536,8 +536,8 @@ class FileSink(
         if not self._store.has_file(OWNER_FILE):
             founder = commits[0]
             # A task outside a batch probably stays alone. A log without an owner needs the ordinary steps.
-            starts_batch = bool(founder.plugin.task_batch) and not read_log(self._store).sequence
-            if not starts_batch or not founder.accepts_history(SinkHistory(), False):
+            starts_task_batch = bool(founder.plugin.task_batch) and not read_log(self._store).sequence
+            if not starts_task_batch or not founder.accepts_history(SinkHistory(), False):
                 return None
             self._store.make_folder("")
             claim = FolderOwner(task=founder.run.task, identity=founder.build_identity(""))
