@@ -148,12 +148,10 @@ class Programs(Mapping[str, Program]):
 
     def find_executables(self) -> dict[str, str]:
         """Map the name of each allowed and installed program to its file."""
-        from plugins.bridges.process import build_search_path  # a copy starts faster without it
-
         files = {}
         for name in self:
             program = self.get(name)
-            if program and (file := shutil.which(program.command[0], path=build_search_path(program))):
+            if program and (file := _find_executable(program)):
                 files[name] = file
         return files
 
@@ -206,3 +204,9 @@ def list_programs(config: "Config") -> Programs:
         str(folder), section.programs, section.packages, section.allow_components, section.functions, code_folder
     )
     return Programs(rules)
+
+
+def _find_executable(program: Program) -> str | None:
+    from plugins.bridges.process import build_search_path  # most copies have no program, and start faster without it
+
+    return shutil.which(program.command[0], path=build_search_path(program))
