@@ -4,11 +4,11 @@
     binding            binds the names in a task to the fields of its source; holds back new tables and columns
     letter_masks       removes hidden values from the reason of a dead letter, and from other messages
     checkpoints        encrypts what a sink stores of positions and cursors, if the task hides a field
-    records            reads single values and first records of batches in any form
+    records            reads single values and first records of row batches in any form
     dead_letters       collects rejected records and fails a shard that has too many; replays them
     plugin_host        what a process provides for all its jobs
-    job_info           what follows from a job and its task alone; it never changes
-    prepared           what the tasks of a tenant have in common; a process works it out once
+    job_info           the information that is derived from a job and its task alone; it never changes
+    prepared           caches the connections and field names that the tasks of a tenant share
     credentials        the connections and secrets that a job has read
     rotation           lets one job at a time spend a single-use token, and keeps its successor
     notices            the warnings, alerts and log lines of a job
@@ -32,6 +32,7 @@
     installer          installs connectors with pip
     secrets            looks up secret values and removes them from texts
     letter_types       keeps the types of the values in a dead letter
+    time_zones         chooses the time zones in which a job writes its table
     change_rules       the settings of each table, if the source follows the log of a database
 
 It imports no other folder of `node.execution`.

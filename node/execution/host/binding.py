@@ -1,6 +1,6 @@
-"""Binds the names in a task to the fields and tables of its source, and holds back what is new if the task hides any.
+"""Matches the names in a task with the fields and tables of its source, and holds back new ones if it hides a field.
 
-A name must match before a row is written. Where the source declares its fields, the schema of every batch is checked.
+A name must match before a row is written. If the source declares its fields, the schema of every row batch is checked.
 Otherwise the sample is: the schema that the plan has inferred, and the first records of the shard. A name that is given
 for several tables must match in one of them (see `shared_names`), and from then on in each table where it has matched.
 
@@ -50,10 +50,10 @@ from state.facts import WHOLE_RECORD, BoundNames, Fields
 SINK = -1
 """The `FieldUse.step` of an option that names a field as the sinks get it."""
 ONLY_STREAM = "*"
-"""In `BoundNames.columns` that come from a sink, it stands for a single stream, whose label only its batches tell."""
+"""The key in `BoundNames.columns` from a sink for a task's only stream, whose label is unknown until rows are read."""
 MAX_LISTED_NAMES = 20
 MAX_KEPT_STREAMS = 64
-"""The `StreamNames` that outlast the jobs of a task."""
+"""The maximum number of `StreamNames` that are cached for the later jobs of a task."""
 _MARKERS = frozenset({*CHANGE_FIELDS, LOG_POSITION, SEQUENCE, TABLE})
 _EXPRESSION_OPTIONS = ("where", "compute")
 _OPEN_KINDS = ("json", "map", "null")
@@ -61,9 +61,14 @@ _OPEN_KINDS = ("json", "map", "null")
 
 
 class FieldUse(NamedTuple):
-    """An option names a field. `step`: the index of its transform in the stream's list, or `SINK`.
+    """A reference to a field in an option of a transform or a sink.
 
-    `is_shared`: the option is given for several tables, and only one of them needs the field.
+    Attributes:
+        step: The index of the transform in the stream's list, or `SINK`.
+        option: The name of the option, such as "mask" or "key".
+        name: The name of the field.
+        is_shared: Whether the option is given for several tables, of which only one needs to have the field.
+
     """
 
     step: int
@@ -79,9 +84,15 @@ class _Step(NamedTuple):
 
 
 class StreamNames:
-    """What a task says about the fields of one stream. `named`: the fields that it expects to reach the sinks.
+    """The field names that a task's transforms and sinks use for one stream.
 
-    `hidden`: those that it masks or drops by name. `hides_unnamed`: it may hide others too, as with `keep`.
+    Attributes:
+        uses: The references to fields that must have a match.
+        named: The fields that the task expects to reach the sinks.
+        hidden: The fields that the task masks or drops by name.
+        hides_unnamed: Whether the task may also hide fields that it does not name, as the option `keep` does.
+        evolves: Whether a transform accepts new fields, so that they are not held back.
+
     """
 
     def __init__(self, spec: TaskSpec, registry: PluginRegistry, stream: str, *, is_one_of_several: bool) -> None:
@@ -142,14 +153,15 @@ class StreamNames:
 
 
 class TaskNames:
-    """What a task says about fields, whatever the options of its source. Jobs share it; see `prepared`.
+    """The field names that a task's transforms and sinks use. Jobs share this object; see `prepared`.
 
     Attributes:
-        transforms: The names in each transform of the task, and then in those of its streams.
-        hides: A transform masks or drops a field.
-        needs_sample: A transform does that, or names a field of the source.
-        is_needed: The task has a transform, or names a field elsewhere.
-        source_key: The key of the sinks, under the names that it has in the source; empty if they are unknown.
+        transforms: The names in each transform of the task, followed by the names in the transforms of its streams.
+        hides: Whether a transform masks or drops a field.
+        needs_sample: Whether a transform hides a field or refers to a field of the source.
+        is_needed: Whether there is anything to bind: the task has a transform, or names a field in a key or a sink.
+        source_key: The key fields of the sinks, under the names that they have in the source; empty if these are
+            unknown.
 
     """
 
@@ -213,9 +225,14 @@ def has_match(use: FieldUse, fields: Collection[str]) -> bool:
 
 
 def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], stream: str = "") -> Permanent:
-    """Build the error for a name without a match.
+    """Build the error for a field name that has no match.
 
-    `place`: a phrase such as "the table 'orders' has no". `stream`: that table, if the task has several.
+    Args:
+        use: The option and the name.
+        place: A phrase for the message, such as "the table 'orders' has no".
+        fields: The existing fields, from which a similar name is suggested.
+        stream: The name of the table, if the task has several.
+
     """
     hint = suggest_name(use.name, [name for name in fields if name not in _MARKERS])
     if use.step == SINK:
@@ -237,10 +254,20 @@ def explain_missing_field(use: FieldUse, place: str, fields: Collection[str], st
 
 
 class NameBinder:
-    """The names of one job. `spec`: that of the whole task. `found`: what this job adds to `Job.names`.
+    """Matches the field names in a task with the data that one job reads, and holds back new tables and columns.
 
-    `transforms`, `hides`, `needs_sample`, `is_needed`: see `TaskNames`.
-    `warn` adds a warning to the run, and `accept` is the remedy that accepts what is held back.
+    The attributes `transforms`, `hides`, `needs_sample` and `is_needed` are copied from `TaskNames`.
+
+    Args:
+        job: The job, whose `names` hold the matches of earlier jobs.
+        spec: The spec of the whole task, not narrowed to a stream.
+        names: The field names that the task uses.
+        warn: Adds a warning to the run.
+        accept: The remedy with which the user accepts the tables and columns that are held back.
+
+    Attributes:
+        found: The matches and columns that this job adds to `Job.names`.
+
     """
 
     def __init__(self, job: Job, spec: TaskSpec, names: TaskNames, warn: Callable[[str], None], accept: Rerun) -> None:
@@ -271,7 +298,7 @@ class NameBinder:
         return self._streams[stream]
 
     def add_earlier_names(self, names: BoundNames | None) -> None:
-        """Add to `Job.names`, before any name is bound."""
+        """Treat these names as if earlier jobs had bound them. Call this before any name is bound."""
         self._earlier = self._earlier.add(names)
 
     def take_alerts(self) -> list[str]:
@@ -286,7 +313,7 @@ class NameBinder:
         return name in self._earlier.bound.get(stream, ()) or name in self.found.bound.get(stream, ())
 
     def list_bound_names(self, stream: str) -> list[str]:
-        """Unlike `is_bound`, it also knows what the earlier attempts of a solo job have bound."""
+        """List the names that have matched in a stream, including the matches of a solo job's earlier attempts."""
         parts = (self._earlier, self._job.run_names or BoundNames(), self.found)
         return [name for part in parts for name in part.bound.get(stream, ())]
 
@@ -294,7 +321,10 @@ class NameBinder:
         return [*self._earlier.bound, *self.found.bound]
 
     def list_saved_names(self) -> BoundNames | None:
-        """Return all names for the checkpoints of a command, whose next call may have no state, or of a target."""
+        """Return the names to store in a checkpoint, or None if that is not needed.
+
+        They are stored for a target, and for a command, whose next call may have no other state.
+        """
         saves_names = self._job.run_policy.keeps_state_in_sink or self._job.target
         return self._earlier.add(self.found) if saves_names and self.needs_sample else None
 
@@ -317,7 +347,7 @@ class NameBinder:
         )
 
     def list_sampled_uses(self, stream: str, schema: Schema) -> list[FieldUse]:
-        """List the names that the plan of a stream must find in its sample. `schema`: what it has inferred."""
+        """List the names that the plan of a stream must find in its sample, given the schema that it has inferred."""
         uses = [use for use in self.describe_stream(stream).uses if not self.has_closed_schema(stream, use, schema)]
         if self._job.mode == "full":
             return [use for use in uses if not use.is_shared or self.is_bound(stream, use.name)]
@@ -334,9 +364,15 @@ class NameBinder:
                 )
 
     def bind_fields(self, stream: str, step: int, source: Batch, batch: Batch, transform: Transform | None) -> None:
-        """Raise Permanent if a name of a step has no match.
+        """Match the field names that one step uses with a row batch. Raises Permanent if a name has no match.
 
-        `source`: the batch as it was read. `batch`: as the step gets it. `transform`: None for the step `SINK`.
+        Args:
+            stream: The name of the stream.
+            step: The index of the transform, or `SINK`.
+            source: The row batch as it was read.
+            batch: The row batch as the step receives it.
+            transform: The transform of the step; None for `SINK`.
+
         """
         fields: Collection[str] | None = None
         declared = batch.schema.index_fields()
@@ -345,7 +381,7 @@ class NameBinder:
                 continue
 
             is_closed = self.has_closed_schema(stream, use, source.schema)
-            # Decide whether this batch settles the question: its schema has the field, its schema is known to be
+            # Decide whether this row batch settles the question: its schema has the field, its schema is known to be
             # complete, or its records are a sufficient sample. A single row that may have a renamed field only causes a
             # warning.
             is_proof = use.name in declared or is_closed or self._is_sample(stream, use, source, batch)
@@ -430,9 +466,13 @@ class NameBinder:
     # ---- new tables and columns
 
     def admit_table(self, name: str, *, is_first_look: bool, is_followed: bool = False) -> bool:
-        """Decide whether a table may be copied, and record that.
+        """Decide whether a table may be copied or is held back, and record the decision.
 
-        `is_first_look`: the job lists the tables for the first time. `is_followed`: its changes are being read already.
+        Args:
+            name: The name of the table.
+            is_first_look: Whether the job is listing the tables for the first time.
+            is_followed: Whether the changes of the table are being read already.
+
         """
         if not (self.needs_sample and self.has_several_streams):
             return True
@@ -481,10 +521,10 @@ class NameBinder:
         return not exposed.isdisjoint(theirs.hidden)
 
     def hold_new_fields(self, stream: str, source: Batch, result: Batch) -> Batch:
-        """Return the transformed batch without what is held back. Raises Permanent if it cannot be left out."""
+        """Return the transformed row batch without held-back fields. Raises Permanent if they cannot be left out."""
         if not self.needs_sample or not (_has_rows(source) or self._source.declares_fields):
             return result
-        # If several tables are collected as one stream, a new table first shows up here, as the label of a batch.
+        # If several tables are collected as one stream, a new table first shows up as the label of a row batch.
         is_combined = self._job.stream is None and not self._source.captures_changes and not self._job.replay
         if is_combined and stream and not self.admit_table(stream, is_first_look=True):
             return replace(result, records=[], schema=Schema())
@@ -543,7 +583,7 @@ class NameBinder:
         return [name for key in keys for name in self._earlier.columns.get(key, ())]
 
     def _is_learning(self, stream: str, batch: Batch) -> bool:
-        """Check whether a batch belongs to the first reading of its stream. The run may never end."""
+        """Check whether a row batch belongs to the first reading of its stream. The run may never end."""
         if self._list_earlier_columns(stream):
             return False
         if not self._source.captures_changes:
@@ -599,9 +639,13 @@ class NameBinder:
         return [replace(drop, example="") for drop in dropped] if self.hides else dropped
 
     def list_hidden_fields(self, stream: str, passed: int, record: Any) -> list[str] | None:
-        """List the fields of a rejected record that must not be shown. None: the task hides nothing.
+        """List the fields of a rejected record that must not be shown, or return None if the task hides nothing.
 
-        `passed`: the number of transforms that have changed the record.
+        Args:
+            stream: The stream of the record.
+            passed: The number of transforms that the record has already passed.
+            record: The record in its JSON form.
+
         """
         if not self.hides:
             return None
@@ -670,7 +714,7 @@ def _is_single_row(batch: Batch) -> bool:
 
 
 def _has_rows(batch: Batch) -> bool:
-    """Check whether a batch has whole rows. A delete has only the key, and a marker has no field of its table."""
+    """Check whether a row batch has whole rows. A delete has only the key, and a marker has no field of its table."""
     if isinstance(batch.records, Columns | EncodedRows):
         return bool(batch.records)
     return any(record.get(CHANGE) not in ("delete", "truncate", "reload") for record in batch.records)

@@ -10,11 +10,16 @@ PLAN_SHARD = "plan"
 
 
 class BufferedShard(msgspec.Struct, frozen=True, kw_only=True):
-    """A shard at the site.
+    """Identifies the shard that a job at a site writes into the buffer.
 
-    `task`: the id in the main mesh. `local_task`, `generation`, `run`: those of the site's own task.
-    `definition`: the generation of the assignment, and the hash of the stream's settings.
-    `keeps_rows`: see `JobInfo.keeps_deleted_rows`.
+    Attributes:
+        task: The id of the task in the main mesh.
+        local_task: The id of the site's own task.
+        generation: The generation of the site's own task.
+        run: The run of the site's own task.
+        definition: The generation of the assignment, and the hash of the stream's settings.
+        keeps_rows: Whether the sink holds rows that the source may no longer have, which starting over would lose.
+
     """
 
     task: str
@@ -28,7 +33,7 @@ class BufferedShard(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ShardState(msgspec.Struct, frozen=True, array_like=True):
-    """The `Checkpoint` of a shard."""
+    """The checkpoint of a shard as the buffer stores it, with the position and the cursor encoded as JSON."""
 
     position: bytes = b"null"
     records: int = 0
@@ -38,9 +43,13 @@ class ShardState(msgspec.Struct, frozen=True, array_like=True):
 class OpenedShard(msgspec.Struct, array_like=True):
     """The buffer's answer when a shard is opened.
 
-    `is_reload`: the task has started over only to read all rows again, so the sink must keep its other rows.
-    `mask_keys`: those of the rows that the sink will have together with the rows of this shard.
-    `is_unpublished`: the sink has confirmed no publication, so a refresh may replace nothing there.
+    Attributes:
+        state: The last checkpoint of the shard.
+        is_reload: Whether the task has started over only to read all rows again, so that the sink must keep its other
+            rows.
+        mask_keys: The mask keys of the rows that the sink will hold together with the rows of this shard.
+        is_unpublished: Whether the sink has confirmed no publication yet, so that a refresh may replace nothing there.
+
     """
 
     state: ShardState
@@ -53,8 +62,12 @@ class OpenedShard(msgspec.Struct, array_like=True):
 class OpenBuffer(Call[OpenedShard], name="buffer.open"):
     """Discard the uncommitted data of a shard, and return its checkpoint.
 
-    `run`: an encoded `SiteRun` without its numbers. `continues`: the ledger knows earlier runs of this generation.
-    `created_ms`: when the site's own task was created; None if the job does not say.
+    Attributes:
+        run: A `SiteRun` without its numbers, encoded as MessagePack.
+        continues: Whether the ledger knows earlier runs of this generation.
+        is_replay: Whether the job replays dead letters.
+        created_ms: When the site's own task was created; None if the job does not know.
+
     """
 
     shard: BufferedShard
@@ -67,7 +80,14 @@ class OpenBuffer(Call[OpenedShard], name="buffer.open"):
 class BufferCommit(msgspec.Struct, frozen=True, kw_only=True):
     """A commit into the buffer of a site.
 
-    `weight`: about the memory that the records take. `has_action`: see `ChangeStep`.
+    Attributes:
+        expected: The position at which the shard must be for the commit to succeed.
+        to: The checkpoint after the commit.
+        weight: The approximate bytes of memory that the records take.
+        has_action: Whether the commit contains an action such as a truncate, or removes rows. It is then never merged
+            with other commits.
+        only_announces: Whether the commit carries only the schema of an empty stream.
+
     """
 
     expected: bytes
@@ -80,10 +100,13 @@ class BufferCommit(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BufferAnswer(msgspec.Struct, array_like=True):
-    """The buffer's answer to a sink.
+    """The buffer's answer to `AppendBuffer`.
 
-    `moved`: nothing was committed, because the shard is at this position. `is_full`: commit as soon as possible.
-    `stopped`: the tables whose changes the main mesh leaves out, until a new load of them begins.
+    Attributes:
+        moved: The actual position of the shard, if it is not the expected one. Nothing was committed then.
+        is_full: Whether the sink should commit as soon as possible.
+        stopped: The tables whose changes the main mesh leaves out until a new load of them begins.
+
     """
 
     moved: bytes | None = None
@@ -92,9 +115,14 @@ class BufferAnswer(msgspec.Struct, array_like=True):
 
 
 class AppendBuffer(Call[BufferAnswer], name="buffer.append"):
-    """Add frames of `Write` to the commit with the id `entry`, and perhaps commit it. Waits a while for room.
+    """Add data to a pending commit, and optionally complete it. The call waits a while if the buffer has no room.
 
-    `offset`: the bytes that the commit has so far.
+    Attributes:
+        entry: The id of the pending commit.
+        offset: The number of bytes that were added to it before.
+        data: The next bytes of its encoded `Write` frames.
+        commit: If set, the pending commit is completed after the data is added.
+
     """
 
     shard: BufferedShard
@@ -111,23 +139,32 @@ class ReadBufferPositions(Call[dict[str, ShardState]], name="buffer.positions"):
 
 
 class PublishBuffer(Call[None], name="buffer.publish"):
-    """Have the run published once its commits are delivered. `replaces`: as in `RunSummary`."""
+    """Have the run published once its commits are delivered. With `replaces`, it replaces the earlier runs."""
 
     shard: BufferedShard
     replaces: bool
 
 
 class ReportLogGap(Call[None], name="buffer.log-gap"):
-    """The source has discarded changes that the buffer does not have. The fields are those of `BufferedShard`."""
+    """Report that the source has discarded changes which the buffer does not have.
+
+    Attributes:
+        task: The id of the task in the main mesh.
+        generation: The generation of the site's own task.
+
+    """
 
     task: str
     generation: int
 
 
 class AwaitDelivery(Call[None], name="buffer.await-delivery"):
-    """Wait until the sink has the records that the buffer has now. Refused if their delivery is blocked.
+    """Wait until the records that are now in the buffer have reached the sink. Refused if their delivery is blocked.
 
-    `task`: the id in the main mesh. `stream`: as in `BufferedShard`.
+    Attributes:
+        task: The id of the task in the main mesh.
+        stream: The name of the stream, if the task has several.
+
     """
 
     task: str

@@ -40,7 +40,7 @@ COMMIT_WEIGHT = 32 << 20
 _COMMITS_IN_BUFFER = 16
 _RETRY_DELAY = 2.0
 _PATIENCE = 10 * 365 * 86_400.0
-"""Seconds. A shard waits for its buffer however long that takes."""
+"""Seconds for which a shard retries while its buffer is unavailable, which is practically for ever."""
 
 
 class BufferSink(Sink[Any], Flushable, BuffersRecords):
@@ -123,7 +123,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         return msgspec.to_builtins(plan)
 
     async def write(self, batch: Batch) -> None:
-        """Add the batch to the pending entry, and send each full chunk to the node."""
+        """Add the row batch to the pending entry, and send each full chunk to the node."""
         announces = bool(batch.schema.fields) and batch.start == batch.end  # the schema of an empty stream
         if not (batch.records or batch.change or announces):
             return
@@ -140,7 +140,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
         has_action = self._pending.has_action or bool(step and (step.action or is_reload_record(batch)))
         self._pending = replace(
             self._pending,
-            # A batch that `removes` has only the keys of rows to delete.
+            # A row batch that `removes` has only the keys of rows to delete.
             records=self._pending.records + (0 if batch.removes else len(batch.records)),
             has_action=has_action or batch.removes,
         )
@@ -207,7 +207,7 @@ class BufferSink(Sink[Any], Flushable, BuffersRecords):
 
 
 def encode_parts(batch: Batch) -> Iterator[tuple[EncodedBatch, int]]:
-    """Encode a batch, in halves if it is too large, and yield each part with its weight. Raises RecordError."""
+    """Encode a row batch, in halves if it is too large, and yield each part with its weight. Raises RecordError."""
     from plugins.shared.encoding.batches import encode_batch, weigh_site_batch
 
     records = batch.records

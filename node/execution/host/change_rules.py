@@ -1,6 +1,4 @@
-"""Decides how the tables of a source that `captures_changes` reach the sink: as a mirror or a history, and by which
-key.
-"""
+"""Decides how the tables of a change stream reach the sink: as a mirror or as a history, and by which key."""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -21,7 +19,7 @@ FILE_COMMIT_SECONDS = 5.0
 
 
 def choose_change_modes(spec: TaskSpec, registry: PluginRegistry) -> TaskSpec:
-    """Return the spec in which each sink without a mode holds a mirror, if it can."""
+    """Return the spec with the mode "upsert" for each sink that states no mode and can hold a mirror."""
     sinks = [
         {"mode": "upsert", **table} if registry.get_sink_traits(table).mirrors_changes else table for table in spec.sink
     ]
@@ -29,7 +27,7 @@ def choose_change_modes(spec: TaskSpec, registry: PluginRegistry) -> TaskSpec:
 
 
 def holds_mirror(spec: TaskSpec, registry: PluginRegistry) -> bool:
-    """Check whether all sinks follow the actions of a source that `captures_changes`."""
+    """Check whether all sinks hold a mirror, which applies the inserts, updates and deletes of a change stream."""
     return bool(spec.sink) and all(
         table.get("mode") == "upsert" and registry.get_sink_traits(table).mirrors_changes for table in spec.sink
     )
@@ -67,13 +65,13 @@ def format_owner(task: str, created_ms: int | None, sinks: Sequence[PluginTable]
 
 
 def reshapes_rows(spec: TaskSpec) -> bool:
-    """Check whether a task has a transform, or another key than that of the source."""
+    """Check whether a task has a transform, or names a key of its own instead of using the source's."""
     keys = [*(table.get("key") for table in spec.sink), *(rule.key for rule in spec.streams.values())]
     return bool(streams.list_all_transforms(spec) or any(keys))
 
 
 def build_change_context(job: Job, spec: TaskSpec, registry: PluginRegistry) -> ChangeContext:
-    """Tell the source what the task wants of it."""
+    """Build the settings with which the source of a change stream reads its log for this task."""
     sinks = [registry.get_sink_traits(table) for table in spec.sink]
     mirrors = holds_mirror(spec, registry)
     flushes = mirrors and all(sink.has(Flushable) for sink in sinks)  # they take a large transaction in parts

@@ -33,8 +33,12 @@ _PADDING = 32
 class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
     """Encrypts and decrypts the checkpoints of a task that masks values.
 
-    `key`: see `Job.checkpoint_key`. Without `encrypts` it only decrypts, as after a mask was removed.
-    `spares_log`: the exception in the docstring of the module applies.
+    Attributes:
+        key: The task's `Job.checkpoint_key`.
+        encrypts: If False, checkpoints are only decrypted, as is needed after a mask was removed.
+        spares_log: Whether a position in a database's log stays unencrypted while it holds no value of a row.
+        refresh: The remedy to suggest if a checkpoint cannot be decrypted.
+
     """
 
     key: str = ""
@@ -48,7 +52,13 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         return {_FIELD: _encrypt_text(self.key, encode_position(position))}
 
     def decrypt(self, stored: Position) -> Position:
-        """Return a plain position as it is. Raises Retryable without a key, and Permanent with another one."""
+        """Decrypt a stored position. An unencrypted position is returned unchanged.
+
+        Raises:
+            Retryable: The job has no key.
+            Permanent: The position is damaged, or was encrypted with another key.
+
+        """
         if not (isinstance(stored, dict) and _FIELD in stored):
             return stored
         if not self.key:
@@ -64,7 +74,7 @@ class CheckpointCipher(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def encrypt_batch(self, batch: Batch) -> Batch:
-        """Some sinks store the end of each batch."""
+        """Encrypt the positions of a row batch and remove its cursor, because some sinks store them."""
         if not self.encrypts:
             return batch
         return replace(batch, start=self.encrypt(batch.start), end=self.encrypt(batch.end), max_cursor=None)

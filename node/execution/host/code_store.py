@@ -20,7 +20,12 @@ from state.storage.durable import replace_file
 
 
 class CodeStore:
-    """The bundles of one node. `folder`: "" if it accepts no code, so that it also ignores what it has stored."""
+    """Stores the code bundles of one node.
+
+    Args:
+        folder: The folder of the files; "" if the node accepts no code. It then also ignores what it has stored.
+
+    """
 
     def __init__(self, folder: str = "") -> None:
         self._folder = folder
@@ -41,11 +46,17 @@ class CodeStore:
         replace_file(file, bundle.encode())
 
     def read_bundle(self, code_id: str) -> CodeBundle:
-        """Raise MissingCode if the bundle is absent or damaged."""
+        """Read a stored bundle. Raises MissingCode if it is absent or damaged."""
         return _read_checked_file(self._locate_bundle(code_id))
 
     def read_task_code(self, table: PluginTable, tenant: str) -> bytes:
-        """Return `PluginContext.sent_code` for a plugin. Raises CollectError unless it was sent for this very use."""
+        """Return the encoded code that was sent for a plugin, or b"" if the plugin names none.
+
+        Raises:
+            Retryable: The code is missing or damaged on this node.
+            Permanent: The code was sent for another function or tenant.
+
+        """
         if not (table.get("code") and get_function_name(table)):
             return b""
         try:

@@ -38,7 +38,15 @@ _URL_USER = re.compile(r"[\w+]+://([^:/?@]+)@")
 
 
 class UsedCredentials(msgspec.Struct, frozen=True):
-    """What a job has read, together with the jobs that are derived from it."""
+    """The secrets and connections that a job has read. The jobs that are derived from it share this object.
+
+    Attributes:
+        secret_values: The values that must be masked in texts.
+        first_connections: Each connection as it was first read, by name.
+        first_secrets: The value of each secret as it was first read, by name.
+        command_passwords: The passwords that were obtained by running a command.
+
+    """
 
     secret_values: set[str] = set()
     first_connections: dict[str, connections.Connection] = {}
@@ -242,7 +250,10 @@ class JobCredentials:
         return value
 
     async def replace_secret(self, table: Mapping[str, Any], path: Sequence[str | int], value: str, task: str) -> bool:
-        """See `PluginContext.replace_secret`."""
+        """Store a new value for the secret that the option at `path` in a plugin's table refers to.
+
+        Returns False if that option is not a secret, or if the task is isolated.
+        """
         reference: Any = table
         for key in path:
             reference = reference[key]

@@ -1,10 +1,10 @@
 """Collects the records that a shard rejects, fails the shard when there are too many, and replays them.
 
-The position of a dead letter is `[end of its batch, step, index]`. Step 0 is the source, then come the
-transforms, then the sinks. The index counts within the records that the step received. A retry that batches the source
-the same way gives each dead letter the same position.
+The position of a dead letter is `[end of its row batch, step, index]`. Step 0 is the source, then come the
+transforms, then the sinks. The index counts within the records that the step received. A retry that reads the same row
+batches gives each dead letter the same position.
 
-Queues, crawls and programs are batched differently each time. Their dead letters are identified by a digest of the
+Queues, crawls and programs yield other row batches each time. Their dead letters are identified by a digest of the
 previous commit's position, the step and the record, plus a count of that record's occurrences since the commit.
 """
 
@@ -50,11 +50,15 @@ ListHiddenFields = Callable[[str, int, Any], list[str] | None]
 
 
 class DeadLetters:
-    """The dead letters of one attempt at one shard.
+    """Collects the dead letters of one attempt at one shard.
 
-    `allowed`: how many it may have before it fails. `keep`: False if the spec says `dead_letters = false`;
-    then the first rejected record fails the shard. `secrets`: values to mask; the set may grow later.
-    `list_hidden`: tells which fields of a record must not be shown; see `NameBinder.list_hidden_fields`.
+    Args:
+        shard: The key of the shard.
+        secrets: The values to mask in records and reasons. The set may grow later.
+        allowed: The number of dead letters above which the shard fails.
+        keep: False if the spec says `dead_letters = false`. The first rejected record then fails the shard.
+        list_hidden: Returns the fields of a record that must not be shown; see `NameBinder.list_hidden_fields`.
+
     """
 
     def __init__(
@@ -72,13 +76,19 @@ class DeadLetters:
         self._keep = keep
         self._secrets = secrets
         self.uncommitted: list[DeadLetter] = []
-        """The dead letters of batches that are not committed yet."""
+        """The dead letters of row batches that are not committed yet."""
         self.count = 0
 
     def add(self, batch: Batch, place: tuple[JobStep, int, int], *, code: str, reason: str, record: Any) -> None:
-        """Record a rejected record. `place`: name of the step, number of the step, index of the record.
+        """Add a dead letter for a rejected record. Raises Permanent if there are more than allowed.
 
-        Raises Permanent if there are more than allowed.
+        Args:
+            batch: The row batch that contains the record.
+            place: The step that has rejected it, the number of that step, and the index of the record.
+            code: The error code.
+            reason: The error message, which is masked here.
+            record: The rejected record.
+
         """
         step, ordinal, index = place
         stored = _to_json_value(record)
@@ -106,7 +116,7 @@ class DeadLetters:
         self._append_letter(letter)
 
     def add_rejected_records(self, batch: Batch, step: JobStep, ordinal: int = 0) -> None:
-        """Add the rejected records of a batch. Their numbers follow those of its other records."""
+        """Add a dead letter for each entry of a row batch's `rejected`. They are numbered after its `records`."""
         for index, rejected in enumerate(batch.rejected, start=len(batch.records)):
             self.add(batch, (step, ordinal, index), code=rejected.code, reason=rejected.reason, record=rejected.raw)
 
@@ -116,7 +126,7 @@ class DeadLetters:
             self._append_letter(letter)
 
     def drop_uncommitted_letters(self) -> None:
-        """Forget the dead letters of uncommitted batches: reading those again produces the same ones."""
+        """Forget the dead letters of uncommitted row batches: reading those again produces the same ones."""
         self.count -= len(self.uncommitted)
         self.uncommitted = []
 
@@ -147,7 +157,7 @@ def add_digests(letters: Sequence[DeadLetter], start: Position) -> list[DeadLett
 
 
 class RejectionTracker:
-    """Removes the records that one step rejects from one batch, one after the other."""
+    """Removes the records that one step rejects from one row batch, one after the other."""
 
     def __init__(self, letters: DeadLetters, batch: Batch, step: JobStep, ordinal: int) -> None:
         self._letters = letters
@@ -157,7 +167,7 @@ class RejectionTracker:
         self._numbers = list(range(len(batch.records)))
 
     def reject_record(self, error: RecordError) -> Batch:
-        """Turn the rejected record into a dead letter, and return the batch without it."""
+        """Turn the rejected record into a dead letter, and return the row batch without it."""
         records = list(self._batch.records)
         if (index := _find_record(records, error.record)) is None:
             raise build_foreign_record_error(error.reason) from error
@@ -167,14 +177,14 @@ class RejectionTracker:
         return self._batch
 
     def reject_records(self, refused: RecordsRefused) -> Batch:
-        """Do the same for several records."""
+        """Turn several rejected records into dead letters, and return the row batch without them."""
         errors = {id(error.record): error for error in refused.errors}
         if self.reject_failed_records(errors) < len(errors):
             raise build_foreign_record_error(refused) from refused
         return self._batch
 
     def reject_failed_records(self, errors: Mapping[int, RecordError]) -> int:
-        """Reject the records of this batch that have an error, by their `id`. Returns how many there were."""
+        """Reject each record whose `id()` is a key of `errors`, and return the number of rejected records."""
         numbered = list(zip(self._numbers, self._batch.records, strict=True))
         kept = []
         for number, record in numbered:
@@ -208,7 +218,7 @@ def _to_json_value(value: Any) -> Any:
         return replace_surrogates(value[:MAX_RAW_LENGTH])
     try:
         check_value_depth(value)
-    except NestedTooDeeply as error:  # no fact could hold it
+    except NestedTooDeeply as error:  # the ledger could not store it
         return f"(the row is not kept, because {error})"
     with contextlib.suppress(ValueError, RecursionError):
         value = to_json_value(value)
@@ -236,14 +246,14 @@ def _to_msgpack_value(value: Any) -> Any:
 class ReplaySource(Source):
     """The source of a replay: yields the records of dead letters, at positions 1 to n.
 
-    Each record is a batch of its own, so the position of a dead letter that is rejected again begins with its
+    Each record is a row batch of its own, so the position of a dead letter that is rejected again begins with its
     number. A record that the source could not read is still text; it is rejected again unless a user has
     edited it into an object. None stands for a dead letter that another replay has already delivered, and keeps
     the numbers in place.
     """
 
     def __init__(self, records: Sequence[Any], types: Sequence[str], stream: str, *, has_tables: bool = False) -> None:
-        """Take the records to replay. `has_tables`: they are those of a history, which name their tables."""
+        """Take the records to replay. With `has_tables`, they come from a history, and each names its table."""
         self._has_tables = has_tables
         self._records = records
         self._types = types or [""] * len(records)

@@ -34,7 +34,10 @@ class EndpointSource(Source[PluginOptions]):
         self._endpoints: dict[str, Source] = {}
         self._has_signed_in = False
         self.earlier_plans = list_proven_plans(info.job.stream_states, info.job.generation)
-        """They tell which endpoints have the cursor field. An inspection has no states, and sets them itself."""
+        """The plans of earlier runs, which tell which endpoints have the cursor field.
+
+        An inspection has no stream states, so it sets this attribute itself.
+        """
 
     @staticmethod
     def has_streams(options: PluginOptions) -> bool:  # noqa: ARG004 -- the contract's

@@ -1,4 +1,4 @@
-"""Hides from the libraries in a worker the variables from which they would take credentials and addresses.
+"""Hides environment variables with credentials and addresses from the libraries in a worker.
 
 deltalake fills each missing storage option from the environment, also from a variable without the prefix `AWS_`.
 asyncpg reads the variables of libpq. Neither can be told not to.
@@ -27,7 +27,7 @@ _original: dict[str, str] = {}
 
 
 def hide_credential_variables() -> None:
-    """Remove these variables from the process. Call it before any thread starts."""
+    """Remove the node's secrets and the libraries' credentials from the environment. Call it before threads start."""
     _original.update(os.environ)
     for name in _original:
         if name.startswith(VARIABLE_PREFIX) or _READ_BY_LIBRARIES.fullmatch(name):

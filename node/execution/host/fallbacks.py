@@ -19,7 +19,7 @@ UNEXPECTED_EVENT = "a shortcut failed unexpectedly; the job continues without it
 
 @contextlib.contextmanager
 def suppress_shortcut_error(log: Callable[..., None]) -> Iterator[None]:
-    """Suppress any error, and report an unexpected one. The ordinary path meets the others again, and reports them."""
+    """Suppress any error in the block, and log it if it is a bug. The ordinary path reports expected errors itself."""
     try:
         yield
     except Exception as error:  # noqa: BLE001 -- the ordinary path may still succeed

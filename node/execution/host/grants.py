@@ -25,7 +25,7 @@ from plugins.shared.network.policy import NODE_POLICY, ProcessPolicy
 
 
 class Grant(NamedTuple):
-    """What one plugin gets; see `PluginContext`."""
+    """The credentials that one plugin gets from node.toml or the caller, for the same fields of `PluginContext`."""
 
     password: Renewable[str] | None = None
     aws_keys: Renewable[AwsKeys] | None = None
@@ -36,7 +36,7 @@ _DEFAULT_GRANT = Grant()
 
 
 class Grants:
-    """The credentials of one process. `sections`: `[credentials]` of node.toml."""
+    """Hands out AWS identities and passwords from commands. `sections` is the table `[credentials]` of node.toml."""
 
     def __init__(self, sections: Mapping[str, CredentialsConfig], *, policy: ProcessPolicy = NODE_POLICY) -> None:
         self._sections = sections

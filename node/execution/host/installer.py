@@ -40,7 +40,7 @@ INSTALL_TIMEOUT = 1200.0
 PROBE_TIMEOUT = 60.0
 """Seconds for a connector to describe itself."""
 MAX_DETAILS_BYTES = 1 << 20
-"""The description must fit into a message between nodes."""
+"""The maximum size of a connector's description, which must fit into a message between nodes."""
 _CODE_MANIFEST = """
 version: 6.0.0
 type: DeclarativeSource
@@ -88,9 +88,13 @@ class Installer:
             raise InstallError(f"{error.filename}: {error.strerror}") from None
 
     async def build_environment(self, release: ConnectorRelease, *, allow_components: bool = False) -> Path:
-        """Return a complete environment for the release, which tasks do not use yet. Raises InstallError.
+        """Return a complete virtual environment for the release, which tasks do not use yet. Raises InstallError.
 
-        `allow_components`: the owner of the host lets manifests bring code. A local installation records it.
+        Args:
+            release: The packages to install, and their pinned versions.
+            allow_components: Whether the owner of the host lets Airbyte manifests run Python code. A local installation
+                records this.
+
         """
         # The mesh has requested this release. Reuse an environment that an earlier request has built for it.
         if self._from_mesh:
@@ -143,7 +147,7 @@ class Installer:
                 shutil.rmtree(folder, ignore_errors=True)
 
     async def _install_packages(self, folder: Path, release: ConnectorRelease) -> tuple[str, ...]:
-        """Return the pins of all that pip has installed."""
+        """Create the virtual environment, install the release, and return `NAME==VERSION` for each added package."""
         packages = release.packages
         variables = dict(os.environ)
         cwd = None
@@ -245,7 +249,10 @@ def _list_pins(environment: Path) -> set[str]:
 
 
 def _list_requested_packages(environment: Path, requirements: Sequence[str]) -> list[importlib.metadata.Distribution]:
-    """pip marks them, except those that it has installed with `setup.py install`."""
+    """List the installed packages that were requested, as opposed to their dependencies.
+
+    pip marks them as REQUESTED, except after `setup.py install`, so their names are compared too.
+    """
     names = {normalize_package(re.split(r"[^\w.-]", requirement)[0]) for requirement in requirements}
     packages = (package for package in _list_packages(environment) if package.name not in ("pip", "setuptools"))
     return [
@@ -265,7 +272,7 @@ def format_versions(environment: Path, requirements: Sequence[str] = ()) -> str:
 
 
 async def _check_code_refused(file: Path, versions: str) -> None:
-    """Older releases of airbyte-cdk call any Python function that a manifest names, and cannot be told not to."""
+    """Raise InstallError if the installed airbyte-cdk runs Python code that a manifest names, as older releases do."""
     arguments = ("discover", "--config", "config.json", "--manifest-path", "manifest.yaml")
     outcome = await _probe_connector(file, *arguments, seconds=INSTALL_TIMEOUT)
     if "Zen of Python" in outcome.output + outcome.errors:
@@ -303,7 +310,10 @@ async def _describe_airbyte(file: Path) -> ConnectorDetails | None:
 
 
 async def _describe_singer(file: Path) -> ConnectorDetails:
-    """Meltano's SDK has `--about`. A tap on singer-python names its required options if they are missing."""
+    """Ask a Singer tap or target for its options and streams.
+
+    Meltano's SDK has `--about`. A tap on singer-python names its required options if they are missing.
+    """
     about = await _probe_connector(file, "--about", "--format", "json")
     schemas = (message.get("settings") for message in _parse_objects(about.output))
     options = next((schema for schema in schemas if isinstance(schema, dict)), {})

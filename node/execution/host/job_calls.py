@@ -15,7 +15,7 @@ from node.core.protocol.jobs import DoneReport, Job, JobKind
 
 
 class JobCall(msgspec.Struct, Generic[R_co]):
-    """The arguments of a job whose result has the type in brackets."""
+    """The base class for the arguments of a job that belongs to no run. Its type parameter is the job's result."""
 
     kind: ClassVar[str]
     __orig_bases__: ClassVar[tuple[Any, ...]]
@@ -38,7 +38,10 @@ class JobCall(msgspec.Struct, Generic[R_co]):
 class EraseResult(msgspec.Struct):
     """The result of erasing records from a sink.
 
-    `records`: how many were deleted. `remains`: the places in which the sink's own state still has a value.
+    Attributes:
+        records: The number of deleted records.
+        remains: The places in which the sink's own state still holds a value.
+
     """
 
     records: int
@@ -55,7 +58,13 @@ class EraseJob(JobCall[EraseResult]):
 
 
 class DiscardRunJob(JobCall[None]):
-    """Remove what a run has staged in the sink with this index. `created_ms`: see `TaskPast`."""
+    """Remove what a run has staged in a sink.
+
+    Attributes:
+        sink: The index of the sink in the task.
+        created_ms: The submission times that identify the task; see `TaskPast`.
+
+    """
 
     kind: ClassVar[str] = JobKind.DISCARD_RUN
 
@@ -66,7 +75,7 @@ class DiscardRunJob(JobCall[None]):
 
 
 class ReleaseReplicationSlotJob(JobCall[None]):
-    """See `FollowsLog.release`."""
+    """Drop the replication slot of a change stream; see `FollowsLog.release`."""
 
     kind: ClassVar[str] = JobKind.RELEASE_SLOT
 
@@ -75,7 +84,7 @@ class ReleaseReplicationSlotJob(JobCall[None]):
 
 
 class MeasureReplicationSlotJob(JobCall[SlotSize | None]):
-    """See `FollowsLog.measure_slot`."""
+    """Read the size of a replication slot; see `FollowsLog.measure_slot`."""
 
     kind: ClassVar[str] = JobKind.MEASURE_SLOT
 
@@ -84,7 +93,13 @@ class MeasureReplicationSlotJob(JobCall[SlotSize | None]):
 
 
 class TargetReplicationSlot(msgspec.Struct, kw_only=True):
-    """The replication slot of a target. `size`: None if it has none. `problem`: its source was not reached."""
+    """The state of one target's replication slot.
+
+    Attributes:
+        size: The size of the slot; None if the target has none.
+        problem: The error, if the target's source could not be reached.
+
+    """
 
     target: str
     is_missing: bool
@@ -102,13 +117,18 @@ class ReplicationSlotsJob(JobCall[list[TargetReplicationSlot]]):
 
 
 class LogRetentionJob(JobCall[float | None]):
-    """See `FollowsLog.measure_retention`."""
+    """Ask a database how long it keeps its log of changes; see `FollowsLog.measure_retention`."""
 
     kind: ClassVar[str] = JobKind.LOG_RETENTION
 
 
 class ReceiveJob(JobCall[None]):
-    """Receive records. `earlier_specs`: the specs, as JSON, under which the site may have collected them."""
+    """Receive the records that a site delivers.
+
+    Attributes:
+        earlier_specs: The earlier specs, as JSON, under which the site may have collected the records.
+
+    """
 
     kind: ClassVar[str] = JobKind.RECEIVE
 

@@ -1,4 +1,4 @@
-"""What follows from a job and its task alone, without a plugin instance, a secret or a call to the node."""
+"""Derives information from a job and its task alone, without a plugin instance, a secret or a call to the node."""
 
 import functools
 from collections.abc import Sequence
@@ -40,7 +40,14 @@ _decode = msgspec.json.Decoder(TaskSpec).decode
 
 
 class UsedKey(msgspec.Struct, frozen=True, array_like=True):
-    """The mask key with which the rows of a table were hashed. See `KeyBinding` for the fields."""
+    """Identifies the mask key with which the rows of a table were hashed.
+
+    Attributes:
+        secret: The name of the secret that holds the key.
+        reset: A number that rises each time the user asks to load the table again.
+        check_value: A digest that shows whether the value of the key has changed.
+
+    """
 
     table: str
     secret: str
@@ -50,7 +57,14 @@ class UsedKey(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass
 class BufferStatus:
-    """What a job has learned from `OpenedShard`. It adds to `mask_keys`, by table and secret; a commit stores them."""
+    """The status that the buffer of a site has reported when a job opened its shard.
+
+    Attributes:
+        is_reload: Whether the task has started over only to read all rows again.
+        is_unpublished: Whether the sink has confirmed no publication yet.
+        mask_keys: The mask keys in use, by table and secret. The job adds its own, and each commit stores them.
+
+    """
 
     is_reload: bool = False
     is_unpublished: bool = False
@@ -58,7 +72,7 @@ class BufferStatus:
 
 
 def get_task_source(spec: TaskSpec, registry: PluginRegistry) -> type[Source]:
-    """Return the class that gives a task its batches. For one result of targets, it wraps the plugin of `[source]`."""
+    """Return the class of a task's source. If its targets form one result, that is a wrapper of the named plugin."""
     if spec.has_one_result:
         from node.targets.one_result.source import TargetsSource
 
@@ -78,7 +92,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     source: str
     """The name of the source plugin."""
     stream_name: str
-    """The one of several streams to which the job is narrowed."""
+    """The name of the stream to which the job is narrowed; "" unless it handles one of several streams."""
     stream: str
     """`stream_name`, or else the option `stream` of the source."""
     captures_changes: bool
@@ -87,7 +101,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @functools.cached_property
     def source_class(self) -> type[Source]:
-        """It is imported only when it is needed, because some jobs use only a sink."""
+        """The class of the source plugin. It is imported on first use, because some jobs use only a sink."""
         return get_task_source(self.spec, self.registry)
 
     @property
@@ -116,7 +130,10 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def needs_encryption(self) -> bool:
-        """The buffer of a site takes plain positions. It encrypts them itself before they leave the site."""
+        """Whether the job must encrypt the positions that its sinks store, because the task hides a field.
+
+        The buffer of a site takes plain positions, and encrypts them itself before they leave the site.
+        """
         return hides_values(self.task_spec) and not self.writes_to_buffer
 
     @functools.cached_property
@@ -138,7 +155,10 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def follows_log(self) -> bool:
-        """Unlike `captures_changes`, it also holds for the jobs that erase records or replay dead letters."""
+        """Whether the task is a change stream, which follows the log of a database.
+
+        Unlike `captures_changes`, this is also true in the jobs that erase records or replay dead letters.
+        """
         return self.spec.mode == "incremental" and self.source_class.captures_changes
 
     @property
@@ -162,13 +182,16 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def has_siblings(self) -> bool:
-        """Whether the source is read for one of many lines, slices or tasks of a batch."""
+        """Whether the job reads one of many similar inputs: a target, a line, a range, or a task of a task batch."""
         job = self.job
         return bool(job.batch or job.target or job.hints.get(LIST_HINT)) or job.mode == "range"
 
     @property
     def job_name(self) -> str:
-        """See `PluginContext.job_name`."""
+        """The name that related jobs share as `PluginContext.job_name`, such as the name of their task batch.
+
+        It is "" for a task that runs only once and has no siblings.
+        """
         job = self.job
         if job.batch is not None:
             return f"batch {job.batch.name}"
@@ -208,7 +231,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     @property
     def byte_quota(self) -> int | None:
-        """The lowest quota of the tenant that counts bytes; None: it has none."""
+        """The lower of the tenant's quotas `storage` and `bytes_per_day`, or None if it has neither."""
         if (policy := self.job.policy) is None:
             return None
         quotas = (policy.storage, policy.bytes_per_day)
@@ -245,7 +268,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.writes_to_buffer and any(SITE in (key or ()) for key in keys)
 
     def drop_site_field(self, key: Sequence[str], stream: str = "") -> list[str]:
-        """Return a key as this job's records have it. The column of a site or a target is added to both later."""
+        """Return a key without the column of the site or the target, which is added to the records only later."""
         if self.job.target:
             return [name for name in key if name != TARGET]
         return [] if list(key) == [SITE] and self.names_site_in_key(stream) else list(key)
@@ -323,7 +346,7 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         )
 
     def build_copy_context(self, index: int) -> CopyContext:
-        """Name the rows that the job writes into a sink."""
+        """Build the context with which the rows that this task has written into a sink are read or counted."""
         shard = self.build_sink_context(index)
         return CopyContext(task=shard.task, stream=shard.stream, key=shard.key, mode=shard.mode)
 
@@ -357,7 +380,10 @@ class JobInfo(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         return self.job.replaces and (self.job.mode != "full" or self.spec.sink[index].get("mode") != "append")
 
     def _choose_default_mode(self, index: int) -> str:
-        """A full refresh of an incremental task replaces too, but later runs will append to its rows."""
+        """Return the mode of a sink that states none: "replace" for a full run that replaces, otherwise "append".
+
+        A full refresh of an incremental task replaces rows too, but it gets "append", because later runs add to them.
+        """
         modes = self.get_sink_traits(index).modes
         return "replace" if self.job.mode == "full" and self.job.replaces and "replace" in modes else "append"
 

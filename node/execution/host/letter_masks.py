@@ -9,13 +9,13 @@ from plugins.shared.options.masking import mask_text
 from state.facts import HIDDEN_VALUE, WHOLE_RECORD
 
 MIN_UNQUOTED_LENGTH = 3
-"""Characters. A shorter value occurs by chance in the words and numbers of a reason."""
+"""The shortest value, in characters, that is masked outside quotes. A shorter one occurs in a text by chance."""
 _QUOTED = re.compile(r"""(?<!\w)(?:'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")""")
 _REQUEST = re.compile(r"(https?://[^/\s]+)/\S*[^\s:;,.]")
 
 
 def mask_reason(reason: str, record: Any, hidden: Sequence[str]) -> str:
-    """Return the reason without the values of these fields. `record`: in its JSON form.
+    """Remove the values of the `hidden` fields from the reason of a dead letter. `record` is in its JSON form.
 
     A reason may quote a value in part, or in another spelling. So each quoted text is replaced, unless it is the name
     or the value of a visible field.
@@ -39,7 +39,12 @@ def mask_reason(reason: str, record: Any, hidden: Sequence[str]) -> str:
 def mask_message(text: str, cursors: frozenset[str], source: str) -> str:
     """Return a message without hidden cursors, and without the paths of URLs, which may hold a field of a record.
 
-    `source`: the options of the source as text. A URL that they have stays, and so does one of another server.
+    Args:
+        text: The message.
+        cursors: The cursor values to mask, as text.
+        source: The options of the source, as text. A URL is not masked if it occurs there, or belongs to another
+            server.
+
     """
 
     def mask_path(url: re.Match[str]) -> str:

@@ -1,7 +1,7 @@
 """Keeps the types of a dead letter, so that a replay stores the same values as the run would have.
 
-The record of a dead letter is plain JSON, which people read and edit. Its types are the schema of its batch, and the
-paths of the values that have lost their kind: JSON's null, and those that are text there, such as long numbers,
+The record of a dead letter is plain JSON, which people read and edit. Its types are the schema of its row batch, and
+the paths of the values that have lost their kind: JSON's null, and those that are text there, such as long numbers,
 dates, bytes and the ids of MongoDB.
 """
 

@@ -1,11 +1,11 @@
-"""Shares one event loop between many short jobs, and interrupts jobs that must stop early.
+"""Shares the event loop of a worker between many short jobs, and interrupts jobs that must stop early.
 
 `JobQueue` keeps a node responsive while it hands thousands of jobs to its workers.
 
-`TimeSlice` limits how long jobs may keep the event loop busy before other callbacks run.
+`TimeSlice` limits how long jobs may keep the event loop of their worker busy before other callbacks run.
 
 `JobControl` interrupts one job. Only one place is safe for that: while the job waits for its source or its rate
-limit, because everything written so far is whole batches. A drain, a pause or an expired time limit cancels
+limit, because everything written so far is whole row batches. A drain, a pause or an expired time limit cancels
 only that wait, and the job then commits. A stop may lose uncommitted work, so it cancels the job anywhere.
 """
 
@@ -21,7 +21,7 @@ T = TypeVar("T")
 TURN_SECONDS = 0.004
 """Seconds that jobs may run before the event loop handles other callbacks; several jobs in a row stay under 10 ms."""
 MIN_CROWD = 10
-"""Pipelines in one event loop, from which on it pays to run each of their first steps together."""
+"""The number of pipelines in one event loop from which it is faster to run their first steps in lockstep."""
 
 
 class StopReason(enum.Enum):
@@ -33,11 +33,14 @@ class StopReason(enum.Enum):
 
 
 class JobControl:
-    """Interrupts one job.
+    """Interrupts one job when it must stop early.
 
-    `stop_reason`: None while the job may continue. The first reason stays, except that STOP replaces any
-    other. `shielded`: set by the job while it must not be interrupted; it checks `stop_reason` afterwards.
-    `waiting`: the job is in `wait_interruptibly`.
+    Attributes:
+        stop_reason: Why the job must stop; None while it may continue. The first reason stays, except that STOP
+            replaces any other.
+        shielded: Set by the job while it must not be interrupted. It checks `stop_reason` afterwards.
+        waiting: Whether the job is in `wait_interruptibly`.
+
     """
 
     __slots__ = ("_closing", "_interrupted", "_task", "_woken", "shielded", "stop_reason", "waiting")
@@ -132,7 +135,7 @@ class TimeSlice:
         self._started = clock()
         self._waiters: deque[asyncio.Future[None]] = deque()
         self.pipelines = 0
-        """The pipelines that are running or waiting."""
+        """The number of pipelines that are running or waiting."""
 
     @property
     def is_crowded(self) -> bool:
@@ -171,7 +174,9 @@ class TimeSlice:
 
 
 class JobQueue(Generic[T]):
-    """Starts queued jobs for `TURN_SECONDS` at a time. Tenants take turns, so one with many jobs delays no other.
+    """Hands queued jobs to the worker pool, for at most `TURN_SECONDS` in each round of the node's event loop.
+
+    Tenants take turns, so one with many jobs delays no other.
 
     Args:
         start: Starts one job. It is never called from within `add`, and must not raise.

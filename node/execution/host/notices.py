@@ -21,14 +21,19 @@ from plugins.shared.output_lines import FUNCTION_OUTPUT
 from state.facts import SinkWrites, merge_fields
 
 MAX_NOTICE_LENGTH = 300
-"""Characters."""
+"""The number of characters after which a notice is cut off."""
 WAIT_EVENT = "a list waits for its server"
-"""A command prints the field `text` of the first such log event, so that the user knows why nothing happens."""
+"""The log event of a waiting list. A command prints the `text` of the first one, to explain why nothing happens."""
 OUTPUT_NOT_KEPT = "the output of Python functions is not kept, because this task masks or drops a field"
 
 
 class JobNotices:
-    """The notices of one job. `hidden_cursors`: the texts of its cursor values, if the task hides that field."""
+    """Collects the warnings and notes of one job, and sends its alerts and log lines, with secrets masked.
+
+    Attributes:
+        hidden_cursors: The job's cursor values as text, if the task hides the cursor field.
+
+    """
 
     def __init__(self, info: JobInfo, host: PluginHost, secret_values: set[str]) -> None:
         job = info.job
@@ -36,11 +41,11 @@ class JobNotices:
         self._host = host
         self._secret_values = secret_values
         self.key = job.key
-        """Named in logs and locks. Derived plugins, such as those of a target, get the key of their job."""
+        """The job key that logs and locks name. The plugins of a target get the key of the job that runs the target."""
         self.pending = JobCounts()
         """The `changed` values, `schema_changes`, `warnings` and `fields` that were reported since `take_notices`."""
         self.has_duplicate_keys = False
-        """A plugin has kept only the last value of a key that a JSON object repeats."""
+        """Whether a plugin has met a JSON object that repeats a key, and has kept only the last value."""
         self._writes: dict[object, SinkWrites] = {}
         self._has_withheld_output = False
         self._empty_fields: set[str] = set()
@@ -137,12 +142,15 @@ class JobNotices:
         resolved: bool = False,
         fault: Fault = NO_FAULT,
     ) -> None:
-        """See `PluginContext.alert`. Thousands of targets may have the same problem, so they only warn."""
+        """Raise or resolve an alert about the task, as `PluginContext.alert` describes.
+
+        Thousands of targets may have the same problem, so a target usually adds a warning instead.
+        """
         if self._info.job.target and not (critical or resolved or self._info.captures_changes):
             self.warn(text)
             return
         if self._info.job.target and self._info.captures_changes:
-            if fault.cause == TABLE_STOPPED:  # its target counts as failed, and one alert names these
+            if fault.cause == TABLE_STOPPED:  # its target counts as failed, and one alert names all failed targets
                 return
             text = f"target {self._info.job.target}: {text}"
         end: AlertEnd = "next-run" if recurring else "timeout"

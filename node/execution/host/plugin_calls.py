@@ -59,7 +59,7 @@ class ReleaseLock(Call[Lock], name="lock.release"):
 
 
 class ReadCache(Call[dict[str, bytes]], name="cache.get"):
-    """See `collect_node.plugin.context.Cache.get`."""
+    """Read entries from the cache of a tenant; see `collect_node.plugin.context.Cache.get`."""
 
     tenant: str
     kind: str
@@ -68,7 +68,7 @@ class ReadCache(Call[dict[str, bytes]], name="cache.get"):
 
 
 class WriteCache(Call[None], name="cache.put"):
-    """See `collect_node.plugin.context.Cache.put`."""
+    """Store entries in the cache of a tenant for `ttl` seconds; see `collect_node.plugin.context.Cache.put`."""
 
     tenant: str
     kind: str
@@ -84,10 +84,15 @@ class ReadKeyLimits(Call[tuple[bool, bool]], name="permit.limits"):
 
 
 class RequestPermit(Call[bool], name="permit.ask"):
-    """Acquire, renew or release the permit with the id `request`. Answer: False if the caller must acquire it again.
+    """Acquire, renew or release a concurrency permit. The answer is False if the caller must acquire it again.
 
-    `outcome`: for a release, the request's duration in seconds and whether the server was overloaded.
-    `priority`: that of the task.
+    Attributes:
+        key: The rate key.
+        request: The id of the permit.
+        action: "claim", "renew" or "release".
+        outcome: For a release, the duration of the request in seconds, and whether the server was overloaded.
+        priority: The priority of the task.
+
     """
 
     key: str
@@ -119,10 +124,18 @@ class Reservations(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RequestReservations(Call[Reservations], name="rate.ask"):
-    """Ask for `count` reservations, each for `amount` requests. `priority`: that of their tasks.
+    """Reserve times at which requests may be sent under a shared rate limit.
 
-    `rate`: the rate of the tasks, used if the settings have none for the key. `needs_rate`: False if the key may
-    limit only concurrency. Without a rate, all requests get a reservation at once, unless the key is closed.
+    Without a rate, all requests get a reservation at once, unless the key is closed.
+
+    Attributes:
+        key: The rate key.
+        count: The number of reservations.
+        amount: The number of requests that each reservation covers.
+        rate: The rate that the tasks state. It applies if the settings have none for the key.
+        priority: The priority of the tasks.
+        needs_rate: False if the key may limit only concurrency.
+
     """
 
     key: str
@@ -149,9 +162,12 @@ class ListResources(Call[list[ResourceUse]], name="resources.status"):
 
 
 class StoreDeadLetters(Call[None], name="letters.store"):
-    """Write the dead letters of a shard to its task's ledger. `origin`: the run from which their ids derive.
+    """Write the dead letters of a shard to its task's ledger.
 
-    `is_late`: they come from the delivery of a site's buffer, so the run may have ended.
+    Attributes:
+        origin: The run from which the ids of the dead letters are derived.
+        is_late: Whether they come from the delivery of a site's buffer, so that the run may have ended.
+
     """
 
     job: JobKey
@@ -163,9 +179,15 @@ class StoreDeadLetters(Call[None], name="letters.store"):
 
 
 class TakeOverCopy(Call[None], name="takeover.request"):
-    """Start the run of a new task again, from the state that a command has left. `runs`: the newest in its sinks.
+    """Restart the run of a new task from the state that a command such as `collect copy` has left in its sinks.
 
-    For a change stream, `adopted_ms` is that of `ReplaceSpec`, and `revision` that of `SavedLog`.
+    Attributes:
+        job: The job that has found the state.
+        state: The state from which the task continues.
+        runs: The newest runs in the sinks.
+        adopted_ms: For a change stream, the creation time in the command's identity, which the task adopts.
+        revision: For a change stream, the revision above which a request to load a table again counts.
+
     """
 
     job: JobKey
@@ -176,8 +198,11 @@ class TakeOverCopy(Call[None], name="takeover.request"):
 
 
 AlertEnd = Literal["timeout", "next-run", "acceptance", "now"]
-"""What ends an alert before its time is up: nothing, a later run that succeeds without raising it, or the acceptance of
-all held-back tables and columns. "now" ends the alert with the same text.
+"""The event that ends an alert.
+
+With "timeout", the alert only expires. With "next-run", a later run ends it by succeeding without raising it. With
+"acceptance", it ends when the user accepts all held-back tables and columns. "now" ends the open alert that has the
+same text.
 """
 
 
@@ -214,14 +239,14 @@ class StoreRotation(Call[None], name="rotation.store"):
 
 
 class CheckRunReading(Call[bool], name="run.reading"):
-    """See `PluginContext.is_run_reading`. `task` and `run` are ids."""
+    """Ask whether a run is still reading its source; see `PluginContext.is_run_reading`. `task` and `run` are ids."""
 
     task: str
     run: str
 
 
 class SinkOwner(msgspec.Struct, frozen=True):
-    """A task that has written into a sink. `created_ms`: see `TaskPast`."""
+    """A task that has written into a sink. `created_ms` holds the submission times that identify it."""
 
     name: str | None
     is_deleted: bool
@@ -242,13 +267,20 @@ class ReadPluginSetting(Call[bytes], name="settings-plugin"):
 
 
 class ComparedTask(msgspec.Struct, kw_only=True):
-    """What a comparison must know of its task. See `Task` and `Job` for the fields of the same names.
+    """The state of a task whose copy a diff task compares with the source.
 
-    `copied_at`: when its last good run ended. `covered`: the ranges that it has collected. `dead_letters`: by stream.
-    `created_ms`: its identity; see `TaskPast`. `request`: set in place of that for the two addresses of a copy.
-    `copied_rows`: the rows that the last run of each full copy has written.
-    `load_ms`: the `PluginContext.load_time` of its last good run; 0 if that is unknown.
-    `sites`: for a task with `sites`, the name of each that runs it -> its state.
+    The attributes that are not listed mean the same as in `Task` and `Job`.
+
+    Attributes:
+        copied_at: When the last successful run ended.
+        covered: The ranges that the task has collected.
+        dead_letters: The number of dead letters in each stream.
+        copied_rows: The number of rows that the last run of each full copy has written.
+        created_ms: The submission times that identify the task; see `TaskPast`.
+        request: Identifies the copy in place of `created_ms`, if the two addresses of a `collect copy` are compared.
+        load_ms: The `PluginContext.load_time` of the last successful run; 0 if it is unknown.
+        sites: For a task with `sites`, the state at each site that runs it, by the name of the site.
+
     """
 
     spec: bytes
@@ -271,12 +303,18 @@ class ComparedTask(msgspec.Struct, kw_only=True):
 
     @property
     def run_policy(self) -> RunPolicy:
-        """That of the runs which have made the copy."""
+        """The policy of the runs that have made the copy, which depends on whether a task or a command ran them."""
         return TASK_POLICY if self.request is None else COPY_POLICY
 
 
 class ReadComparedTask(Call[ComparedTask], name="diff.task"):
-    """Read the task that a diff task compares. `stream`: leave out the others. `catch_up`: run it, if it is idle."""
+    """Read the state of the task that a diff task compares.
+
+    Attributes:
+        stream: If set, all other streams are left out.
+        catch_up: Whether to start a run of the task if it is idle.
+
+    """
 
     tenant: str
     id: str
@@ -289,16 +327,16 @@ PLUGIN_CALLS = {
     for value in (*vars().values(), *SESSION_CALLS)
     if isinstance(value, type) and issubclass(value, Call) and value.wire_name
 }
-"""All calls above and those of remote sinks, by their wire names."""
+"""The calls that a plugin may make, by their wire names: the calls in this module, and the calls of remote sinks."""
 
 
 class TenantCache(msgspec.Struct, frozen=True):
-    """See `collect_node.plugin.context.Cache`. `node.services.cache` answers its calls."""
+    """The `Cache` that a plugin gets. It sends each call to the node, where `node.services.cache` answers it."""
 
     ask: Ask
     tenant: str
     connection: str = ""
-    """What was read through a named connection is not given to tasks without it."""
+    """The name of the plugin's connection. It is part of each key, so tasks without it cannot read these entries."""
 
     async def get(self, kind: str, keys: Sequence[str], *, durable: bool = False) -> dict[str, bytes]:
         scoped = {self._scope_key(key): key for key in keys}
@@ -324,7 +362,7 @@ class TenantCache(msgspec.Struct, frozen=True):
 
 
 class PluginSettings(msgspec.Struct, frozen=True):
-    """See `collect_node.plugin.context.Settings`."""
+    """The `Settings` that a plugin gets. It reads the mesh's settings `plugins.PLUGIN.NAME` from the node."""
 
     ask: Ask
     plugin: str

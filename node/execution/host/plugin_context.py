@@ -1,7 +1,7 @@
 """What a plugin can use while it runs: the rate limit of its shard, counters, and named locks.
 
 The rate limit is GCRA, the generic cell rate algorithm (ITU-T I.371): a leaky bucket that needs one number.
-Locks are renewed and released for the plugin, in the node and in worker processes alike.
+Locks are renewed and released automatically, so a plugin only has to hold them in an `async with` block.
 """
 
 import asyncio
@@ -30,8 +30,13 @@ class RateLimiter:
     """Allows at most `rate` units per second, without bursts.
 
     Taking `amount` units delays the next reservation by `amount / rate` seconds. So any window of T seconds holds at
-    most `rate * T` units plus one `take`. `clock`: monotonic seconds. `sleep`: waits that many seconds. Tests
-    replace both.
+    most `rate * T` units plus one `take`.
+
+    Args:
+        rate: Units per second.
+        clock: Returns monotonic seconds.
+        sleep: Waits for a number of seconds. Tests replace it, together with the clock.
+
     """
 
     def __init__(
@@ -103,7 +108,13 @@ MAX_LOCK_TTL = 3600.0
 
 @dataclass(eq=False)
 class AcquiredLock:
-    """A lock that the plugin holds. `number`: its fencing token. `until`: when it expires, by `read_boottime`."""
+    """A named lock that a plugin holds.
+
+    Attributes:
+        number: The fencing token of the lock.
+        until: When the lock expires, on the clock of `read_boottime`.
+
+    """
 
     number: int
     until: float

@@ -31,9 +31,15 @@ from plugins.shared.network.policy import ProcessPolicy
 class Cadence:
     """How often a shard commits and reports.
 
-    A commit is due when `commit_seconds`, `commit_bytes` or `commit_letters` is reached. Larger values write
-    fewer and larger files, and repeat more work after a crash. `commit_letters` keeps a report below 1 MB.
-    `report_seconds`: the shortest time between two reports, not counting those sent at a commit.
+    A commit is due when any of the three commit limits is reached. Larger values write fewer and larger files, and
+    repeat more work after a crash.
+
+    Attributes:
+        commit_seconds: The time after which a commit is due.
+        commit_bytes: The amount of data after which a commit is due.
+        commit_letters: The number of dead letters after which a commit is due. It keeps a report below 1 MB.
+        report_seconds: The shortest time between two reports, not counting the reports that are sent at a commit.
+
     """
 
     commit_seconds: float = 10.0
@@ -44,7 +50,16 @@ class Cadence:
 
 @dataclass(frozen=True, kw_only=True)
 class PluginHost:
-    """What one process provides for its jobs. `clock`: seconds since the epoch. `monotonic`: monotonic seconds."""
+    """The services that one process provides for the plugins of all its jobs.
+
+    The process is a worker, or a command that opens plugins without a node.
+
+    Attributes:
+        clock: Returns the seconds since the epoch.
+        monotonic: Returns monotonic seconds.
+        ask: Sends a call to the node; None if there is no node.
+
+    """
 
     registry: PluginRegistry
     roots: FolderRoots
@@ -61,14 +76,15 @@ class PluginHost:
     programs: Mapping[str, Program] = field(default_factory=dict)
     functions: Mapping[str, str] = field(default_factory=dict)
     code: CodeStore = field(default_factory=CodeStore)
-    """Empty outside a worker, so that the process of the node never imports code that was sent."""
+    """The code that was sent with tasks. The store is empty outside a worker, so only workers import such code."""
     cadence: Cadence = field(default_factory=Cadence)
     sandboxes: Sandboxes | None = None
     grants: Grants = field(default_factory=lambda: Grants({}))
     prepared: PreparedParts = field(default_factory=PreparedParts)
     running_targets: RunningTargets = field(default_factory=RunningTargets)
     shared: dict[Hashable, Any] | None = None
-    """See `PluginContext`. Only a worker process has it, because it serves a single tenant."""
+    """The objects that plugins share between jobs. It is None outside a worker, as only a worker has a single tenant.
+    """
 
     @property
     def policy(self) -> ProcessPolicy:

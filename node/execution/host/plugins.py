@@ -83,11 +83,11 @@ _SINGLE_SHARD = ShardPlan(key="0")
 _RESERVED_KEYS = connections.CONNECTION_KEYS | {"plugin", "placement"}
 _RESERVED_SINK_KEYS = _RESERVED_KEYS | {"key", "mode"}
 _MAX_BATCH_SECONDS = 0.5
-"""Seconds of the rate limit that one batch may use. Small batches keep progress and pauses smooth."""
+"""Seconds of the rate limit that one row batch may use. Small row batches keep progress and pauses smooth."""
 MAX_TENANT_BATCH_BYTES = 64 << 20
 """Caps `limits.batch_bytes` for isolated tenants, which share the memory of the node."""
 COLUMNAR_BATCH = (32_768, 4 << 20)
-"""Records and bytes of a batch of columns. Smaller ones cost more for each row, larger ones only memory."""
+"""The default records and bytes of a columnar row batch. Smaller ones cost more per row, larger ones only memory."""
 
 
 @asynccontextmanager
@@ -108,13 +108,24 @@ async def _check_run_reading(ask: Ask, job: JobKey) -> bool:
 
 @dataclass
 class _SinkStatus:
-    """What the streams of a job find out once about their only sink. None: it has not been asked."""
+    """Caches what the streams of a job find out about their only sink.
+
+    Attributes:
+        is_other_place: Whether it is certain that no table of the sink is a source table; None until that is checked.
+
+    """
 
     is_other_place: bool | None = None
 
 
 class PluginAccess(NamedTuple):
-    """What a plugin may reach, whatever its plain options are. `context` has no options, and belongs to no job yet."""
+    """The folders, network, credentials and services that a plugin may use, independent of its other options.
+
+    Attributes:
+        context: A context that has no options and belongs to no job yet.
+        connection: The named connection of the plugin, if it has one.
+
+    """
 
     context: PluginContext
     connection: connections.Connection | None
@@ -125,9 +136,39 @@ class OwnTables(Permanent):
 
 
 class JobPlugins:
-    """The factory for the plugins of one job, which it makes from the job's `info`, `credentials` and `notices`.
+    """Creates the source, the transforms and the sinks of one job, and holds the state that they share.
 
-    Code that creates no plugin takes only the part that it needs. `used`: shared with another job.
+    Code that creates no plugin should take only the part that it needs: `info`, `credentials` or `notices`.
+
+    **The job and its process**
+
+    - `info`: The job, its spec, and the information that is derived from them.
+    - `process_host`: The services of the process, without the restrictions of an isolated tenant.
+    - `credentials`: The connections and secrets that the job reads.
+    - `notices`: The warnings, alerts and log lines of the job.
+    - `budget`: The job's own rate limit.
+
+    **What the job learns about its source and its sinks**
+
+    - `source_findings`: What the plan has seen of the source, such as its highest cursor value.
+    - `source_server`: The time zone of the source's server.
+    - `provenances`: The origin of the rows in each sink that upserts, by its index, once it has been checked.
+    - `buffer_status`: At a site, the status that the buffer has reported.
+    - `new_fields`: The `JobCounts.fields` that the job's shard has collected so far.
+
+    **Set from outside, for some jobs only**
+
+    - `drain_job`: Makes the job commit and stop. It is set for a shard with a remote sink.
+    - `is_run_reading`: Tells whether the run is still reading. It is set if another job runs this one, not a steward.
+    - `build_bookmark`: Builds the bookmark for a checkpoint. It is set in the same case as `is_run_reading`.
+    - `disposable_state`: The state of user code, if the shard's results may be discarded although nothing has failed.
+    - `source_access`: For a small task, the access to the source that was built once for its whole lease.
+
+    Args:
+        job: The job.
+        host: The services of the process.
+        used: The credentials that another job has read, if this job shares them.
+
     """
 
     def __init__(self, job: Job, host: PluginHost, used: UsedCredentials | None = None) -> None:
@@ -140,7 +181,6 @@ class JobPlugins:
         self.buffer_status = BufferStatus()
         self.source_findings = SourceFindings()
         self.provenances: dict[int, Provenance] = {}
-        """By the index of each sink that upserts, once it has been checked."""
         self.source_server = SourceZone()
         self._time_zones: dict[int, JobTimeZones] = {}
         self._sink_status = _SinkStatus()
@@ -149,19 +189,14 @@ class JobPlugins:
         """The last result of `_get_names`, with its spec. Finding it in `prepared` means encoding that spec."""
 
     new_fields: Fields = {}
-    """The `JobCounts.fields` of the job's shard so far."""
     drain_job: Callable[[], None] = staticmethod(lambda: None)
-    """Makes the job commit and stop. Set only for a shard with a remote sink."""
     is_run_reading: Callable[[], Awaitable[bool]] | None = None
     build_bookmark: Callable[[Checkpoint], Bookmark] | None = None
-    """Both are set only for a job that another job runs, in the place of a steward."""
     disposable_state: DisposableState | None = None
-    """Set for a shard whose results may be discarded although nothing has failed."""
     source_access: PluginAccess | None = None
-    """Set for a small task, whose lease has worked it out; see `build_source_access`."""
 
     def derive_plugins(self, job: Job) -> "JobPlugins":
-        """Return the plugins of this job after it was narrowed. Both mask the same secrets."""
+        """Return the plugins for a variant of this job, such as one stream or target. Both mask the same secrets."""
         plugins = JobPlugins(job, self.process_host, self.credentials.used)
         self.notices.hidden_cursors |= plugins.notices.hidden_cursors
         plugins.drain_job = self.drain_job
@@ -170,7 +205,7 @@ class JobPlugins:
             plugins.notices.key = self.notices.key
             plugins.budget = self.budget
             plugins.is_run_reading = self.is_run_reading
-        if is_same_target or job.key.task == self.notices.key.task:  # a comparison derives those of another task
+        if is_same_target or job.key.task == self.notices.key.task:  # a comparison derives plugins for another task
             plugins._binder = self.binder
             plugins._sink_status = self._sink_status
             plugins.source_server = self.source_server
@@ -180,7 +215,7 @@ class JobPlugins:
         return plugins
 
     def join_lease(self, lease: "JobPlugins", source_access: PluginAccess) -> None:
-        """Take over what the plugins of the job's lease have read and worked out, because the job is a small task."""
+        """Let a small task reuse the credentials, field names and source access that its lease has prepared."""
         self.source_access = source_access
         self._names = self.info.task_spec, lease._get_names(lease.info.task_spec)  # noqa: SLF001 -- its own class
 
@@ -191,7 +226,7 @@ class JobPlugins:
         used.command_passwords.update(lease.credentials.used.command_passwords)
 
     def get_time_zones(self, index: int = 0) -> JobTimeZones:
-        """Return the zones of the table in a sink. Those of the first one also apply to the source."""
+        """Return the time zones of the table in a sink. The zones of the first sink also apply to the source."""
         if index not in self._time_zones:
             self._time_zones[index] = JobTimeZones(self, index)
         return self._time_zones[index]
@@ -229,7 +264,7 @@ class JobPlugins:
             await self.notices.send_alert(text, "acceptance")
 
     def list_hidden_fields(self, stream: str, passed: int, record: Any) -> list[str] | None:
-        """See `NameBinder.list_hidden_fields`."""
+        """List the fields of a rejected record that must not be shown; see `NameBinder.list_hidden_fields`."""
         return self.binder.list_hidden_fields(self.info.stream_name or stream, passed, record)
 
     def open_source(self) -> AbstractAsyncContextManager[Source]:
@@ -241,7 +276,7 @@ class JobPlugins:
         return _open_plugin(self.create_sink(index))
 
     def open_sink_table(self, table: Mapping[str, Any]) -> AbstractAsyncContextManager[Sink]:
-        """Do as `open_sink` for a sink on this node, which need not be one of the task."""
+        """Create a local sink from its options for a block, and shut it down afterwards. The task need not name it."""
         return _open_plugin(self.initialize_sink(table))
 
     async def create_source(self) -> Source:
@@ -364,9 +399,15 @@ class JobPlugins:
             return await sink.read_content(self.info.job.key.task) if isinstance(sink, Verifiable) else SinkContent()
 
     async def refuse_own_tables(self, sink: dict[str, Any], *, asks_databases: bool) -> None:
-        """Raise OwnTables if the sink would write into the source. A connection may have changed since the check.
+        """Raise OwnTables if the sink would write into a table that the source reads.
 
-        `asks_databases`: False if the plan of the run has done so. Only the addresses are then compared.
+        The submit has checked this too, but a connection may have changed since.
+
+        Args:
+            sink: The options of the sink.
+            asks_databases: Whether to ask the databases. If False, because the plan of the run has done so, only the
+                addresses are compared.
+
         """
         may_share_database = TRAITS[sink["plugin"]].has_dialect and (
             TRAITS[self.info.source].has_dialect or self.info.captures_changes
@@ -392,7 +433,7 @@ class JobPlugins:
             raise OwnTables(f"{OWN_TABLES} reads, in the same database; {remedy}", code="options")
 
     async def _reaches_source_table(self, source: dict[str, Any], sink: dict[str, Any]) -> bool:
-        """Ask the databases, because one server or file can have several addresses."""
+        """Ask the databases whether the sink's table is a source table. One server can have several addresses."""
         from plugins.sql.connection import SqlOptions
         from plugins.sql.identity import is_other_place, is_same_table
 
@@ -422,7 +463,7 @@ class JobPlugins:
         return self._prepare_sink_table(self.info.spec.sink[index])
 
     def read_sink_options(self, index: int) -> tuple[type[Sink], Any]:
-        """Return the class and the options of a sink. Those of a remote one lack secrets and connection settings."""
+        """Return the class and the options of a sink. A remote sink's options lack secrets and connection settings."""
         if not self.info.is_sink_remote(index):
             plugin_class, context = self.prepare_sink(index)
             return plugin_class, context.options
@@ -518,8 +559,8 @@ class JobPlugins:
         )
 
     def build_collect_context(self, source: type[Source], resume: Position, *, structs: bool = False) -> CollectContext:
-        """Build the argument of `Source.collect`. `structs`: all sinks accept structs in place of dicts."""
-        # The JSON forms of a source with columns can be converted by its schema. Those of documents cannot.
+        """Build the argument of `Source.collect`. Pass `structs` if all sinks accept structs in place of dicts."""
+        # The JSON forms of a source with columns can be converted by its schema. Documents have no such schema.
         runs_code = self.info.runs_code
         typed = self.info.has_typed_sinks or (runs_code and not source.columnar)
         records, size = _choose_batch_size(self.info, source, columnar=typed and source.columnar and not runs_code)
@@ -717,7 +758,7 @@ def _complete_since(info: JobInfo, since: Since, sinks: Sequence[SinkTraits]) ->
 
 
 def _choose_batch_size(info: JobInfo, source: type[Source], *, columnar: bool) -> tuple[int, int]:
-    """Return the batch size to aim for, as (records, bytes)."""
+    """Return the size of a row batch to aim for, as (records, bytes)."""
     limits = info.spec.limits
     default_records, default_size = COLUMNAR_BATCH if columnar else (source.default_batch_records, 1 << 20)
     records = limits.batch_records or default_records
@@ -728,7 +769,7 @@ def _choose_batch_size(info: JobInfo, source: type[Source], *, columnar: bool) -
 
 
 def _find_upsert_key(info: JobInfo, stream: str) -> tuple[Sequence[str], bool]:
-    """Return the key that the task names for an upsert, and whether a sink upserts by that of the source."""
+    """Return the upsert key that the task names, and whether any sink upserts by the source's own key instead."""
     whole = info.task_spec
     task_key: Sequence[str] = ()
     needs_source_key = False

@@ -24,7 +24,7 @@ from plugins.registry import PluginRegistry
 T = TypeVar("T")
 
 MAX_PARTS = 128
-"""Of each kind, in one process."""
+"""The number of connections, of salts and of `TaskNames` that one process caches."""
 
 
 class PreparedConnection:
@@ -69,7 +69,7 @@ class _LruCache(Generic[T]):
 
 
 class PreparedParts:
-    """The most recently used parts of one process."""
+    """Caches the prepared connections, salts and field names that the jobs of one process have used most recently."""
 
     def __init__(self) -> None:
         self._connections = _LruCache[PreparedConnection]()

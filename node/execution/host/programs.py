@@ -44,9 +44,12 @@ REQUIREMENT_SCHEMA, PIN_SCHEMA = (
 
 
 class Installation(msgspec.Struct, frozen=True, kw_only=True):
-    """The `RECORD_FILE` of a complete environment. It never changes.
+    """The record of an installed connector, which is stored as `RECORD_FILE` in its environment and never changes.
 
-    `from_mesh`: it needs `exec.packages`. Otherwise the node's user has installed it, and so allowed it.
+    Attributes:
+        from_mesh: Whether the mesh has requested it, so that `exec.packages` must allow it. Otherwise the node's user
+            has installed it, and has thereby allowed it.
+
     """
 
     release: ConnectorRelease
@@ -88,7 +91,7 @@ def check_pinned_release(release: ConnectorRelease) -> None:
 
 
 class ProgramRules(msgspec.Struct, frozen=True):
-    """The rules for the programs that tasks may run. `[exec]` of node.toml, and the `folder` with the environments."""
+    """The rules for the programs that tasks may run: `[exec]` of node.toml, and the `folder` of the connectors."""
 
     folder: str = ""
     commands: dict[str, tuple[str, ...]] = {}
@@ -176,7 +179,7 @@ class Programs(Mapping[str, Program]):
 
 @functools.lru_cache(maxsize=256)
 def read_installation(environment: Path) -> Installation:
-    """Raise OSError or ValueError if the environment is incomplete, or was made by an earlier version."""
+    """Read the record of an environment. Raises OSError or ValueError if it is incomplete or from an older version."""
     try:
         return msgspec.json.decode((environment / RECORD_FILE).read_bytes(), type=Installation)
     except msgspec.MsgspecError as error:

@@ -1,4 +1,4 @@
-"""Reads single values and first records of batches in any form, and adapts inferred schemas to transforms."""
+"""Reads single values and first records of row batches in any form, and adapts inferred schemas to transforms."""
 
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
@@ -13,7 +13,13 @@ from collect_node.plugin.types import FLOAT64, TEXT
 
 
 def protect_verbatim_fields(inferred: Schema, steps: Sequence[tuple[type[Transform], Any]]) -> Schema:
-    """Keep a source from making floats of numbers whose spelling a transform needs. `steps`: with their options."""
+    """Change inferred float fields to text if a transform needs their numbers exactly as they were written.
+
+    Args:
+        inferred: The schema that was inferred from a sample.
+        steps: The class and the options of each transform.
+
+    """
     names: set[str] = set()
     for transform, options in reversed(steps):
         for name in list(names):

@@ -37,10 +37,13 @@ UNMARKED = "shared"
 
 
 class FolderRoots:
-    """The roots of a node: name -> folder. A folder need not exist yet.
+    """The folders in which the plugins of a node may read and write.
 
-    `private`: files and folders in them that no task may open, such as the key of a certificate. Tasks can never open a
-    node's data directory.
+    Args:
+        roots: The folder of each root, by name. It need not exist yet.
+        private: The files and folders in the roots that no task may open, such as the key of a certificate. Tasks can
+            never open a node's data directory.
+
     """
 
     def __init__(self, roots: Mapping[str, Path], private: Iterable[Path] = ()) -> None:
@@ -149,7 +152,7 @@ def fingerprint_shared_folder(path: Path, previous: str = "") -> str:
 
 
 def _read_marker(marker: Path) -> bytes:
-    """Read it with one system call. A second one could append the end of an id that another node has just written."""
+    """Read a marker with one system call. A second could append the end of an id that another node has just written."""
     with marker.open("rb", buffering=0) as file:
         return file.read(io.DEFAULT_BUFFER_SIZE)
 

@@ -32,7 +32,17 @@ _unsaved: dict[bytes, RotationRecord] = {}
 
 
 class JobRotation:
-    """See `collect_node.plugin.context.Rotation`. `protect`: makes the job treat a value as it treats `stated`."""
+    """The `Rotation` that a plugin gets: it locks, reads and stores the successor of a single-use credential.
+
+    Args:
+        stated: The credential as the task states it.
+        issuer: The server that issues its successors.
+        host: The services of the process.
+        notices: Receives the warnings and log lines.
+        tenant: The tenant of the job.
+        protect: Makes the job mask a successor, and bind it to the same hosts as `stated`.
+
+    """
 
     def __init__(
         self,

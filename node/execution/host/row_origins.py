@@ -6,17 +6,22 @@ from typing import Any, Literal
 import msgspec
 
 Doubt = Literal["went-back", "no-cursor", "other-source", "added-rows", "uncounted", "emptied", "history"]
-"""`history`: the table has kept deleted rows even with `on_delete`; see `node.spec.kept_history`.
-`emptied`: a run has missed many of the copy's keys in the source, which may be incomplete; see `delete_holds`.
-`added-rows`: somebody has inserted rows before the sink began to record the keys of the job.
-`uncounted`: no count could have shown such rows, because the table was too large, or full runs have filled it.
-`no-cursor`: nothing could have shown that the source went back.
+"""A reason to doubt that `on_delete` may delete the rows of a table which the source lacks.
 
-An earlier version takes an identity with a doubt that it does not know for a damaged one."""
+- `went-back`: The highest cursor value of the source was below the task's cursor.
+- `no-cursor`: No cursor could have shown that the source went back.
+- `other-source`: The rows were written from another server or table, or with another filter or transforms.
+- `added-rows`: Somebody has inserted rows before the sink began to record the keys of the job.
+- `uncounted`: No count could have shown such rows, because the table was too large, or full runs have filled it.
+- `emptied`: A run has missed many of the copy's keys in the source, which may be incomplete; see `delete_holds`.
+- `history`: The table has kept deleted rows even with `on_delete`; see `node.spec.kept_history`.
+
+An earlier version treats an identity as damaged if it contains a doubt that the version does not know.
+"""
 
 
 class DeleteCount(msgspec.Struct, frozen=True, kw_only=True):
-    """Of the `stored` rows of a job, the source lacks the `missing` ones."""
+    """The number of rows that a job has `stored` in a sink, and how many of them are `missing` in the source."""
 
     missing: int
     stored: int
@@ -26,9 +31,12 @@ class DeleteCount(msgspec.Struct, frozen=True, kw_only=True):
 class SourceFindings:
     """What the job that plans a stream has seen of its source.
 
-    `rewind`: the id of the warning that it went back. `server`: digests of the id of its database, of its address and
-    of the running server; each is "" if it is unknown. `highest`: its `highest_cursor`.
-    `lacks_cursor`: neither a stored cursor nor a column of the copy can be compared with the source.
+    Attributes:
+        rewind: The id of the warning that the source went back; "" if there is none.
+        lacks_cursor: Whether neither a stored cursor nor a column of the copy can be compared with the source.
+        highest: The highest cursor value in the source.
+        server: Digests of the database's id, of its address and of the running server. Each is "" if it is unknown.
+
     """
 
     rewind: str = ""
@@ -41,16 +49,16 @@ class Provenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What the runs of an upsert pass on about the rows in its table.
 
     Attributes:
-        name: That of a command, for `node.copy.twins`.
-        generation: That of the published rows when the record was written.
+        name: The name under which a command has written the rows, for `node.copy.twins`.
+        generation: The generation of the published rows when this record was written.
         source: Digests of the table, the filter and the transforms. A command and a task name a table differently, so
             only the entries that two runs share are compared.
-        server: See `SourceFindings`. Only runs with `on_delete` ask for it.
+        server: The digests that identify the source's server. Only runs with `on_delete` ask for them.
         has_cursor: An incremental run has written rows.
         has_untracked_rows: A run has written rows whose keys the sink may not have recorded.
         has_deleted: A run has had `on_delete`.
         first_sweep: The first incremental run with `on_delete`.
-        doubts: Each with the id that dismisses it.
+        doubts: The open doubts about the rows, each with the id by which the user dismisses it.
         hold: The count that has raised the doubt "emptied".
         deleted_keys: Days since 1970 -> the digests of the keys that were deleted then.
 

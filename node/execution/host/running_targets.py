@@ -13,12 +13,19 @@ from node.execution.host.job_info import JobInfo
 from plugins.traits import TRAITS
 
 SUSPECTS_HINT = "suspect_targets"
+"""The job hint that lists the targets which were running when a worker crashed."""
 CULPRITS_HINT = "crashed_targets"
-"""The ids of targets that were running during a crash, and those that have then caused one alone, with its reason."""
+"""The job hint that maps each target which has crashed a worker on its own to the reason of that crash."""
 
 
 class RunningTargets:
-    """The targets of one process. `report(job, target, change)` gets 1 or -1, and returns once the node will get it."""
+    """Tracks the targets for which a worker is calling a function, and lets suspected ones run alone.
+
+    Args:
+        report: Called with the job, the target, and 1 at its start or -1 at its end. It returns once the message is
+            certain to reach the node.
+
+    """
 
     def __init__(self, report: Callable[[JobKey, str, int], Awaitable[None]] | None = None) -> None:
         self._report = report

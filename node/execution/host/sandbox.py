@@ -29,9 +29,9 @@ from plugins.shared.network.net import (
 
 
 class TenantRules(NetworkRules):
-    """An address that is not public must be allowed for both the node and the tenant.
+    """The network rules of an isolated tenant. A non-public address must be allowed for both the node and the tenant.
 
-    No network that is allowed covers the metadata service, which hands out the identity of the host.
+    The metadata service, which hands out the identity of the host, is refused even inside an allowed network.
     """
 
     def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
@@ -57,7 +57,7 @@ class TenantRules(NetworkRules):
 
 
 class AssignmentRules(TenantRules):
-    """At a site, even a public address must lie in one of the networks that its owner has listed."""
+    """The network rules of an assigned task at a site. Even a public address must be in a network that it allows."""
 
     def __init__(self, node: NetworkRules, tenant: str, networks: tuple[str, ...]) -> None:
         super().__init__(node, tenant, networks)
@@ -69,7 +69,7 @@ class AssignmentRules(TenantRules):
         return super().find_block_reason(address) or (None if is_listed else "not allowed at this site")
 
     def find_proxy(self, host: str) -> str | None:
-        """A proxy looks up the address itself, so it is used only if all addresses are allowed."""
+        """Return the proxy for a host, but only if all addresses are allowed, because a proxy resolves names itself."""
         return super().find_proxy(host) if any(network.prefixlen == 0 for network in self._networks) else None
 
 
@@ -122,7 +122,7 @@ class ConnectionRules(NetworkRules):
     async def check_request(self, url: "URL") -> None:
         """Keep placeholders, links and redirects below the connection's URL.
 
-        They also may not use the grant of the SSH server, or that of other pages of the sign-in server.
+        They also may not use the grant of the SSH server, or reach other pages of the sign-in server through its grant.
         """
         from yarl import URL
 
@@ -179,7 +179,7 @@ class ProxyRules(NetworkRules):
     They judge the address of the proxy, and literal addresses in requests. The proxy resolves all other names.
 
     Args:
-        usual: The rules that the source would have without the proxy, which may be those of its connection.
+        usual: The rules that the source would have without the proxy, which may come from its connection.
         node: The rules of the node.
         proxy: The proxy.
 
@@ -243,7 +243,7 @@ class Sandboxes:
         return self._sandboxes[key]
 
     def ensure_proxy_sessions(self, usual: NetworkRules, proxy: TaskProxy) -> SessionPool:
-        """Return the HTTP sessions that connect only to this proxy. `usual`: see `ProxyRules`."""
+        """Return the HTTP sessions that connect only to this proxy. `usual`: the source's rules without it."""
         key = usual, proxy
         if key not in self._sandboxes:
             rules = ProxyRules(usual, self._network, proxy)

@@ -39,7 +39,7 @@ HOSTS_VARIABLE = "__HOSTS"
 HOSTS_FILE = ".hosts"
 """Suffixes for the name of a secret. No secret's own name may end with one."""
 UNSHARED_FOLDER = ".unshared"
-"""Has an empty file for each secret that `replace_value` has changed, until the other nodes have the value."""
+"""The folder that has an empty file for each secret which was replaced here and has not reached the other nodes yet."""
 SETTLE_SECONDS = 2.0
 """A file that was changed more recently is read each time. File systems round their timestamps by up to this much, so a
 second change might leave the same one."""
@@ -50,7 +50,14 @@ _decode_connection = functools.lru_cache(MAX_CACHED_FILES)(msgspec.json.Decoder(
 
 
 class Secrets:
-    """The secrets of one node. `folder`: `<data dir>/secrets`; None: use only the environment."""
+    """Reads and stores the secrets and named connections of one node.
+
+    Args:
+        folder: The folder `secrets` in the data directory; None to use only the environment.
+        environment: The environment variables; by default `os.environ`.
+        cipher: Encrypts and decrypts the files.
+
+    """
 
     def __init__(
         self, folder: Path | None, environment: Mapping[str, str] | None = None, *, cipher: Cipher = PLAIN

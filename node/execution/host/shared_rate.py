@@ -29,7 +29,7 @@ from node.problems import Refused
 MAX_LATENESS = 0.1
 """Seconds by which a request may be late for its token. After that it asks again, so that requests do not bunch up."""
 MAX_HARMLESS_LATENESS = 1.0
-"""The same, if all requests that wait in this process are too few to matter at the key's rate."""
+"""Seconds by which a request may be late for its token if too few are waiting to matter at the key's rate."""
 LIMITS_TTL = 1.0
 """Seconds for which a process remembers which limits a key has."""
 MAX_KEY_CLIENTS = 1000
@@ -44,7 +44,8 @@ CLOSED_KEY_TIMEOUT = 86_400.0
 """Seconds without progress after which a shard stops waiting for a closed key, as for a rate limit of its own."""
 CLOSED_KEY = ", which is closed because the server has reported a rate limit"
 BACKGROUND_PRIORITY = -1
-"""For the requests of a task that never ends. They hold no new task back, because it would wait for ever."""
+"""The priority of the requests of a task that never ends. It is low, because a new task would otherwise wait for ever.
+"""
 
 
 def qualify_rate_key(tenant: str, key: str) -> str:
@@ -79,7 +80,7 @@ class KeyClient:
         self.ask = ask
         self.key = key
         self.waiting_count = 0
-        """Requests that have asked for a reservation and were not sent yet."""
+        """The number of requests that have asked for a reservation and were not sent yet."""
         self._limits = (False, False)
         self._limits_until = -math.inf
         self._reading_limits: asyncio.Task[None] | None = None
@@ -89,7 +90,10 @@ class KeyClient:
         """This host's clock minus the coordinator's, plus the shortest time that an answer has taken."""
 
     async def read_limits(self) -> tuple[bool, bool]:
-        """See `ReadKeyLimits`. That a key has no limit is not remembered, since it ends an attempt."""
+        """Return whether the key has a concurrency limit, and whether it has a rate.
+
+        The answer is cached for `LIMITS_TTL`, unless the key has neither, because that answer ends an attempt.
+        """
         if read_boottime() >= self._limits_until or not any(self._limits):
             self._reading_limits = self._reading_limits or asyncio.create_task(self._fetch_limits())
             await asyncio.shield(self._reading_limits)  # other requests wait for the same call
@@ -151,7 +155,13 @@ def ensure_key_client(clients: dict[str, KeyClient], ask: Ask, key: str) -> KeyC
 
 @dataclasses.dataclass
 class _Request:
-    """One request to the server. `probe`: see `Reservations`. `waited`: seconds spent waiting for a closed key."""
+    """One request to the server.
+
+    Attributes:
+        probe: The id of the probe, if this request tests whether a closed key may open again.
+        waited: The seconds that it has waited for a closed key.
+
+    """
 
     kind: _ReservationKind
     probe: str = ""
@@ -159,11 +169,16 @@ class _Request:
 
 
 class SharedRate:
-    """A `Budget`. `own`: the shard's own limit, which also applies.
-
-    `rate`: the task's rate. It is shared if the settings have no rate for the key. `priority`: the task's.
+    """The `Budget` of a shard whose rate and concurrency are shared with other tasks through a rate key.
 
     While a rate limit has closed the key, `take` and `acquire_permit` raise a Retryable that uses up no attempt.
+
+    Args:
+        client: The process's client for the key.
+        own: The shard's own rate limit, which also applies.
+        rate: The rate that the task states. It is shared if the settings have no rate for the key.
+        priority: The priority of the task.
+
     """
 
     def __init__(
@@ -290,13 +305,17 @@ class SharedRate:
 
 
 def _is_current_task_cancelled() -> bool:
-    """Check the current task. Do not keep it in its own coroutine: only a garbage collection, a stall, frees it."""
+    """Check whether the current asyncio task is being cancelled.
+
+    This is a separate function because a coroutine that refers to its own task forms a reference cycle, which only a
+    garbage collection frees.
+    """
     task = asyncio.current_task()
     return task is None or task.cancelling() > 0
 
 
 class TenantResources(msgspec.Struct, frozen=True):
-    """See `collect_node.plugin.context.Resources`."""
+    """The `Resources` that a plugin gets: permits for the rate keys of its tenant, and their status."""
 
     ask: Ask
     tenant: str

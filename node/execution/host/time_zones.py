@@ -41,7 +41,14 @@ _SUBJECTS: dict[ZoneUse, str] = {
 
 
 class KeptZones(msgspec.Struct, frozen=True):
-    """Says that a table keeps other zones than the `wanted` ones of its servers, and which run tells the user so."""
+    """Records that a table keeps its time zones although its servers now have others.
+
+    Attributes:
+        wanted: The zones that a new table would get.
+        generation: The generation of the run that warns of the difference.
+        run: The run that warns of the difference.
+
+    """
 
     wanted: TableZones
     generation: int
@@ -64,7 +71,7 @@ class _StoredIdentity(msgspec.Struct):
 
 @dataclasses.dataclass
 class SourceZone:
-    """What the streams of a job learn once about their source. `zone`: None until it has connected."""
+    """The time zone of the source's server, which the streams of a job share. `zone` is None until it has connected."""
 
     zone: str | None = None
 
@@ -85,7 +92,7 @@ class _Plugins(Protocol):
 
 
 class JobTimeZones(TimeZones):
-    """The zones of the table in the sink with this `index`. The first sink decides those of the source."""
+    """The time zones of the table in the sink with this `index`. The first sink also decides the zone of the source."""
 
     def __init__(self, plugins: _Plugins, index: int) -> None:
         self._plugins = plugins
@@ -96,9 +103,9 @@ class JobTimeZones(TimeZones):
         self._sink_server = UTC
         self._record: ZoneRecord | None = None
         self._assumes_utc = False
-        """Rows were transformed in UTC before the record was read."""
+        """Whether rows were transformed in UTC before the record was read."""
         self.is_unrecorded = False
-        """After `choose_zones`: neither the task nor the sink states the zones, so those of the servers apply."""
+        """Whether `choose_zones` has found no zones in the task or the sink, so that the servers' zones apply."""
 
     @property
     def record(self) -> ZoneRecord:
@@ -114,7 +121,7 @@ class JobTimeZones(TimeZones):
         return (await self.find_zones()).source
 
     async def find_expression_zone(self) -> str:
-        """Do what `find_source_zone` does, but spare the sink a question where the answer is known."""
+        """Return the time zone in which expressions are evaluated. The sink is asked only if the answer is unknown."""
         if not (self._stated or issubclass(self._info.source_class, HasTimeZone)):
             return UTC
 
@@ -180,7 +187,7 @@ class JobTimeZones(TimeZones):
         return self._record.zones
 
     def _choose_server_zones(self) -> TableZones:
-        """Return the zones of a new table: each conversion has that of the server whose column has a zone."""
+        """Return the zones of a new table. Each conversion uses the zone of the server whose column has a zone."""
         source = self._plugins.source_server.zone or UTC
         first = self._plugins.get_time_zones(0)
         if self._index and first.record.kept:  # the source is read once for all sinks
@@ -292,7 +299,7 @@ def _get_zone(zones: TableZones, use: ZoneUse) -> str:
 
 
 def _read_record(history: SinkHistory) -> ZoneRecord | None:
-    """Return the record of the task, or else that of another one that fills the table. None: the table is new."""
+    """Return the zones that this task, or else another one, has recorded for a table. None means a new table."""
     for identity in (history.identity, *history.others.values()):
         with contextlib.suppress(msgspec.DecodeError):
             record = msgspec.json.decode(identity, type=_StoredIdentity).time_zones
