@@ -166,10 +166,16 @@ NO_STEP = JobStep("")
 
 
 class JobKey(msgspec.Struct, frozen=True, array_like=True, order=True, gc=False, cache_hash=True):
-    """Identifies a job.
+    """Identifies a job by its task, run, kind and shard.
 
-    `kind`: the value of a `JobKind`.
-    `shard`: the shard's key; "" for plan, publish and steps, "0" for solo. The publish job of a stream has one.
+    Attributes:
+        task: The id of the task. A job without a stored task, such as a preview, has a placeholder like "try".
+        run: The id of the run. A job that belongs to no run has a unique id of its own here, or "".
+        kind: The value of a `JobKind`. It is a plain string, so that a message with a kind from a later version can
+            still be decoded. Compare it with `==`, never with `is`.
+        shard: The key of the shard. It is "0" for a solo job, and "" for a job that plans, publishes or runs the steps
+            of a whole run. A job that publishes a single stream has a key too.
+
     """
 
     task: str

@@ -1,4 +1,4 @@
-"""Runs jobs in worker processes, and supervises those processes.
+"""Runs every job in a worker process, and supervises those processes.
 
     runner             hands jobs to the workers, and delivers their reports
     worker_pool        assigns jobs to worker processes, and shares the workers between tenants

@@ -15,14 +15,21 @@ from node.core.protocol.jobs import Job, JobKey
 from node.execution.host.running_targets import CULPRITS_HINT, SUSPECTS_HINT
 
 MAX_CULPRITS = 100
+"""The number of culprits in one run beyond which the function itself is probably broken, so the task is blamed."""
 CRASHES_PER_CULPRIT = 4
-"""Beyond these limits, the function itself is probably broken, and the task is blamed."""
+"""The number of crashes that finding one culprit may take. With more, the task is blamed."""
 MAX_TASKS = 100
 
 
 @dataclass
 class _Findings:
-    """`culprits`: target -> the reason of its crash."""
+    """What the crashes during one run of a task have shown.
+
+    Attributes:
+        suspects: The targets that were running during a crash.
+        culprits: The targets that have crashed a worker on their own, each with the reason of that crash.
+
+    """
 
     run: str
     crashes: int = 0
@@ -35,6 +42,7 @@ class CrashedTargets:
         self._by_task: dict[str, _Findings] = {}
 
     def add_hints(self, job: Job) -> Job:
+        """Return the job with the suspects and culprits of its run in its hints."""
         findings = self._by_task.get(job.key.task)
         if findings is None or findings.run != job.key.run:
             return job

@@ -51,9 +51,12 @@ SHUTDOWN_TIMEOUT = 10.0
 
 
 class _BundleEntry(NamedTuple):
-    """A bundle that the runner has accepted, or the part of it that one worker runs.
+    """The part of a bundle that one worker runs.
 
-    `jobs`: those not yet done and still in the bundle.
+    Attributes:
+        bundle: The whole bundle, as the runner has accepted it.
+        jobs: The jobs of this part that have neither finished nor left the bundle.
+
     """
 
     bundle: JobBundle
@@ -79,12 +82,18 @@ class _JobEntry:
 
 
 class Runner:
-    """Runs the jobs of one node.
+    """Runs the jobs of one node in worker processes, and passes their reports to the node.
 
-    `on_report` is called on the event loop: any number of times with state "progress", then once with the
-    final state. `workers`: the maximum number of worker processes (None: one per CPU). `worker_memory`: the
-    most bytes that one of them may use. `worker_registry`: the "module:callable" that creates the plugin registry
-    in a worker. `log(event, **fields)` writes a structured log line.
+    Args:
+        on_report: Called on the node's event loop for each job: any number of times with the state "progress", then
+            once with the final state.
+        log: Writes a structured log line, as `log(event, **fields)`.
+        workers: The maximum number of worker processes; None for one per CPU.
+        worker_memory: The maximum bytes of memory that one worker may use.
+        worker_registry: The "module:callable" that creates the plugin registry in a worker.
+        policy_of: Returns the policy of a tenant, or None if it has none.
+        ask: Answers the calls that plugins make to their node.
+
     """
 
     def __init__(
@@ -110,7 +119,7 @@ class Runner:
         self._log = log
         self._policy_of = policy_of
         self.complete_job: Callable[[Job], Job] | None = None
-        """Lets a private node add what only its command knows."""
+        """If set, it is applied to a job before it starts. A private node adds the data of its command this way."""
 
         self._counters = PluginCounters()
         self._entries: dict[JobKey, _JobEntry] = {}
@@ -209,9 +218,10 @@ class Runner:
         return [worker.pid for worker in self._pool.list_live_workers()]
 
     async def run_in_worker(self, job: Job, seconds: float) -> JobReport:
-        """Run an `UNLEASED_KINDS` job in a worker, which is killed after `seconds`. The core is not informed.
+        """Run a job of one of the `UNLEASED_KINDS`, and return its report to the caller instead of to `on_report`.
 
-        The job may also wait that long for a worker. If the caller is cancelled, the job is stopped.
+        The job may wait `seconds` for a worker, and that worker is killed if the job runs for longer than `seconds`. If
+        the caller is cancelled, the job is stopped.
         """
         reports = self._unleased[job.key] = asyncio.Queue()
         try:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from collect_node.platform.processes import ChildProcess, fork_helper, spawn_helper
 
 WorkerMain = Callable[[int, int], object]
-"""Serves a node: (the descriptor of the socket, the process id of the node)."""
+"""The main function of a forked worker. It takes the descriptor of the socket and the process id of the node."""
 
 
 _spares: list[tuple[ChildProcess, socket.socket]] = []

@@ -13,7 +13,7 @@ suspects. A repeated suspect gets a worker of its own for a probation period, so
 to it. An innocent task passes its probation and shares workers again. The period doubles with each further incident,
 so it eventually exceeds the time that a faulty task needs to bring its worker down.
 
-Memory. Only a process can be measured and killed. So a job under a limit runs in a worker, and shares that worker only
+Memory. Only a process can be measured and killed. So a job under a memory limit shares its worker only
 with jobs under the same limits.
 """
 
@@ -32,8 +32,9 @@ UNRESPONSIVE_AFTER = 2.0
 """Seconds without a heartbeat after which a worker is unresponsive and gets no new jobs."""
 
 STRAIN_CPU = 1.0
+"""Seconds of computing without a pause after which a worker counts as strained."""
 STRAIN_SECONDS = 10.0
-"""A worker that computes for this long without a pause counts as strained for the following seconds."""
+"""Seconds for which a worker still counts as strained after it has stopped computing."""
 
 HANG_CPU = 60.0
 """Seconds of CPU time without a heartbeat that count as a hang. Parsing the largest allowed response takes about 10."""
@@ -80,7 +81,13 @@ class KillReason(NamedTuple):
 
 @dataclass(slots=True)
 class _StopRequest:
-    """Seconds since a job was told to stop, and those among them in which it was not committing."""
+    """The time that has passed since a job was told to stop.
+
+    Attributes:
+        waited: The seconds in total.
+        ignored: The seconds in which the job was not committing.
+
+    """
 
     waited: float = 0.0
     ignored: float = 0.0
@@ -111,7 +118,13 @@ class Watchdog:
         return self._strain > 0
 
     def record_heartbeat(self, committing: Collection[JobKey], calls: Iterable[int]) -> None:
-        """Record a sign of life. `committing`: the jobs that must stop, but are still saving their work."""
+        """Record a heartbeat of the worker.
+
+        Args:
+            committing: The jobs that must stop, but are still saving their work.
+            calls: The serial numbers of the calls of Python functions that are in progress.
+
+        """
         self._silent = self._spinning = self._blocked = 0.0
         self._committing = committing
         self._call_seconds = {call: self._call_seconds.get(call, 0.0) for call in calls}
@@ -190,7 +203,12 @@ def get_task_id(key: JobKey) -> str:
 
 
 class Suspects:
-    """The suspects of one node. `records`: task -> its incidents, the task with the oldest incident first."""
+    """Tracks the tasks that were in a worker when it crashed, hung or ran out of memory, and which must run alone.
+
+    Attributes:
+        records: The incidents of each task, ordered by the time of its last incident.
+
+    """
 
     def __init__(self) -> None:
         self.records: dict[str, _IncidentRecord] = {}
@@ -222,7 +240,7 @@ class Suspects:
 
 
 class MemoryScope(NamedTuple):
-    """The jobs that share a limit."""
+    """The set of jobs that share a memory limit: all jobs of a node, a tenant, a task or a rate key ("target")."""
 
     kind: ScopeKind
     name: str
@@ -236,10 +254,15 @@ Scopes = tuple[MemoryScope, ...]
 
 
 class MemoryLimits:
-    """This node's memory limits, in bytes. `worker_limit`: the limit for each single worker. A limit of the kind "node"
-    covers all workers.
+    """This node's memory limits, and the usage at the last check. All values are in bytes.
 
-    `used`, `largest`, `total`: what each scope, the largest worker and all workers used at the last check.
+    Attributes:
+        worker_limit: The limit for each single worker.
+        limits: The limit of each scope. A scope of the kind "node" covers all workers.
+        used: The memory that each scope has used.
+        largest: The memory of the largest worker.
+        total: The memory of all workers together.
+
     """
 
     def __init__(self, worker_limit: int | None = None) -> None:

@@ -78,7 +78,7 @@ class NodeConnection(asyncio.Protocol):
         self._host: PluginHost
         self._successes = BundleSuccesses(functools.partial(self._send_result, with_counts=True))
         self._bundle_numbers: dict[JobKey, int] = {}
-        """Of the jobs that are still in a bundle."""
+        """The number of the bundle of each job that is still in one."""
         self._counters = PluginCounters()
         self._job_runs: dict[JobKey, JobRun] = {}
         self._tasks = TaskSet()
@@ -156,7 +156,7 @@ class NodeConnection(asyncio.Protocol):
             self._tasks.start(job_run.run(handle_job))
 
     def _send_report(self, report: JobReport) -> None:
-        """Raises the errors of `UNENCODABLE`; the job then sends another last report."""
+        """Send a job's report. Raises one of `UNENCODABLE` if it cannot be encoded; the job then sends another."""
         has_ended = report.state != "progress"
         if has_ended:
             self._job_runs.pop(report.key, None)
@@ -171,7 +171,10 @@ class NodeConnection(asyncio.Protocol):
         self._bundle_numbers.pop(report.key, None)
 
     def _send_result(self, message: Message, *, with_counts: bool) -> None:
-        """After the end of a job, the worker may be replaced before its next tick sends the counts of the plugins."""
+        """Send a message, preceded by the plugins' counters if `with_counts` is set.
+
+        The counters cannot wait for the next tick when a job ends, because the worker may be replaced before it.
+        """
         frame = encode_frame(message)
         if with_counts and (counts := self._counters.take_counts()):
             frame = encode_frame(PluginCounted(counts)) + frame
@@ -220,7 +223,7 @@ def run_worker(descriptor: int, parent: int, *, prepare: Callable[[socket.socket
     mask_library_logs()
     exit_with_parent(parent)
     volunteer_for_memory_kill()  # workers die before the node
-    tune_interpreter()  # batches are many small objects without cycles: a quarter more records a second
+    tune_interpreter()  # row batches are many small objects without cycles: a quarter more records a second
     tune_arrow()
     # Ctrl-C and `systemctl stop` signal the whole process group, but the node decides when its workers exit.
     ignore_stop_signals()

@@ -69,7 +69,7 @@ LINGER = 0.2
 """Seconds for which an idle worker is kept from other tenants, because the next step of its run may be on its way."""
 
 LINGER_IF_SERVED = 5.0
-"""The same, if the other tenant already has a worker that can take the job."""
+"""Seconds for which an idle worker is kept from another tenant that already has a worker which can take its job."""
 
 DRAIN_AFTER = 1.0
 """Seconds for which a job waits before a busy worker is drained for it. Most jobs end sooner by themselves."""
@@ -83,19 +83,23 @@ MAX_IDLE_CPU = 1.0
 """Seconds of CPU time after which a worker without jobs is killed: a job has left a busy thread behind."""
 
 EXTRA_SERVING_WORKERS = 2
-"""Workers that may start in place of strained ones. A site can keep this many busy."""
+"""The number of extra workers that may start for remote sinks and deliveries while the others are strained."""
 
 MAX_PARKED_WORKERS = 2
-"""Workers of a group that stay without a place, until `IDLE_TIMEOUT`. Each holds 40 to 100 MB."""
+"""The number of idle workers per group that may stay without a place until `IDLE_TIMEOUT`. Each holds 40 to 100 MB."""
 
 _SERVING = MemoryScope("task", "(serving)")
 """Marks the group of the jobs that run a sink for another node. No task has this name, so it has no limit."""
 
 
 class _QueueKey(NamedTuple):
-    """What the jobs in one queue have in common.
+    """The properties that the jobs in one queue have in common.
 
-    `alone`: the jobs are suspects. They need an empty worker, and must not hold up the tenant's other jobs.
+    Attributes:
+        scopes: The memory limits that apply to the jobs.
+        alone: Whether their tasks are suspects. Such jobs need an empty worker, and must not hold up the tenant's other
+            jobs.
+
     """
 
     tenant: str
@@ -112,7 +116,7 @@ class _Queue:
 
 
 class WorkerPool:
-    """The workers of one node. `size`: the most workers of a group that have a place."""
+    """Assigns the jobs of one node to its workers. At most `size` workers of each group run jobs at a time."""
 
     def __init__(self, owner: WorkerOwner, size: int, memory: MemoryLimits) -> None:
         self._owner = owner
@@ -126,7 +130,7 @@ class WorkerPool:
         self._queues: dict[_QueueKey, _Queue] = {}
         self._warm_until: dict[str, float] = {}
         self._interrupted: dict[JobKey, tuple[int, object, float]] = {}
-        """Job -> how often it was drained in a row at the same position, that position, and when last."""
+        """For each drained job: how often in a row it was drained at the same position, that position, and when."""
         self._last_tick: float | None = None
 
     def submit_job(self, job: Job, *, timeout: float | None = None, scopes: Scopes = ()) -> None:
@@ -487,10 +491,14 @@ def _can_take_job(worker: Worker, tenant: str, scopes: Scopes, suspect: str) -> 
 
 
 def _is_worker_replaceable(worker: Worker, *, urgent: bool, is_brief: bool) -> bool:
-    """Check whether the worker is idle and may make room for another tenant.
+    """Check whether a worker is idle and may make room for another tenant.
 
-    `urgent`: that one has no worker with a place. `is_brief`: it has a parked one, and its last turn ended by itself.
-    So the place is likely to come back soon, and lingering would only leave it unused.
+    Args:
+        worker: The worker that would give up its place.
+        urgent: Whether the waiting tenant has no worker that can take its job.
+        is_brief: Whether the waiting tenant has a parked worker whose last turn ended without a drain. The place is
+            then likely to come back soon, so lingering would only leave it unused.
+
     """
     if worker.load:
         return False

@@ -57,9 +57,15 @@ _ACTIVITIES: dict[str, Activity] = {
 
 @dataclass(frozen=True, kw_only=True)
 class WorkerOwner:
-    """What workers need from the runner.
+    """The settings and callbacks that the runner gives to its workers.
 
-    `emit` receives the reports of all jobs. `ask` answers the calls of plugins.
+    Attributes:
+        setup: The first message to each new worker.
+        emit: Receives the reports of all jobs.
+        on_progress: Receives the progress of bundles.
+        counters: Sums the counters of the plugins in all workers.
+        ask: Answers the calls of plugins.
+
     """
 
     setup: WorkerSetup
@@ -71,7 +77,11 @@ class WorkerOwner:
 
 
 class WorkerListener(Protocol):
-    """The pool. `on_exit`: the process was reaped; its `jobs` and `bundles` hold the unfinished work."""
+    """The callbacks through which a worker informs its pool.
+
+    `on_exit` is called once the process has been reaped. The worker's `jobs` and `bundles` then hold its unfinished
+    work.
+    """
 
     def on_report(self, report: JobReport) -> None: ...
     def on_idle(self, worker: "Worker") -> None: ...
@@ -79,16 +89,20 @@ class WorkerListener(Protocol):
 
 
 class WorkerBundle(NamedTuple):
-    """A bundle in a worker. `jobs`: those that are not yet done and have not left."""
+    """A bundle that a worker runs: its `first` job, and the `jobs` that have neither finished nor left it."""
 
     first: Job
     jobs: set[JobKey]
 
 
 class Worker(asyncio.Protocol):
-    """One worker process, which serves one tenant for its whole life. Raises OSError if it cannot be started.
+    """The node's handle of one worker process, which serves one tenant for its whole life.
 
-    `jobs`: the jobs that it runs, each with its latest report. Times are those of the event loop.
+    Creating it starts the process, and raises OSError if that fails. All times are read from the node's event loop.
+
+    Attributes:
+        jobs: The jobs that the worker runs outside bundles, each with its latest report.
+
     """
 
     def __init__(self, owner: WorkerOwner, pool: WorkerListener, tenant: str, scopes: Scopes = ()) -> None:
@@ -110,27 +124,28 @@ class Worker(asyncio.Protocol):
         self.running_targets = Counter[tuple[JobKey, str]]()
         self.jobs: dict[JobKey, ProgressReport] = {}
         self.bundles: dict[int, WorkerBundle] = {}
-        """By their numbers."""
+        """The bundles that the worker runs, by their numbers."""
         self.held_runs: dict[tuple[str, str], float] = {}
         """(task, run) -> when the worker last asked whether that run still needs the snapshot that it holds."""
 
         self.ready = False
         self.leaving = False
-        """It is exiting or dead, and not reaped yet."""
+        """Whether the process is exiting or dead, and has not been reaped yet."""
         self.draining = False
-        """Its jobs were told to stop, to make room for others."""
+        """Whether the worker's jobs were told to stop, to make room for others."""
         self.parked = False
+        """Whether the worker is idle and has given up its place in the pool."""
         self.was_drained = False
-        """It is idle and has given up its place; and whether its jobs had to be stopped for that."""
+        """Whether the worker's jobs had to be stopped when it was last parked."""
         self.reserved_for = ""
         """The suspect that has this worker to itself, for another `probation` seconds."""
         self.probation = 0.0
 
         self.memory = 0
-        """Bytes of memory that it did not share with other processes at the last check."""
+        """Bytes of memory that the worker did not share with other processes at the last check."""
         self.turn_began = self.idle_since = loop.time()
         self.idle_cpu = 0.0
-        """Seconds of CPU time beyond its own housekeeping that it has used since its last job ended."""
+        """Seconds of CPU time beyond its own housekeeping that the worker has used since its last job ended."""
 
         self._process, ours = spawn_worker()
         self.pid = self._process.pid
@@ -149,7 +164,7 @@ class Worker(asyncio.Protocol):
         return set(map(get_task_id, self.list_job_keys()))
 
     def list_job_keys(self) -> list[JobKey]:
-        """List its jobs, including those of its bundles."""
+        """List the keys of the worker's jobs, including the jobs in its bundles."""
         return [*self.jobs, *(key for bundle in self.bundles.values() for key in sorted(bundle.jobs))]
 
     def has_job(self, key: JobKey) -> bool:

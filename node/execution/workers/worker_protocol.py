@@ -29,10 +29,17 @@ _LENGTH = struct.Struct(">I")
 
 
 class WorkerSetup(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """Everything a worker needs to run plugins.
+    """The first message to a worker, with everything that it needs to run plugins.
 
-    `registry`: the "module:callable" that creates the plugin registry. `network`: the arguments of NetworkRules.
-    `wording`: that of the node's process; see `collect_node.plugin.remedies`.
+    Attributes:
+        registry: The "module:callable" that creates the plugin registry.
+        roots: The folder of each root, by name.
+        private: The paths in the roots that no task may open.
+        secrets: The folder of the secrets, if the node has one.
+        network: The arguments of `NetworkRules`.
+        data_keys: The keys with which the files of the secrets are encrypted.
+        wording: The phrases in which the node's process words its remedies; see `collect_node.plugin.remedies`.
+
     """
 
     registry: str
@@ -52,10 +59,12 @@ class Ready(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
 
 class Heartbeat(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """Sent several times a second, to show that the worker's event loop runs. Not answered.
+    """Sent several times a second, to show that the worker's event loop runs. It is not answered.
 
-    `committing`: the jobs that must stop, but are still saving their work. `calls`: the serial numbers of the calls of
-    Python functions in progress.
+    Attributes:
+        committing: The jobs that must stop, but are still saving their work.
+        calls: The serial numbers of the calls of Python functions that are in progress.
+
     """
 
     committing: list[JobKey]
@@ -117,7 +126,14 @@ class TargetCounted(msgspec.Struct, frozen=True, array_like=True, tag=24):
 
 
 class WorkerCall(msgspec.Struct, frozen=True, array_like=True, tag=6):
-    """A plugin calls its node. `name`: its wire name. `arguments`: its fields. Answered by WorkerReply."""
+    """A call from a plugin to its node, which answers with a `WorkerReply`.
+
+    Attributes:
+        number: A serial number, which the reply repeats.
+        name: The wire name of the call.
+        arguments: The fields of the call.
+
+    """
 
     number: int
     name: str
@@ -211,7 +227,7 @@ class WorkerCalls:
 
 
 def _find_call_type(name: str) -> type[Call[Any]] | None:
-    """Return the call with this name if a worker may make it. Only the jobs at a site need those of the buffer."""
+    """Return the call with this name if a worker may make it. The buffer's calls are imported only when needed."""
     if name in PLUGIN_CALLS:
         return PLUGIN_CALLS[name]
     from node.execution.host.buffer_calls import BUFFER_CALLS
