@@ -28,9 +28,9 @@ from plugins.capabilities import COLUMNS_KEY, ListsColumns, ReadsOffsets
 from plugins.traits import get_traits
 
 ADDED_KEY = "\ncolumns added at"
-"""In the source state: a hash of the cursor at which a plan last found new columns."""
+"""The key in the source state for a hash of the cursor at which a plan last found new columns."""
 MAX_NAMES_LENGTH = 80
-"""Characters. A longer list of columns would push the remedy out of the warning."""
+"""The maximum characters of a list of columns in a warning. A longer list would push the remedy out of it."""
 
 
 def check_planned_gaps(run: PlannedRun) -> None:
@@ -64,7 +64,10 @@ def _compare_columns(run: PlannedRun, source: ListsColumns) -> list[str]:
 
 
 def mark_new_columns(run: PlannedRun) -> Sequence[ShardPlan]:
-    """Return the shards with `has_new_columns`. It lasts until the cursor moves: a sink may need a row first."""
+    """Return the planned shards, with `has_new_columns` set if a plan has found new columns at the current cursor.
+
+    The mark lasts until the cursor moves, because a sink may add a column only when it gets a row.
+    """
     job = run.plugins.info.job
     if (job.notes | run.state).get(ADDED_KEY) != hash_position(job.cursor):
         return run.shards

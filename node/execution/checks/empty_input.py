@@ -24,7 +24,7 @@ from plugins.files.stores.inputs import NoMatchingFile
 from plugins.registry import PluginRegistry
 
 EMPTY_INPUT = "empty-input"
-"""The code of the error."""
+"""The error code of a run that is refused because it would replace rows by nothing."""
 
 
 def trusts_empty_input(spec: TaskSpec, registry: PluginRegistry) -> bool:

@@ -1,4 +1,4 @@
-"""Keeps one result of targets from replacing a good one, if many of its targets have failed."""
+"""Keeps a run whose targets form one result from replacing a good result, if many of the targets have failed."""
 
 import math
 from typing import NamedTuple
@@ -14,13 +14,20 @@ from node.execution.host.plugins import JobPlugins
 from node.spec.targets import count_shard_targets
 
 MAX_FAILED_SHARE = 0.1
-"""Of the targets, and of the earlier rows that the new result lacks."""
+"""The share of the targets that may fail, and also the share of the earlier rows that the new result may lack."""
 MIN_FAILED_TARGETS = 3
-"""In a short list, a single dead URL is a large share."""
+"""The fewest failed targets that count as many. In a short list, a single dead URL would be a large share."""
 
 
 class ResultCounts(NamedTuple):
-    """The `targets` of a run, its dead letters, and the rows that it has written."""
+    """The counts of a run whose targets form one result.
+
+    Attributes:
+        targets: The number of targets.
+        failed: The number of dead letters, each of which counts as a failed target.
+        rows: The number of written rows.
+
+    """
 
     targets: int
     failed: int
@@ -56,7 +63,7 @@ async def refuse_many_failed_targets(run: FinishedRun) -> None:
 
 
 async def _count_earlier_rows(plugins: JobPlugins) -> float:
-    """Return infinity if the sink cannot tell."""
+    """Count the rows of the earlier result in the first sink. Returns infinity if the sink cannot tell."""
     task = plugins.info.job.key.task
     async with plugins.open_sink(0) as sink:
         records = (await sink.read_content(task)).records if isinstance(sink, Verifiable) else None

@@ -1,4 +1,4 @@
-"""A first incremental run must find a cursor value. For a run with shard jobs, the steward checks that."""
+"""Refuses a first incremental run that has found no cursor value. For a run with shard jobs, the steward does that."""
 
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import explain_missing_cursor

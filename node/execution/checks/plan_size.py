@@ -1,4 +1,4 @@
-"""A plan must fit into a message between nodes."""
+"""Refuses a plan that would not fit into a message between nodes."""
 
 import zlib
 from collections.abc import Sequence
@@ -10,7 +10,7 @@ from collect_node.plugin import Permanent, ShardPlan
 MAX_SHARDS = 120_000
 MAX_PLAN_BYTES = 24 << 20
 MAX_COMPRESSED_BYTES = 7 << 20
-"""Bytes. The plan and history of a larger run would not fit into a message between nodes."""
+"""The maximum size of a compressed plan. The plan and history of a larger run would not fit into a message."""
 
 
 def check_plan_size(plans: Sequence[ShardPlan]) -> None:

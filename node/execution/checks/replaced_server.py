@@ -12,7 +12,7 @@ from node.execution.pipeline.provenance import build_dismissal_id, is_below, lis
 from node.spec.effective import has_keys_in_all_sinks
 
 STATE_KEY = "\nserver"
-"""In the source state: a digest of the server's id."""
+"""The key in the source state for a digest of the server's id."""
 WARNING = (
     "the source is another server than in the last run; the append continues from its cursor, so it does not copy "
     "older rows that only the new server has"

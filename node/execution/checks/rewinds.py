@@ -25,14 +25,22 @@ from node.execution.pipeline.bookmarks import SavedState
 from node.execution.pipeline.provenance import ALL_REWINDS, build_dismissal_id, is_below, list_dismissed
 
 STATE_KEY = "\nrewind"
-"""In the source state, beside the keys of the source."""
+"""The key in the source state for the stored `Rewind`."""
 GAPS_KEY = "\ngaps"
 MAX_GAPS = 5
-"""Only the latest gaps are kept. A task that stays behind the retention of its source finds one in every run."""
+"""The number of recent gaps that are kept. A task that stays behind its source's retention finds one in every run."""
 
 
 class Rewind(msgspec.Struct, frozen=True):
-    """What the last run has seen. `has_missed`: rows were written below `cursor`. `dismissed`: the id of a warning."""
+    """Records that the highest cursor value of a source was below the task's cursor.
+
+    Attributes:
+        cursor: The task's cursor.
+        highest: The highest value that the last run has seen in the source.
+        has_missed: Whether the source has since got new rows below `cursor`, which the task does not read.
+        dismissed: The id of the warning that the user has dismissed, if any.
+
+    """
 
     cursor: Any
     highest: Any
@@ -64,7 +72,11 @@ def name_rewind(saved: SavedState, highest: Any, stream: str) -> str:
 def check_rewind(info: JobInfo, highest: Any, warn: Callable[[str], None]) -> dict[str, Any]:
     """Warn if the source went back, and return what to add to its source state.
 
-    `info`: that of the stream. `highest`: the source's `highest_cursor`. `warn`: adds a warning to the run.
+    Args:
+        info: The job's information, narrowed to the stream.
+        highest: The highest cursor value in the source.
+        warn: Adds a warning to the run.
+
     """
     last = msgspec.convert(info.job.notes.get(STATE_KEY), Rewind | None)
     rewind = _find_rewind(info.job.cursor, highest, last, info.stream_name)

@@ -1,4 +1,4 @@
-"""A sample needs a single shard, because each shard counts only its own rows."""
+"""Refuses a sample (`--limit`) that has several shards, because each shard counts only its own rows."""
 
 from collect_node.plugin import Permanent
 from node.execution.checks.subjects import PlannedRun

@@ -1,4 +1,4 @@
-"""Warns of a selector that finds nothing in a whole list of pages. In a single page of a list, that is no fault."""
+"""Warns of a selector that matches nothing in any page of a list. It is normal that some pages have no match."""
 
 from collect_node.plugin.remedies import Phrase
 from node.core.protocol.run_notes import MATCHED, TRIED

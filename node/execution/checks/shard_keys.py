@@ -1,4 +1,4 @@
-"""The keys that a source gives its shards must be valid and unique."""
+"""Refuses a plan whose shard keys are invalid or not unique."""
 
 import re
 

@@ -41,7 +41,7 @@ async def bind_shared_names(plugins: JobPlugins, tables: Sequence[str] | None = 
 
 
 class _NameSearch:
-    """Reads from an instance of the source of its own, which it creates only if a name is not bound yet."""
+    """Searches the tables of a source for unbound names. It opens its own instance of the source, if it needs one."""
 
     stack: contextlib.AsyncExitStack
 
@@ -79,7 +79,10 @@ class _NameSearch:
         return has_tables and not self._find_unbound_uses([*known, *binder.spec.streams, ""])
 
     async def bind_excluded_tables(self) -> None:
-        """A misspelt name in `exclude` would copy its table. A table that has matched once may disappear."""
+        """Raise Permanent if `exclude` names an unknown table, because a misspelt name would let its table be copied.
+
+        A table that has matched once may disappear later.
+        """
         binder = self._binder
         _, excluded = streams.list_stream_filters(binder.spec.source, self._info.source_class)
         unbound = [name for name in excluded if not (is_stream_pattern(name) or binder.is_bound(_TABLES, name))]
@@ -98,7 +101,7 @@ class _NameSearch:
             binder.record_match(_TABLES, name)
 
     async def bind_followed_patterns(self) -> None:
-        """A misspelt pattern would leave its tables out of a change stream. Other sources check it when they plan."""
+        """Raise Permanent if a table pattern of a change stream matches nothing. Other sources check that in a plan."""
         binder = self._binder
         source = self._info.source_class
         if not source.captures_changes:
@@ -180,7 +183,7 @@ class _NameSearch:
                     raise explain_missing_field(places[0][1], "no table has", seen)
 
     async def _list_step_fields(self, table: str) -> dict[int, list[str]]:
-        """Return the fields that each transform of a table gets, by its index, and as `SINK` those of the result."""
+        """Map the index of each transform of a table to the fields that it gets, and `SINK` to the final fields."""
         try:
             sample = await self._read_sample(table)
         except Permanent:  # the run of this table reports it

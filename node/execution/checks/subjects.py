@@ -1,4 +1,4 @@
-"""What the checks get to see."""
+"""Defines the arguments of the checks: a run that has been planned, and a run that has been read to its end."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -19,7 +19,7 @@ class PlannedRun(msgspec.Struct, frozen=True, kw_only=True):
     source: Source
     shards: Sequence[ShardPlan]
     notices: JobNotices
-    """Those of the whole run."""
+    """The notices of the whole run, to which a check adds its warnings."""
     state: dict[str, Any]
     """The source state that the next run gets. A check may add to it."""
     server_id: str = ""
@@ -32,4 +32,7 @@ class FinishedRun(msgspec.Struct, frozen=True):
     plugins: JobPlugins
     counts: JobCounts
     shard: ShardProgress | None = None
-    """Its only shard, if this job has run it. Otherwise `counts` has only the written, skipped and dead records."""
+    """The progress of the run's only shard, if this job has run it.
+
+    If it is None, `counts` has only the written, skipped and dead records.
+    """

@@ -1,4 +1,4 @@
-"""A run is not published if it has too few usable records. For a run with shard jobs, the steward checks that."""
+"""Refuses to publish a run that has too few usable records. For a run with shard jobs, the steward does that."""
 
 from collect_node.plugin import Permanent
 from node.core.protocol.jobs import explain_unusable_run
