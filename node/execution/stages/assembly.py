@@ -31,13 +31,17 @@ from plugins.capabilities import ReadsParents
 from plugins.traits import TRAITS
 
 _SINGLE_COMMIT = Cadence(commit_seconds=math.inf, commit_bytes=sys.maxsize, commit_letters=sys.maxsize)
-"""For a replay of dead letters: one commit and one report, which lists every record that was rejected again."""
+"""The cadence of a replay of dead letters: one commit, and one report that lists every record rejected again."""
 _SMALL_TASK_STAGES = frozenset({ErrorDocumentStage, TransformStage, ChoicesStage, QuotaStage, CursorStage})
-"""A small task does the work of the first three. The others do nothing in a small run without a cursor."""
+"""The stages that a job may need and still run as a small task, without a pipeline.
+
+A small task itself rejects error documents, applies transforms and reports choices. The quota and cursor stages do
+nothing in a small run without a cursor.
+"""
 
 
 def list_stages(plugins: JobPlugins) -> list[type[Stage]]:
-    """List the stages of a job, in the order in which a batch passes them. A plain copy of a table has none."""
+    """List the stages of a job, in the order in which a row batch passes them. A plain copy of a table has none."""
     info = plugins.info
     job = info.job
     is_needed = {
@@ -73,7 +77,16 @@ def build_pipeline(
     sinks: ShardSinks | None = None,
     source: ShardSource | None = None,
 ) -> Pipeline:
-    """`emit` receives the progress reports. `sinks`, `source`: in place of those that the task names."""
+    """Build the pipeline that moves the rows of a job's shard.
+
+    Args:
+        plugins: The plugins of the job.
+        control: Interrupts the job when it must stop.
+        emit: Receives the progress reports.
+        sinks: If given, they replace the sinks that the task names.
+        source: If given, it replaces the source that the task names.
+
+    """
     host = plugins.process_host
     progress = ShardProgress(plugins, _SINGLE_COMMIT if plugins.info.job.replay else host.cadence, emit)
     source = source or ShardSource(plugins, plugins.create_source)

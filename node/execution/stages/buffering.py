@@ -33,7 +33,7 @@ class BufferStage(Stage):
 
 
 def free_site_field(batch: Batch, plugins: JobPlugins) -> Batch:
-    """Rename the field `_site` of a batch that a site is about to send, because the main mesh sets that field.
+    """Rename the field `_site` of a row batch that a site is about to send, because the main mesh sets that field.
 
     Raises Permanent if the key of the sink would not name the renamed field.
     """

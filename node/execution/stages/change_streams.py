@@ -19,7 +19,7 @@ from plugins.changes.stops import StopsTables, TableStops
 
 
 class SharedNamesStage(Stage):
-    """The check of the names that are given for several tables. Other runs have a plan, which does that."""
+    """The stage that checks the names which a change stream gives for several tables. In other runs, the plan does."""
 
     _is_binding = False
 
@@ -91,5 +91,8 @@ class TableStopsStage(Stage):
         return True
 
     def _create_stops(self, *, mirrors: bool) -> TableStops:
-        """Each failed load would repeat rows in a history, and all loads with a temporary replication slot."""
+        """Create the record of stopped tables. Failed loads are retried only for a mirror with a permanent slot.
+
+        Each retry would repeat rows in a history, and would repeat all loads with a temporary replication slot.
+        """
         return TableStops(retries=mirrors and not self.plugins.info.spec.source.get("temporary_slot"))

@@ -29,7 +29,7 @@ def propose_key(info: JobInfo, records: Sequence[Record]) -> list[str]:
 
 
 def report_choices(source: Source | None, notices: JobNotices, reported: str = "") -> str:
-    """Note what the source has chosen so far, unless that is `reported` already, and return it."""
+    """Add a note with the options that the source has chosen, unless they equal `reported`, and return their text."""
     if not isinstance(source, ChoosesOptions):  # a replay of dead letters has another source
         return ""
     choices = source.describe_choices()

@@ -10,7 +10,7 @@ from plugins.capabilities import ReadsParents
 
 
 class CursorStage(Stage):
-    """The part of `rewinds` and `cursor_gaps` that a plan cannot know."""
+    """The stage that gives the warnings of `rewinds` and `cursor_gaps` which depend on reading or writing the rows."""
 
     def on_source_end(self) -> None:
         source = self.source.plugin

@@ -42,7 +42,7 @@ def may_replace_by_document(info: JobInfo) -> bool:
 
 
 def reject_error_document(info: JobInfo, batch: Batch, *, is_first: bool) -> Batch:
-    """Reject the records of a batch that are an error page or message. `is_first`: the shard has no records yet."""
+    """Reject the records of a row batch that are an error page or message. `is_first`: the shard has no records yet."""
     (first,) = _list_records(batch, 1)
     column = next(filter(_DOCUMENT_START.match, map(str, first)), None)
     # An error message is the only record of its input. With `expect.records = 1`, the user has declared that to be

@@ -42,14 +42,15 @@ from node.spec import streams
 from node.spec.effective import deletes_rows, keeps_rows
 
 _CHANGED_KEY = "(a transform changes the key)"
+"""The name under which `BoundNames` remembers that a transform changes the key of a stream."""
 _REPEATED_KEY = "(several rows have the same key)"
-"""The names by which `BoundNames` remembers these properties for a stream."""
+"""The name under which `BoundNames` remembers that several rows of a stream share a key."""
 _PLAIN_CLASSES = (int, str, UUID)
-"""Every sink gives such values back as they were written."""
+"""The classes of values that every sink returns exactly as they were written."""
 
 
 class FilteredRows:
-    """Follows one key, which the sinks with these `indexes` upsert by."""
+    """Finds the rows that the transforms now drop, for the sinks at `indexes`, which all upsert by the same `key`."""
 
     def __init__(self, plugins: JobPlugins, key: Sequence[str], indexes: Sequence[int], *, is_resumed: bool) -> None:
         info = plugins.info
@@ -66,7 +67,7 @@ class FilteredRows:
         self._asks_for_deletes = all(deletes_rows(info.spec.sink[index]) for index in indexes)
         self._starts_empty = (job.replaces or (job.is_first_run and job.cursor is None)) and not is_resumed
         self._passed: set[RowKey] = set()
-        """The keys that this shard has written, where they matter."""
+        """The keys that this shard has written. They are tracked only if they may not be unique in the source."""
 
     async def open(self) -> None:
         await self._transforms.open()
@@ -84,10 +85,17 @@ class FilteredRows:
     async def find_removals(
         self, batch: Batch, result: Batch, rejected: int, unique_keys: Sequence[tuple[str, ...]]
     ) -> tuple[Batch, Batch | None]:
-        """Return the result without the earlier versions of removed rows, and the batch that removes them.
+        """Find the rows that the sinks must remove because the transforms have dropped their new versions.
 
-        `batch`: as it was read. `rejected`: how many of its records the transforms have rejected. `unique_keys`: those
-        of the source, besides its primary key.
+        Args:
+            batch: The row batch as it was read.
+            result: The row batch after the transforms.
+            rejected: The number of records that the transforms have rejected.
+            unique_keys: The unique keys of the source, besides its primary key.
+
+        Returns:
+            The result without the earlier versions of removed rows, and the row batch that removes them, if any.
+
         """
         if not batch.records:
             return result, None
@@ -185,7 +193,7 @@ class FilteredRows:
     async def _read_owners(
         self, stream: str, keys: Batch, gone: dict[RowKey, int], primary: Sequence[str]
     ) -> dict[RowKey, RowKey] | None:
-        """Map those of the keys that are stored to the primary keys of their rows. None: these are unknown."""
+        """Map each stored key in `gone` to the source's primary key of its row. Returns None if these are unknown."""
         names = [*self._key, *primary]
         records = take_records(keys.records, list(gone.values()))
         readable = [index for index in self.indexes if self._info.get_sink_traits(index).has(Comparable)]
@@ -285,7 +293,10 @@ class FilteredRows:
         return replace(result, records=take_records(result.records, kept))
 
     def _build_removal(self, batch: Batch, keys: Batch, indexes: Collection[int]) -> Batch:
-        """Each key comes with its version, so that an old record does not remove a newer row; see `versions`."""
+        """Build the row batch that removes these keys.
+
+        If the source may repeat keys, each comes with its version, so that an old record does not remove a newer row.
+        """
         narrowed = narrow_batch(keys, self._key)
         records: list[Record] = [narrowed.records[index] for index in indexes]
         section = self._info.spec.incremental
@@ -322,7 +333,7 @@ def follow_filtered_rows(plugins: JobPlugins, *, is_resumed: bool) -> list[Filte
     `is_resumed`: a sink has committed records of this shard.
     """
     info = plugins.info
-    # A replay (`letters`) reads no new versions of rows, and a change stream makes its deletes in `change_transforms`.
+    # A replay reads no new versions of rows, and a change stream makes its deletes in `change_transforms`.
     if info.job.mode != "incremental" or info.job.replay or info.follows_log:
         return []
     steps = info.bind_transforms()

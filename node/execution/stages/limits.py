@@ -11,12 +11,13 @@ from node.execution.host.records import slice_records
 from node.execution.pipeline.stage import ReadTaskBatch, Stage
 
 _QUOTA_DELAY = 15.0
+"""Seconds until the usage of a tenant includes what a shard has stored. The shard is retried after this time."""
 _QUOTA_TIMEOUT = 86_400.0
-"""Seconds until the usage of a tenant includes what a shard has stored, and for which it may make no progress."""
+"""Seconds without progress after which a shard stops waiting for its tenant's quota."""
 
 
 class RateLimitStage(Stage):
-    """The rate limit of a source that does not apply it itself."""
+    """The stage that applies the rate limit per record, for a source that does not apply it itself."""
 
     async def read(self, read_next: ReadTaskBatch) -> Batch:
         batch = await read_next()
@@ -56,7 +57,7 @@ class QuotaStage(Stage):
 
 
 class SampleStage(Stage):
-    """The `limit` of a sample. Its source counts as read when so many records are written."""
+    """The stage that ends a sample once `limit` records have been written."""
 
     def prepare_source(self, context: CollectContext) -> CollectContext:
         return replace(context, is_sample=True)

@@ -24,7 +24,7 @@ from plugins.shared.tables.names import INTERNAL_PREFIX
 from plugins.traits import TRAITS, is_download
 
 MAX_MESSAGE_FIELDS = 5
-"""A message whose fields have unknown names has at most so many."""
+"""The most fields that a record may have to be taken for a message although its field names are unknown."""
 _ADDED_PREFIXES = (INTERNAL_PREFIX, "_target", "_site")
 
 
@@ -37,7 +37,10 @@ def may_replace_by_message(info: JobInfo) -> bool:
 
 
 class LoneMessageStage(Stage):
-    """Compares a first record that may be a message with the stored rows. It follows the transforms, as those did."""
+    """The stage that fails a run if its first record looks like an API's message and differs from the stored rows.
+
+    It comes after the transforms, because the stored rows have passed them too.
+    """
 
     _is_named_message = False
     _may_be_message = False
@@ -83,7 +86,7 @@ class LoneMessageStage(Stage):
         return batch
 
     def _has_other_shape(self, fields: set[str], stored: set[str]) -> bool:
-        """A record that has merely gained or lost a field keeps its shape."""
+        """Check whether a record's fields differ from the stored ones by more than some added or missing fields."""
         if self._is_named_message:  # rows may have a `code` or a `status` of their own
             return not (fields <= stored or stored <= fields) or len(stored) > 2 * len(fields)
         return fields.isdisjoint(stored)

@@ -19,7 +19,7 @@ from plugins.capabilities import AltersMirrors, require_capability
 
 
 class MirrorAlterations:
-    """The `MirrorEditor` of one attempt."""
+    """Applies the schema changes of a source to the mirror's tables in place. It is an attempt's `MirrorEditor`."""
 
     def __init__(self, plugins: JobPlugins, sinks: ShardSinks, control: JobControl) -> None:
         self._plugins = plugins

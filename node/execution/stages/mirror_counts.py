@@ -42,7 +42,7 @@ async def _open_mirror(plugins: JobPlugins) -> AsyncIterator[Comparable | None]:
 
 
 def _deletes_rows(info: JobInfo) -> bool:
-    """Check whether the task has a mirror that deletes deleted rows. A load of any other keeps all rows."""
+    """Check whether the task has a mirror with `on_delete = "delete"`. Only then does a new load delete rows."""
     is_mirror = holds_mirror(info.spec, info.registry)
     return is_mirror and choose_on_delete(info.spec.sink[0].get("on_delete"), changes=True) == "delete"
 
@@ -103,7 +103,13 @@ async def count_grown_mirrors(plugins: JobPlugins, expected: Mapping[str, int]) 
 
 
 class MirrorCounts:
-    """The `MirrorCounter` of one attempt. `count_letters`: returns the number of the shard's dead letters."""
+    """Counts the rows of a mirror's tables during one attempt. The source uses it as its `MirrorCounter`.
+
+    Args:
+        plugins: The plugins of the job.
+        count_letters: Returns the number of the shard's dead letters.
+
+    """
 
     def __init__(self, plugins: JobPlugins, count_letters: Callable[[], int]) -> None:
         self._plugins = plugins
@@ -116,12 +122,12 @@ class MirrorCounts:
         self._uncountable: set[str] = set()
         self._is_locked = False
         self.accepts_gap = bool(plugins.info.job.past and plugins.info.job.past.accept_sink)
-        """The user has accepted the sink as it is, so the next check takes no rows for lost."""
+        """Whether the user has accepted the sink as it is, so that the next check treats no rows as lost."""
         self._problems: dict[str, tuple[float, str]] = {}
         """A stopped table -> when it was counted, and why it is stopped."""
 
     def record_batch(self, batch: Batch) -> None:
-        """Note a batch after the transforms."""
+        """Count the inserts, updates and deletes of a row batch that has passed the transforms."""
         if batch.change is None or batch.change.load:
             return
         if batch.change.action == "truncate":

@@ -31,7 +31,7 @@ class ScopeStage(Stage):
 
 
 def add_scope(batch: Batch, scope: Scope) -> Batch:
-    """Return the batch with the scope in each record, in its schema and in its key. Records are changed in place."""
+    """Return the row batch with the scope in its records, its schema and its key. Records are changed in place."""
     column = scope.column
     records = batch.records
     # The old key of an update needs the scope too. It is a nested object, so the records are changed as dicts.

@@ -19,7 +19,10 @@ def reads_from_start(info: JobInfo) -> bool:
 
 
 class StartZoneStage(Stage):
-    """A start without an offset is in UTC, although the same text in a filter is in the zone of the server."""
+    """The stage that adds a note with the local time at which `incremental.start` lies on the server.
+
+    A start without an offset is in UTC, although the same text in a filter is in the zone of the server.
+    """
 
     _has_zoned_cursor = False
 

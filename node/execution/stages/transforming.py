@@ -1,4 +1,4 @@
-"""The stage that sends each batch through the transforms of the task."""
+"""The stage that sends each row batch through the transforms of the task."""
 
 import functools
 
@@ -16,9 +16,9 @@ from node.execution.stages.scoping import add_scope
 
 
 class TransformStage(Stage):
-    """The transforms of a job, with the rules that need a batch both before and after them.
+    """The stage that applies the transforms, and the rules that need a row batch both before and after them.
 
-    These are the binding of names, `mask_keys` and `filtered_rows`.
+    These rules bind the names of fields, check the mask keys, and remove the rows that have left a filter.
     """
 
     @functools.cached_property
