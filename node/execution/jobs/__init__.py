@@ -6,7 +6,7 @@
     failures           turns exceptions into error codes and reports
     bundle             reports the successes of many small jobs together
     trial              reads the first records of a source, without a sink
-    trial_job          builds the job for that
+    trial_job          builds the job that `trial` runs
     health_check       repeats the first request of a task, to see whether its server is up
     choices            what a source chooses, for `--save` and the task that it writes
     inspection         looks at the streams of a source and at their destinations, before a copy
@@ -29,7 +29,7 @@
     stream_order       orders the streams of a run by the foreign keys and triggers in its sinks
     stream_starts      the generation and the cursor with which a stream begins
     shard_size         how much data makes another shard worth its cost
-    small_tasks        lets the small tasks of a batch read alone, and write together
+    small_tasks        lets the small tasks of a task batch read alone, and write together
     commit_queue       gathers the commits of small runs with equal sinks
     small_runs         stores and publishes a small run with one commit, together with other runs
     small_streams      copies the small tables of a run while it is planned

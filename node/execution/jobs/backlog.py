@@ -16,9 +16,12 @@ from state import merge
 
 
 class BacklogJob(JobCall[dict[str, int]]):
-    """Count unread records. The result maps each stream that has unread records to their approximate number.
+    """A job that counts unread records. Its result maps each stream that has any to their approximate number.
 
-    `states`: the source state of each stream. The only stream of a task is "". `ignored`: streams that are held back.
+    Attributes:
+        states: The source state of each stream, by name. The only stream of a task has the name "".
+        ignored: The names of the skipped streams, which are not counted.
+
     """
 
     kind: ClassVar[str] = JobKind.BACKLOG

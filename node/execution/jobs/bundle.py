@@ -16,9 +16,13 @@ from node.core.protocol.jobs import JobCounts, JobKey, JobReport
 
 
 class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
-    """Progress of the jobs of the bundle with this number.
+    """A worker's message about the jobs that have finished in a bundle, or have left it.
 
-    `done`: jobs that succeeded. `left`: jobs that left the bundle, each with its first report.
+    Attributes:
+        number: The number of the bundle.
+        done: The jobs that have succeeded, grouped by their counts.
+        left: The jobs that have left the bundle, each with its first report.
+
     """
 
     number: int
@@ -30,7 +34,7 @@ class BundleProgress(msgspec.Struct, frozen=True, array_like=True, tag=20):
 
 
 class BundleSuccesses:
-    """Collects the plain successes of jobs. Each round of the event loop emits its own."""
+    """Collects the reports of successful jobs, and emits one message per bundle in each round of the event loop."""
 
     def __init__(self, emit: Callable[[BundleProgress], None]) -> None:
         self._emit = emit

@@ -52,7 +52,11 @@ async def _read_choices(plugins: JobPlugins) -> dict[str, Any]:
 async def adopt_open_bookmark(
     stream: JobPlugins, draft: BookmarkDraft, history: SinkHistory, *, is_named: bool
 ) -> BookmarkDraft:
-    """Return the draft of the command that has left open what this job states; `draft` if the sink knows none."""
+    """Return the bookmark draft with which a saved task continues the command that it was saved from.
+
+    The task states source options that the command left for the source to choose, so their bookmarks have different
+    keys. If the sink has no bookmark of such a command, `draft` is returned unchanged.
+    """
     info = stream.info
     plugin = info.source_class
     bookmarks = decode_bookmarks(history.bookmarks)

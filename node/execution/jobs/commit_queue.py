@@ -16,20 +16,23 @@ from plugins.capabilities import CommitsGroups, RunCommit, require_capability
 
 MAX_GROUP_TASKS = 400
 MAX_GROUP_RECORDS = 20_000
-"""The limits of one group."""
+"""The numbers of tasks and of records at which a group of commits is full."""
 MAX_LINGER = 0.1
 """Seconds for which a group waits for more commits, while other jobs keep the event loop busy."""
 MAX_SMALL_TASK_WAIT = 0.2
 """Seconds for which a group waits for the tasks that are still reading. Its own tasks keep their places so long."""
 SMALL_TASK_POLL_INTERVAL = 0.02
 MIN_EARLY_GROUP = 16
-"""So many tasks need not wait for the `commit_interval` of their sink, if no other can join them."""
+"""The size from which a group does not wait for the sink's `commit_interval`, if no other task is still reading."""
 IDLE_ROUND = 0.0003
-"""Seconds. In a shorter round of the event loop, no job has come nearer to its commit."""
+"""Seconds below which a round of the event loop counts as idle, so that a group stops waiting for more commits."""
 
 
 async def commit_group(sink: Sink, commits: Sequence[RunCommit]) -> Collection[RunCommit]:
-    """Return the commits that are known to be stored. Each of the others meets an error again, and reports it."""
+    """Store a group of commits with one `commit_many`, and return the commits that are known to be stored.
+
+    Errors are not raised. The job of each other commit then writes by itself, and reports the error if it recurs.
+    """
     try:
         return await require_capability(sink, CommitsGroups).commit_many(commits)
     except Exception as error:  # noqa: BLE001 -- one run's fault must not stop the others
@@ -45,7 +48,7 @@ async def queue_commit(info: JobInfo, commit: RunCommit) -> bool:
 
 
 class GroupSink:
-    """The way to the queue of all sinks in this process that are equal to one with this `context`.
+    """A handle on the commit queue that all sinks of this process with the same class and options share.
 
     The options include the secrets, so a changed password or connection leads to another queue.
     """
@@ -60,7 +63,7 @@ class GroupSink:
 
     @property
     def readers(self) -> int:
-        """The tasks that will soon bring a commit."""
+        """The number of tasks that are still reading their source, and will then add a commit to this queue."""
         return self._readers[self._key]
 
     @contextlib.contextmanager

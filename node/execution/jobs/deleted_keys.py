@@ -14,7 +14,7 @@ from collections.abc import Iterable, Sequence
 
 MAX_DIGESTS = 50_000
 DIGEST_BYTES = 6
-"""Among ten million keys of the source, a full record has a false match in 1 of 500 tables. It costs one warning."""
+"""Bytes in a key's digest. With ten million keys and a full record, 1 table in 500 gets a false warning."""
 
 
 class DeletedKeys:
@@ -69,5 +69,5 @@ def _hash_key(key: bytes) -> bytes:
 
 
 def _take_sample(digests: set[bytes], count: int) -> set[bytes]:
-    """The lowest digests are a random choice of keys."""
+    """Return at most `count` digests. It takes the lowest, which amounts to a random sample of the keys."""
     return digests if len(digests) <= count else set(heapq.nsmallest(count, digests))

@@ -90,7 +90,7 @@ def build_failure_report(error: BaseException, step: JobStep, plugins: JobPlugin
 
 
 def describe_stream_failure(error: BaseException, step: JobStep, plugins: JobPlugins) -> StreamFailure:
-    """Describe the error of one stream as that of a whole job would be."""
+    """Describe the error of one stream, with the same message and fault that a failed job would report."""
     report = build_failure_report(error, step, plugins)
     return StreamFailure(report.error, report.fault, report.retryable)
 

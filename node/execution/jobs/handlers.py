@@ -89,9 +89,14 @@ async def plan_shards(run: JobRun) -> JobReport:
 
 
 async def take_over_foreign_sink(plugins: JobPlugins, codes: Sequence[str]) -> None:
-    """If a sink is foreign, try to continue the `collect copy` that has written it.
+    """If planning has found a sink that another task wrote, try to continue the `collect copy` that wrote it.
 
-    `codes` are the error codes of the job. Its errors stand unless the node replaces its run.
+    The job still fails with its errors, unless the node replaces its run.
+
+    Args:
+        plugins: The plugins of the job.
+        codes: The error codes of the job. Nothing happens unless "sink-foreign" is among them.
+
     """
     if "sink-foreign" in codes:
         from node.execution.jobs.restoring import take_over_copy
@@ -186,7 +191,7 @@ async def release_replication_slot(run: JobRun) -> JobReport:
 
 
 def build_sink_handler(ask_sink: Callable[[JobPlugins], Awaitable[object]]) -> JobHandler:
-    """Build the handler of a job whose result is that of `ask_sink`. An error names the first sink of the task."""
+    """Build the handler of a job that returns the result of `ask_sink`. An error names the task's first sink."""
 
     async def handle_job(run: JobRun) -> JobReport:
         run.step = run.plugins.info.name_sink_step(0)

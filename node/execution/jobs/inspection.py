@@ -61,15 +61,22 @@ from state.facts import StreamPlan
 class InspectedSink(msgspec.Struct, kw_only=True):
     """What an inspection has found in one sink of a stream.
 
-    `table`: the sink's options for one stream. `identity`: that of the task which has written there last.
+    Attributes:
+        table: The options of the sink for this stream.
+        content: What the sink reports about its rows and its earlier runs.
+        identity: The identity of the task that wrote there last, if any.
+        can_replace, can_upsert: Whether the sink plugin supports the write mode "replace" or "upsert".
+        keeps_rows: Whether the sink keeps rows that the source has deleted; see `JobInfo.keeps_deleted_rows`.
+        is_edited: Whether somebody else has changed the rows. They differ from their fingerprint, or a mirror has more
+            rows than `InspectJob.mirrored_rows`.
+        is_log: Whether the sink plugin writes to a log of messages.
+        has_other_filter, has_other_transforms: Whether the last writer had another filter, or other transforms.
+        has_cursor: Whether the job can continue there, from a bookmark or from its state folder. The command sets it.
+        has_failed_refresh: Whether a command has begun a refresh there that was never published and can be rolled back.
+        is_opaque: Whether the sink cannot tell what it holds, like a webhook or a queue. `content` is then empty.
+        log: How far a command has followed the source's change log. It is set only with `InspectJob.bookmarks`, and
+            only for the first stream.
 
-    `can_replace`, `can_upsert`, `is_log`: traits of its plugin. `keeps_rows`: see `JobInfo.keeps_deleted_rows`.
-    `is_edited`: its rows differ from their fingerprint, or it is a mirror with more than `InspectJob.mirrored_rows`.
-    `has_other_filter`, `has_other_transforms`: those of the identity differ from those of this task.
-    `has_cursor`: the job can continue there, from a bookmark or from its state folder. The command sets it.
-    `has_failed_refresh`: see the function of that name.
-    `is_opaque`: the sink cannot tell what it holds, as a webhook or a queue cannot. `content` is then empty.
-    `log`: for a change stream, with `InspectJob.bookmarks`. Only the first stream has it.
     """
 
     table: dict[str, object]
@@ -109,17 +116,27 @@ class InspectedSink(msgspec.Struct, kw_only=True):
 
     @property
     def is_always_replaced(self) -> bool:
-        """Whether each run replaces the rows, such as those of a table that lacks the cursor column."""
+        """Whether each run replaces the rows, as it does for a table that lacks the cursor column."""
         return not (self.upserts or self.keeps_rows)
 
 
 class InspectedStream(msgspec.Struct, kw_only=True):
-    """`name`: "" if the task has a single stream. `records`: the source's estimate, if it has one.
+    """What an inspection has found about one stream of the source.
 
-    The other fields need `InspectJob.bookmarks`. `saved`: the state in the bookmark of `draft`. `plan`: that of a first
-    run. `columns`: those of the destination, if the task hides fields and has no bookmark.
-    `highest`: the highest cursor value in the destination of an append without a cursor; None if it is unknown.
-    `owners`: for a question, the targets whose rows it concerns, such as "2 targets (acme, birch)".
+    The fields from `draft` to `highest` are set only with `InspectJob.bookmarks`.
+
+    Attributes:
+        name: The name of the stream, or "" if the task has a single stream.
+        sinks: What each sink holds of the stream.
+        records: The source's estimate of the number of rows, if it has one.
+        draft: The draft of the bookmark that a run would leave in the sink.
+        saved: The state in the existing bookmark of the same source, if there is one.
+        plan: The plan that a first run would have for the stream.
+        columns: The columns of the destination, if the task hides fields and no bookmark lists the columns.
+        highest: The highest cursor value in the destination of an append that has no saved cursor. None if it is
+            unknown.
+        owners: The targets whose rows a confirmation prompt concerns, such as "2 targets (acme, birch)".
+
     """
 
     name: str
@@ -136,10 +153,12 @@ class InspectedStream(msgspec.Struct, kw_only=True):
 class Inspection(msgspec.Struct):
     """The result of an `InspectJob`.
 
-    `warnings`: about data that the source leaves out, and copies that cannot be read back.
+    Attributes:
+        streams: What was found about each stream and its destinations.
+        warnings: Warnings about data that the source leaves out, and about copies that cannot be read back.
+        grown: The row count of each mirror that has more rows than `InspectJob.mirrored_rows`, by table.
+        awaits_files: Whether there are no streams yet, because they are the sheets of files that have not arrived.
 
-    `grown`: the rows of each mirror that has more than `InspectJob.mirrored_rows`, by table.
-    `awaits_files`: there is no stream, because the streams are the sheets of files that have not arrived yet.
     """
 
     streams: list[InspectedStream]
@@ -152,18 +171,18 @@ class InspectJob(JobCall[Inspection], kw_only=True):
     """Describe the streams and their destinations. It changes nothing; for that, see `sink_changes`.
 
     Attributes:
-        estimate: Get the sizes of several streams.
-        compare: Check the fingerprints.
+        estimate: Estimate the number of rows in each stream, if there are several.
+        compare: Compare the rows with their stored fingerprints, to notice edits by others.
         count: Count the rows of the destinations.
         streams: Inspect only the destinations of these streams, and do not contact the source.
         copied_rows: For each of these streams, the rows of its last run.
         mirrored_rows: For tables of a change stream, the rows that the task has left in their copies.
         has_begun: The task has followed its log before, so a table that cannot be followed is no error.
-        bookmarks: Read them, if the sink keeps any. See `draft_bookmarks` for `is_named` and `is_piped`.
-        request: See `read_saved_log`.
-        replaced: See `RunPlanner.choose_streams`.
+        bookmarks: Read the bookmarks, if the sink keeps any. See `draft_bookmarks` for `is_named` and `is_piped`.
+        request: The `TaskIdentity.request` by which the command recognises its own earlier calls.
+        replaced: The streams whose copies the earlier runs have replaced.
         earlier_plans: See `EndpointSource.earlier_plans`.
-        needs_rows: Fail if the input of one of these streams is empty.
+        needs_rows: The streams for which an empty input is an error.
         first_request: Only send the first request of a run without a cursor; see `ChecksFirstRequest`.
             `streams` then saves planning them again, which may cost a request for each.
 
@@ -192,7 +211,7 @@ class SinkChange(JobCall[Inspection], kw_only=True):
     """A call that changes the destinations which its `inspection` finds. The result shows them before the change."""
 
     needs_each_sink: ClassVar[bool] = False
-    """Also apply it to the destinations that a sink can describe together, without opening them."""
+    """Whether every destination must be opened for the change, even if the sink could describe many at once."""
 
     inspection: InspectJob = msgspec.field(default_factory=InspectJob)
 
@@ -204,7 +223,7 @@ class SinkChange(JobCall[Inspection], kw_only=True):
 class TaskInspector:
     """Runs an `InspectJob`, and applies `change` to each destination that it opens.
 
-    `step`: the plugin that is being asked.
+    `step` names the plugin that is being called, for error messages.
     """
 
     def __init__(self, plugins: JobPlugins, call: InspectJob, change: SinkChange | None = None) -> None:
@@ -257,7 +276,7 @@ class TaskInspector:
         return Inspection(inspected, list(self._plugins.notices.pending.warnings))
 
     async def _check_first_request(self) -> Inspection:
-        """Return the first stream that answers. If none does, raise the first error; the run reports single ones."""
+        """Send each stream's first request until one answers, and return that stream. Else raise the first error."""
         streams = [narrow_to_stream(self._plugins, plan) for plan in self._call.streams]
         if not streams:
             async with self._plugins.open_source() as source:
@@ -412,7 +431,8 @@ class TaskInspector:
     async def _inspect_sink(self, plugins: JobPlugins, index: int, *, is_foreign: bool | None = None) -> InspectedSink:
         """Describe what one sink holds, and then apply the change, if there is one.
 
-        `is_foreign`: the answer of the sink that holds the state of this table, if that is another one.
+        If another sink holds the state of this table, `is_foreign` gives that sink's verdict on whether the table has
+        rows of other writers.
         """
         table = plugins.info.spec.sink[index]
         task = plugins.info.job.key.task

@@ -72,7 +72,7 @@ class JobRun:
         plugins: Creates the plugins of the job. A handler may replace it after it has narrowed the job.
         control: Stops the job early.
         emit: Receives any number of progress reports, and then exactly one that is done, planned, failed or stopped.
-        lease: What the job shares with the others of its bundle, if it has one.
+        lease: The setup that the job shares with the other jobs of its bundle, if it is in one.
         deadline: The monotonic time at which the job must commit and fail, or None if it has no time limit.
         step: What the job is doing. The handler keeps it up to date, so that an error can name its plugin.
         shard: The part of the job that moves rows, if its handler has one.

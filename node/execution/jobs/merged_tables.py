@@ -67,7 +67,10 @@ async def _read_table(
 
 
 def _warn_of_unknown_keys(plugins: JobPlugins, key: Sequence[str]) -> None:
-    """Warn in the first run only, because the user cannot answer that the keys differ."""
+    """Warn that the keys of merged tables cannot be compared.
+
+    Only the first run warns, because the user has no way to confirm that the keys differ.
+    """
     past = plugins.info.job.past
     if not (past and past.last_run):
         plugins.notices.warn(

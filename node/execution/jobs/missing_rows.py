@@ -112,7 +112,7 @@ def describe_table(info: JobInfo, index: int) -> str:
 
 
 class _KeySweep:
-    """The deletes of one run in one sink."""
+    """Finds the rows of one sink that the source no longer has, and deletes them if that is safe."""
 
     def __init__(self, plugins: JobPlugins, index: int, sink: Sink) -> None:
         self._plugins = plugins
@@ -145,7 +145,7 @@ class _KeySweep:
             await self._sink.shutdown()  # its connection may be broken; the publication opens another
 
     async def review_unseen_rows(self, written: int) -> None:
-        """Update the doubts before a full run is published. `written`: the number of its rows."""
+        """Update the doubts before a full run is published. The run has `written` rows."""
         await self._sink.shutdown()  # the pool may have no second connection
         if can_delete_by_key(self._info, self._index):
             await self._review_unseen_keys(written)
@@ -184,12 +184,13 @@ class _KeySweep:
                 await self._store_provenance(replace(self._provenance, doubts={}, hold=None))
                 return
             may_delete = await self._may_delete(DeleteCount(missing=unseen.rows, stored=unseen.rows + written))
-            # Unless the nights compare keys too, only the next full run can find these rows again, and it copies them.
+            # Unless the incremental runs compare keys too, only the next full run can find these rows again, and it
+            # copies them.
             if may_delete and self._provenance.first_sweep:
                 await self._remember_keys(sets, unseen)
 
     def _warn_of_obstacle(self, obstacle: str) -> None:
-        """Tell each full run why it deletes nothing, but of the runs with a cursor only the first."""
+        """Warn that `on_delete` removes nothing: in every full run, but only in the first incremental run."""
         job = self._info.job
         warn = self._plugins.notices.warn
         last_run = job.past.last_run if job.past else ""
@@ -242,7 +243,7 @@ class _KeySweep:
                     await self._delete_rows(sets, missing)
 
     async def _report_returned_keys(self, sets: "KeySets", stored: "Spill", present: "Spill") -> None:
-        """Warn once if the source has deleted rows again, and the cursor has not found them."""
+        """Warn once if rows that `on_delete` removed are back in the source, and no run has copied them again."""
         deleted = DeletedKeys(self._provenance.deleted_keys)
         returned = await deleted.find_digests(sets.spell_keys(present))
         if not returned:
@@ -258,13 +259,13 @@ class _KeySweep:
         await self._store_provenance(replace(self._provenance, deleted_keys=deleted.encode()))
 
     async def _remember_keys(self, sets: "KeySets", keys: "Spill") -> None:
-        """Call it before the rows are deleted, so that a crash forgets none."""
+        """Record the keys of rows in the sink's identity. Call it before deleting them, so that a crash loses none."""
         deleted = DeletedKeys(self._provenance.deleted_keys)
         await deleted.add_keys(sets.spell_keys(keys), count_days(self._plugins))
         await self._store_provenance(replace(self._provenance, deleted_keys=deleted.encode()))
 
     async def _count_deletes(self, sets: "KeySets", missing: "Spill", stored: "Spill") -> DeleteCount:
-        """Count the rows that would go. In a shared table, many of the missing ones are those of other writers."""
+        """Count the rows that would be deleted. In a shared table, many missing rows belong to other writers."""
         counted = DeleteCount(missing=missing.rows, stored=stored.rows)
         if not may_hold(self._provenance, counted, self._info.spec.expect):
             return counted
@@ -299,7 +300,7 @@ class _KeySweep:
         return not self._provenance.doubts
 
     async def _review_hold(self, counted: DeleteCount) -> None:
-        # The id is that of this run, so a dismissal that is left in a script confirms no later hold.
+        # The id derives from this run, so a dismissal that is left in a script confirms no later hold.
         name = build_dismissal_id([self._place, self._info.job.sink_run])
         await self._store_provenance(review_hold(self._provenance, counted, self._info.spec.expect, new_id=name))
 
@@ -367,7 +368,10 @@ class _KeySweep:
             await sink.write_identity(self._copy.task, encode_identity(replace(identity, provenance=provenance)))
 
     def _warn_of_foreign_rows(self, count: int) -> None:
-        """Jobs that share a table on purpose have such rows in every run, so the warning can be turned off."""
+        """Warn that rows are not deleted because another job may have written them.
+
+        Jobs that share a table on purpose have such rows in every run, so the warning can be turned off.
+        """
         name = build_dismissal_id("foreign rows")
         if name not in list_dismissed(self._info):
             self._plugins.notices.warn(

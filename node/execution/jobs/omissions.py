@@ -37,11 +37,12 @@ from plugins.shared.tables.names import ALL_SCHEMAS, DEFAULT_SCHEMAS, matches_na
 
 
 class OmissionsJob(JobCall[Differences]):
-    """Find what the copies lack.
+    """A job that finds the tables and definitions of the source that its copies lack.
 
-    `copied`: each stream that has arrived -> its table in each sink; "" if that has none.
+    Attributes:
+        copied: Maps each copied stream to the name of its table in each sink, or to "" for a sink without tables.
+        patterns: The table name patterns to look for in the other schemas of the source.
 
-    `patterns`: those to look for in the other schemas.
     """
 
     kind: ClassVar[str] = JobKind.OMISSIONS
@@ -60,7 +61,7 @@ async def list_omission_warnings(info: JobInfo, source: Source) -> list[str]:
 
 
 async def report_omitted_tables(info: JobInfo, notices: JobNotices, source: Source) -> None:
-    """Every run warns of unreadable tables. Only the first names those that are left out by design."""
+    """Warn of unreadable tables. In the first run, also name the tables that are left out by design."""
     for warning in await list_omission_warnings(info, source):
         notices.warn(warning)
     if isinstance(source, OmitsTables) and not (info.job.stream_states or source.captures_changes):

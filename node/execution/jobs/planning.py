@@ -73,7 +73,7 @@ from plugins.shared.tables.names import matches_name
 from state.facts import StreamPlan, StreamProfile, StreamState, make_publish_key, make_shard_key
 
 PATIENT_ATTEMPTS = 2
-"""Attempts at the plan in which a temporary error of one stream repeats it. After that the others run without it."""
+"""The number of attempts in which one stream's temporary error retries the whole plan. Later ones omit the stream."""
 MAX_FAILURES_IN_A_ROW = 5
 """After temporary errors of this many streams in a row, the source or a sink counts as down: the plan is retried."""
 MIXED_FOLDER_WARNING = (
@@ -92,15 +92,15 @@ class StreamFailure(NamedTuple):
 
 
 DescribeError = Callable[[BaseException, JobStep], StreamFailure]
-"""Describes an error in a step."""
+"""A function that turns an exception, and the step that raised it, into a `StreamFailure`."""
 
 
 class PlanInterrupted(BaseException):
-    """The job was asked to stop."""
+    """Raised when a job is asked to stop while it plans a run."""
 
 
 class RunPlanner:
-    """Plans one run. `step`: the plugin that is running, for error messages."""
+    """Plans the streams and shards of one run. `step` names the plugin that is running, for error messages."""
 
     def __init__(self, plugins: JobPlugins, control: JobControl, describe_error: DescribeError) -> None:
         self._plugins = plugins
@@ -113,7 +113,7 @@ class RunPlanner:
         self.published: FinalProgress | None = None
         """The progress of the only shard, if the run was small enough to be published at once."""
         self.profiles: dict[str, StreamProfile] = {}
-        """Those of the streams that this job has copied."""
+        """The profiles of the small streams that this job has copied while planning, by stream name."""
         self._server_id: str | None = None
         self._warnings: list[str] = []
         self._hints = {**plugins.info.job.hints, "full_streams": 1}
@@ -214,10 +214,15 @@ class RunPlanner:
     async def choose_streams(
         self, source: Source, replaced: Collection[str] = (), *, has_bound_names: bool = False
     ) -> list[StreamPlan]:
-        """Decide the settings of each stream. Also lists those that are skipped or missing, or have failed.
+        """Decide the settings of each stream. The result includes the skipped, missing and failed streams.
 
-        `replaced`: for a job without their states, the streams whose copies the earlier runs have replaced.
-        `has_bound_names`: for such a job, the earlier runs have matched the task's names, so it reads no sample.
+        The last two arguments are for a job that does not have the states of the earlier runs.
+
+        Args:
+            source: The open source.
+            replaced: The streams whose copies the earlier runs have replaced.
+            has_bound_names: Whether earlier runs have matched the task's field names, so that no sample is read.
+
         """
         job = self._info.job
         chosen = []
@@ -263,7 +268,7 @@ class RunPlanner:
     async def _plan_absent_streams(self, names: Sequence[str], unmatched: Collection[str]) -> list[StreamPlan]:
         """Plan the streams that earlier runs or `[streams]` name, but that are not among the `names` of the source.
 
-        `unmatched`: the tables of `[streams]` that match no stream.
+        `unmatched` lists the sections of `[streams]` that match no stream.
         """
         states = self._info.job.stream_states
         absent = []
@@ -396,7 +401,7 @@ class RunPlanner:
             self._server_id = (await source.identify_server()).database
 
     def _fix_plan(self, source: Source, plugins: JobPlugins, shards: Sequence[ShardPlan]) -> FixedPlan:
-        """Check what the source has just planned."""
+        """Run the `BEFORE_RUN` checks on the shards that the source has just planned, and build the plan."""
         info = plugins.info
         job = info.job
         if any(shard.restarts for shard in shards) and not info.can_discard_run:
@@ -565,7 +570,10 @@ def _is_required_stream(info: JobInfo, name: str) -> bool:
 
 
 def _plan_empty_inbox(states: Mapping[str, StreamState]) -> list[StreamPlan]:
-    """Skip the sheets of earlier files. A plan must name a stream, or it would count as that of a single one."""
+    """Plan a run that has found no file, by marking the sheets of earlier files as skipped.
+
+    The result always names a stream, because a plan without any would be taken for the plan of a single-stream task.
+    """
     names = [name for name, state in states.items() if name and state.plan.sinks]
     return [replace(_recall_stream(name, states.get(name)), status="skipped") for name in names or ["*"]]
 

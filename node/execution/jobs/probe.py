@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from plugins.sql.reading.source import SqlSource
 
 PROBE_TIMEOUT = 15.0
-"""Seconds. The answer must come before a client gives up."""
+"""The seconds that a connection test may take. The answer must come before a client gives up."""
 CHANGES_TIMEOUT = 2.0
 MAX_STREAMS = 5000
 LIST = "list-streams"
@@ -51,7 +51,7 @@ def build_probe_job(
 
 
 def build_table_probe_job(table: PluginTable, role: str, *, run: str, tenant: str, isolated: bool) -> Job:
-    """Build the job that tests the connection of a plugin with these options. `role`: "source" or "sink"."""
+    """Build the job that tests the connection of a plugin with these options. `role` is "source" or "sink"."""
     spec = TaskSpec(source=table, sink=[], tenant=tenant, isolated=isolated)
     if role == "sink":
         spec = replace(spec, source={"plugin": "bench"}, sink=[table])
@@ -165,7 +165,10 @@ async def list_streams(plugins: JobPlugins, *, in_detail: bool) -> tuple[Connect
 
 
 def _describe_stream(stream: Stream) -> ConnectionStream:
-    """Propose only a time of change as the cursor: with an id or a time of creation, updates would be missed."""
+    """Describe a discovered stream, with its key and the fields that could be its cursor.
+
+    Only a modification time is proposed as the cursor. With an id or a creation time, updates would be missed.
+    """
     fields = stream.schema.fields
     key = list(stream.schema.key)
     times = [field.name for field in fields if field.type.kind in ("timestamp", "datetime")]

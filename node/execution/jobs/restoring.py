@@ -59,7 +59,10 @@ def _build_stream_state(stream: InspectedStream, saved: SavedState) -> StreamSta
 
 
 def rename_saved_names(stream: InspectedStream) -> BoundNames:
-    """A table may have been copied alone before, and with others now, or the other way round."""
+    """Return the saved field names of a stream, filed under the name that the stream has now.
+
+    The name differs if a table was copied alone before and is copied with others now, or the other way round.
+    """
     names = stream.saved.names if stream.saved else BoundNames()
     if stream.name:
         return BoundNames(*(_rename_fields(part, stream.name) for part in astuple(names)))
@@ -127,7 +130,7 @@ async def _plan_log_takeover(plugins: JobPlugins) -> TakeOverCopy | None:
 
 
 def _can_continue(stream: InspectedStream) -> bool:
-    """Without its cursor, only an upsert can keep the rows."""
+    """Check whether a task can continue a command's copy of a stream. If its cursor is lost, only an upsert can."""
     sink = stream.sinks[0]
     is_from_command = sink.identity is not None and sink.identity.is_command
     return is_from_command and stream.saved is not None and (sink.upserts or not stream.saved.is_lost)

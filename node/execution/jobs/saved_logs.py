@@ -20,10 +20,10 @@ class SavedLog(msgspec.Struct, kw_only=True):
     """What a sink knows of the command that has followed this source.
 
     Attributes:
-        published: The last run of its generation that has ended; "" if there is none.
+        published: The last run that has ended in the command's generation; "" if there is none.
         has_same_options: The rows in the sink are those that this task would have written.
-        key: Its `Job.checkpoint_key`, if this task can decrypt it.
-        position: Its last checkpoint. None if it has none, or if its key is gone.
+        key: The command's `Job.checkpoint_key`, if this task can decrypt it.
+        position: The command's last checkpoint. None if it has none, or if its key is gone.
 
     """
 
@@ -44,14 +44,14 @@ class SavedLog(msgspec.Struct, kw_only=True):
 
     @property
     def revision(self) -> int:
-        """A request to load a table again counts only if its revision is above this one."""
+        """The highest revision of the refresh requests that the checkpoint has handled. Only higher ones count."""
         return max((table.refreshed for table in self.position.tables.values()), default=0) if self.position else 0
 
 
 async def read_saved_log(plugins: JobPlugins, history: SinkHistory, request: str) -> SavedLog | None:
     """Return what the sink knows of a command that has followed this source; None if there was none.
 
-    `request`: that of `TaskIdentity`, by which a command is recognised if its identity `is_legacy`.
+    `request` is the command's `TaskIdentity.request`. It identifies the command if version 3.0.0 stored the identity.
     """
     info = plugins.info
     identity = decode_identity(history.identity)

@@ -3,15 +3,15 @@
 from node.execution.host.job_info import JobInfo
 
 SHARD_BYTES = 8 << 20
-"""Copying this much between two databases takes several times as long as opening and committing a shard."""
+"""The usual bytes per shard. Copying them between databases takes several times as long as opening and committing."""
 BUSY_SHARD_BYTES = 16 << 20
-"""The size if the run has enough streams to occupy all nodes. Only a stream that would finish last is then cut."""
+"""Bytes per shard if the run has enough streams to occupy all nodes. Only a stream that would finish last is split."""
 BUSY_CODE_SHARD_BYTES = 1 << 20
-"""The same for rows whose cost is unknown."""
+"""Bytes per shard if the streams occupy all nodes and the rows go to code or a service, whose cost is unknown."""
 
 
 def choose_shard_bytes(info: JobInfo, streams: int) -> int:
-    """Return the hint "shard_bytes" of `CollectRequest`. `streams`: how many of the run's streams need shards."""
+    """Return the hint "shard_bytes" of `CollectRequest`, for a run in which this many `streams` need shards."""
     if info.spec.limits.shards:
         return 0
 

@@ -69,7 +69,7 @@ async def run_shard(run: JobRun) -> JobReport:
 class ShardRun:
     """The part of a job that moves or publishes rows. It attaches itself to its `JobRun`, which closes it.
 
-    A subclass may override `defer_sinks` and `publish_run`, as that for a table of a target does.
+    A subclass may override `defer_sinks` and `publish_run`, as the subclass for a target's table does.
     """
 
     def __init__(self, run: JobRun) -> None:
@@ -189,7 +189,10 @@ class ShardRun:
         return DeferredSinks(self.plugins, functools.partial(queue_commit, self.plugins.info))
 
     async def _agree_on_cursor(self) -> None:
-        """Store where a run without a plan starts. A restored site learns here where the run that it continues did."""
+        """Store the starting cursor of a run without a plan in the sink, or adopt the cursor that is stored there.
+
+        A site that was restored from a backup learns in this way where the run that it continues has started.
+        """
         plan = await agree_on_plan(
             self.plugins.info, 0, await self.plugins.create_sink(0), FixedPlan((), self.job.since)
         )

@@ -9,10 +9,12 @@ from node.execution.pipeline.failed_refresh import roll_back_refresh
 
 
 class TakeOverJob(SinkChange, kw_only=True):
-    """Make the task the owner of foreign destinations.
+    """A job that makes the task the owner of destinations that somebody else has written.
 
-    `keeps_rows`: only of those that have no lasting rows. Either each run replaces them, or they were deleted after a
-    run had been published.
+    Attributes:
+        keeps_rows: Whether to leave alone the destinations with lasting rows. Rows are not lasting if each run replaces
+            them, or if they were deleted after a run had been published.
+
     """
 
     kind: ClassVar[str] = JobKind.TAKE_OVER
@@ -30,7 +32,7 @@ class TakeOverJob(SinkChange, kw_only=True):
 
 
 class RollBackJob(SinkChange):
-    """Withdraw the failed refreshes."""
+    """A job that returns each destination with a failed refresh to its state before that refresh."""
 
     kind: ClassVar[str] = JobKind.ROLL_BACK
     needs_each_sink: ClassVar[bool] = True
@@ -41,7 +43,7 @@ class RollBackJob(SinkChange):
 
 
 class DiscardJob(SinkChange):
-    """Remove the records that are not published."""
+    """A job that removes the unpublished records from each destination."""
 
     kind: ClassVar[str] = JobKind.DISCARD
 
@@ -51,4 +53,4 @@ class DiscardJob(SinkChange):
 
 
 SINK_CHANGES = {change.kind: change for change in (TakeOverJob, RollBackJob, DiscardJob)}
-"""By the kind of their job."""
+"""Maps a job kind to its subclass of `SinkChange`."""

@@ -36,13 +36,13 @@ from node.remote.streams import FrameReader, SessionEnd
 from plugins.shared.encoding.batches import decode_builtins
 
 _COMMITS = ("commit", "flush", "publish")
-"""These are never interrupted; see `pipeline`."""
+"""The sink methods that are never interrupted, because the sink may be working in a thread."""
 
 
 class SinkServer:
     """The job that runs a sink on this node for a job on another node.
 
-    `describe_error` returns the report on an error.
+    `describe_error` turns an exception of the sink into the failure report that the calling job gets.
     """
 
     def __init__(
@@ -118,7 +118,7 @@ class SinkServer:
         return SinkReply(encode_value(result))
 
     async def _call_method(self, request: SinkRequest, arguments: dict[str, Any], batch: Batch | None) -> Any:
-        """Pass positional arguments as such, because a plugin may have given them other names."""
+        """Call the requested sink method. Positional arguments stay positional, as a plugin may rename them."""
         method = request.method
         sink = self._sink
         assert sink is not None
@@ -142,7 +142,10 @@ class SinkServer:
         return result
 
     def _narrow_remedy(self, error: Exception) -> Exception:
-        """The caller will stop the table of this error, but gets its remedy only in words."""
+        """Limit the full refresh that a `TableError` suggests to its table, in a change stream of several tables.
+
+        The calling job cannot do that itself, because it receives the remedy only as text.
+        """
         if not (isinstance(error, TableError) and FULL_REFRESH in error.to_fault().remedies):
             return error
         return error.narrow() if self._plugins.info.follows_log and self._plugins.binder.has_several_streams else error
@@ -150,7 +153,7 @@ class SinkServer:
     def _locate_records(
         self, errors: Sequence[RecordError], number: int, current: Sequence[Record]
     ) -> list[RefusedRecord]:
-        """Find each record by its identity, or else an equal one in the current batch."""
+        """Find the request and index of each refused record: by identity, or else by equality in the current rows."""
         batches = {number: current} if current else self._received
         places = {
             id(record): (batch_id, index)

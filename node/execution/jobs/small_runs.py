@@ -1,11 +1,11 @@
 """Stores and publishes a small run with one `RunCommit`, in a transaction that it may share with other runs.
 
-The ordinary pipeline reads and transforms the run, but its batches wait in memory until the source has ended. If there
-are too many, if a commit is due, or if the sink declines, the sink is checked and opened after all, and gets the
-batches as usual. Until then the shard assumes that the sink holds nothing of it. If an earlier attempt has committed,
+The ordinary pipeline reads and transforms the run, but its row batches wait in memory until the source has ended. If
+there are too many, if a commit is due, or if the sink declines, the sink is checked and opened after all, and gets the
+rows as usual. Until then the shard assumes that the sink holds nothing of it. If an earlier attempt has committed,
 this one starts over as after any `PositionMoved`.
 
-The small tasks of a batch mostly need no pipeline at all; see `small_tasks`.
+The small tasks of a task batch mostly need no pipeline at all; see `small_tasks`.
 
 A run that needs a plan takes three jobs. If it is small, the job that plans runs its shard too. Should the sink
 decline, that job drops the records, and the run continues as usual. `small_streams` does so for many streams at once.
@@ -70,13 +70,13 @@ from state.facts import FIRST_RUN, merge_fields
 MAX_RECORDS = 10_000
 MAX_BYTES = 4 << 20
 MAX_BATCHES = 20
-"""The limits of a small run. A larger one gains little from a shared commit, and delays the others in it."""
+"""The most records, bytes and row batches of a small run. A larger one gains little by sharing, and delays others."""
 MAX_PLANNED_BYTES = 64 << 10
 """The largest source that is read while it is planned. It is read in vain if the sink declines."""
 FALLBACK_EVENT = "a small run is copied step by step"
 
 OfferCommit = Callable[[RunCommit], Awaitable[bool]]
-"""Returns False if the commit is declined."""
+"""A function that offers a whole run to a sink as one commit. It returns False if the sink declines."""
 
 
 @contextlib.contextmanager
@@ -153,9 +153,10 @@ def may_commit_at_once(info: JobInfo) -> bool:
 
 
 def _may_call_function_again(info: JobInfo) -> bool:
-    """Check for a target, or the first full run of a Python function, which `acknowledges` only to time its commits.
+    """Check whether the source may be read again although it `acknowledges`, which it may do only to time commits.
 
-    Other runs ask the sink for the function's state before they call it. A command may read an iterator of its caller.
+    That holds for a target, and for the first full run of a Python function. Other runs ask the sink for the function's
+    state before they call it. A command may read an iterator of its caller.
     """
     job = info.job
     if job.target:
@@ -168,7 +169,7 @@ def may_read_before_sink(info: JobInfo) -> bool:
     """Check whether a solo job may read its source before it has asked its sink, and so may share its commit.
 
     If an earlier attempt or run may have reached the sink, that is asked first. It may be down or have the rows, so a
-    read would be wasted. A task of a batch that has committed any has a position, and `may_commit_at_once` sees that.
+    read would be wasted. In a task batch, a task with committed rows has a position, which `may_commit_at_once` sees.
     """
     job = info.job
     is_in_task_batch = job.batch is not None and not job.target
@@ -274,7 +275,7 @@ def is_small_run(batches: Sequence[Batch]) -> bool:
 
 
 class HistoryCheck:
-    """Answers for a job the two questions that a sink asks during a shared commit; see `RunCommit`."""
+    """The callbacks of a `RunCommit`, which check a sink's history for a job, and build the identity to store."""
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
@@ -290,7 +291,7 @@ class HistoryCheck:
 def build_run_commit(
     plugins: JobPlugins, batches: Sequence[Batch], end: Checkpoint, *, sink: PluginContext, check: HistoryCheck
 ) -> RunCommit:
-    """Describe a whole run for the job's only sink, whose context is `sink`. `end` has the number of its records."""
+    """Build the commit of a whole run for the job's only sink, whose context is `sink`. `end` has the record count."""
     info = plugins.info
     cipher = info.checkpoints
     shard = info.build_sink_context(0)
@@ -309,7 +310,7 @@ def build_run_commit(
 
 
 def _list_null_fields(batch: Batch) -> list[str]:
-    """List the fields of a batch with records that have neither a declared type nor a value."""
+    """List the fields of a non-empty row batch that have neither a declared type nor a value."""
     if not batch.records or batch.removes:
         return []
 
@@ -321,19 +322,19 @@ def _list_null_fields(batch: Batch) -> list[str]:
 
 
 class _Declined(Exception):
-    """The sink has not taken a run from the job that plans it."""
+    """Raised if the job that plans a run has read it, but cannot store it with one commit."""
 
 
 class DeferredSinks(ShardSinks):
-    """The only sink of a shard, which is opened as late as possible. A job that plans gets `_Declined` instead."""
+    """Holds back a shard's rows, and opens its only sink as late as possible. A planning job gets `_Declined` then."""
 
     def __init__(self, plugins: JobPlugins, offer: OfferCommit) -> None:
         super().__init__(plugins)
         self._offer = offer
         self._held: list[tuple[Batch, DeadLetters]] | None = []
-        """The batches that the sink has not seen. None: it is open, or the run is published."""
+        """The row batches that the sink has not seen yet. None if the sink is open, or the run is published."""
         self._refused = 0
-        """Records of held batches that the sink has refused, and that the shard still counts as written."""
+        """The number of held records that the sink has refused, and that the shard still counts as written."""
 
     async def open(self) -> None:
         if self._held is None:
@@ -382,7 +383,7 @@ class DeferredSinks(ShardSinks):
             await self._open_late()
 
     async def _offer_run(self, to: Checkpoint, records: int) -> bool:
-        """Offer the held batches as one commit that also publishes the run. Returns whether it was stored."""
+        """Offer the held row batches as one commit that also publishes the run. Returns whether it was stored."""
         plugins = self._plugins
         sink = self._sinks[0]
         self.step = sink.step
@@ -408,7 +409,7 @@ class DeferredSinks(ShardSinks):
             plugins.new_fields = merge_fields(plugins.new_fields, {plugins.info.stream_name + EMPTY: names})
 
     async def _open_late(self) -> None:
-        """Check and open the sink, and give it the batches so far. Raises PositionMoved if it has some already."""
+        """Check and open the sink, and give it the held rows. Raises PositionMoved if it has some already."""
         if (held := self._held) is None:
             return
         if self._plugins.info.job.key.kind != JobKind.SOLO:

@@ -57,7 +57,7 @@ from plugins.shared.reading.snapshots import explain_other_snapshot
 from state.facts import StreamProfile, Totals
 
 CONCURRENT_STREAMS = 8
-"""Streams that `commit_in_steps` stores at once. Each waits for its disk or its bucket."""
+"""The number of streams that `commit_in_steps` stores at once. Each waits for its disk or its bucket."""
 GROUP_EVENT = "small tables copied so far"
 """Logged after each group, with the fields `tables` and `rows`. The mesh learns of them only when the plan is done."""
 REPEAT_EVENT = "the transforms get the rows of this table again, because it cannot be copied with the small tables"
@@ -76,7 +76,7 @@ def _commits_plans(sink: Sink) -> bool:
 async def adopt_copied_stream(
     notices: JobNotices, plugins: JobPlugins, sink: Sink, agreed: FixedPlan, shards: Sequence[ShardPlan]
 ) -> None:
-    """If another attempt has copied the stream, finish its work. Warns if this one's `shards` see another source."""
+    """Finish the work of another attempt that has copied the stream. Warns if `shards` has another snapshot."""
     for totals in (stream.copied for stream in agreed.streams if stream.copied is not None):
         if not _commits_plans(sink):
             copied = plugins.derive_plugins(
@@ -151,7 +151,7 @@ class _ReadStream(Source[Any], ListsColumns):
         self.unique_keys = list(map(tuple, stream.unique_keys))
 
     async def restart(self) -> Source:
-        """Become the source of the shard, which knows nothing of the plan."""
+        """Reset what planning has found, and return this object as the source of the shard."""
         self.highest_cursor = None
         return self
 
@@ -164,7 +164,7 @@ class _ReadStream(Source[Any], ListsColumns):
 
 @dataclasses.dataclass
 class _CopiedStream:
-    """A stream on its way to the sink. `plugins`: those of its shard."""
+    """A small stream that has been read and waits for its commit, with the plugins and the progress of its shard."""
 
     plugins: JobPlugins
     plan: FixedPlan
@@ -189,7 +189,13 @@ class _CopiedStream:
 
 
 class SmallStreamCopier:
-    """Copies the small ones among `streams`. `plans`: of those that are published. `profiles`: see `BaseReport`."""
+    """Copies the small streams of a run while the run is being planned.
+
+    Attributes:
+        plans: The plans of the streams that it has published, by stream name.
+        profiles: The profiles of these streams, for the job's report.
+
+    """
 
     def __init__(self, streams: Sequence[JobPlugins], hints: Mapping[str, Any], fix_plan: FixPlan) -> None:
         self._streams = {stream.info.stream_name: stream for stream in streams}
@@ -257,7 +263,7 @@ class SmallStreamCopier:
         return replace(context, request=replace(context.request, hints={**self._hints}), accepts_encoding=encoding)
 
     async def _commit_group(self, sink: Sink, group: Mapping[str, SmallStream], log: Callable[..., None]) -> None:
-        """Store the streams of a group that need no parent which is missing, and note those that are published."""
+        """Store a group of streams, and record the published ones. A stream is left out if it lacks a parent table."""
         commits: dict[str, RunCommit] = {}
         streams: dict[RunCommit, _CopiedStream] = {}
         transformed = []
@@ -309,7 +315,7 @@ class SmallStreamCopier:
 
 
 async def _store_commits(sink: Sink, streams: Mapping[RunCommit, _CopiedStream]) -> Collection[RunCommit]:
-    """Return the commits that are published."""
+    """Store the commits, in one call if the sink can do that, and return the ones that are published."""
     if _commits_plans(sink):
         return await commit_group(sink, list(streams))
     turns = asyncio.Semaphore(CONCURRENT_STREAMS)
@@ -322,7 +328,10 @@ async def _store_commits(sink: Sink, streams: Mapping[RunCommit, _CopiedStream])
 
 
 async def _create_any_sink(streams: Sequence[JobPlugins]) -> Sink:
-    """Create the sink of the first stream, or else of the last. An error, as of an invalid name, may concern one."""
+    """Create the sink of the first stream or, if that fails, the sink of the last stream.
+
+    An error such as an invalid table name may concern only one stream.
+    """
     try:
         return await streams[0].create_sink(0)
     except Permanent:

@@ -1,4 +1,4 @@
-"""Runs the small tasks of a batch: each reads its source alone, and all are written together.
+"""Runs the small tasks of a task batch: each reads its source alone, and all are written together.
 
     task: source ─┐
     task: source ─┼─> `shared_transforms` ─> `commit_queue`: one commit of rows and receipts
@@ -12,13 +12,13 @@ source and its rows to the pipeline of its job, which fetches nothing again. So 
 and the errors of transforms have one implementation, and a task ends as it would alone. The pipeline takes over if
 
 - the run outgrows `is_small_run`, or its source asks for a commit;
-- the source fails, or the job must stop, after the first batch;
+- the source fails, or the job must stop, after the first row batch;
 - a row is rejected, or the run may not be published;
 - a transform runs the user's code, whose calls cannot be repeated or traced. That pipeline still shares its commit;
 - the sink declines the commit.
 
 The rows of the tasks are merged only in the sink, and in the queries of expressions. A transform never sees a merged
-batch, because its fields and types could give a task another result than it has alone.
+row batch, because its fields and types could give a task another result than it has alone.
 
 Invariant: a small task that is not published has written nothing.
 """
@@ -69,7 +69,7 @@ def _may_be_small_task(plugins: JobPlugins) -> bool:
 
 
 class _SharedHistoryCheck(HistoryCheck):
-    """Answers once for all tasks of a lease. They have the same past, so the sink holds the same for each."""
+    """A `HistoryCheck` that caches its answers for all tasks of a lease, which have the same past."""
 
     _last_history: tuple[SinkHistory, bool] | None = None
     _is_accepted = False
@@ -77,7 +77,7 @@ class _SharedHistoryCheck(HistoryCheck):
 
     def accepts_history(self, history: SinkHistory, has_lost_rows: bool) -> bool:  # noqa: FBT001 -- the parent's
         if (history, has_lost_rows) != self._last_history:
-            if history.identity or history.run:  # that of one task, whose own job must look at it
+            if history.identity or history.run:  # one task has written before; its own job must check that
                 return False
             self._is_accepted = super().accepts_history(history, has_lost_rows)
             self._last_history = history, has_lost_rows
@@ -93,8 +93,9 @@ class LeaseSetup:
     """The source connection, the transforms and the sink that the tasks of one lease share.
 
     Attributes:
-        plugins: Those of the first job of the lease. They have read the connections and secrets that all tasks use.
-        transforms: None if the tasks need no transforms and bind no names.
+        plugins: The plugins of the lease's first job. They have read the connections and secrets that all tasks use.
+        transforms: The shared transforms. None if they cannot be shared, or if the tasks need no transforms and bind no
+            names.
         can_write_together: False if each task needs transforms of its own.
         sink: Takes the commits of the tasks.
 
@@ -126,7 +127,10 @@ class LeaseContext:
         self._opening: asyncio.Task[LeaseSetup | None] | None = None
 
     async def admit_small_task(self, small_task: JobPlugins) -> LeaseSetup | None:
-        """Let a job join. None: it needs a pipeline from the start, which also reports any error of the setup."""
+        """Let a job use the shared setup of the lease, and return that setup.
+
+        Returns None if the job needs a pipeline from the start. The pipeline also reports any error of the setup.
+        """
         if self._opening is None:
             self._opening = asyncio.create_task(self._open_setup())
         setup = await asyncio.shield(self._opening)  # the other small tasks wait for it too
@@ -228,7 +232,7 @@ class SmallTask:
         return build_run_commit(plugins, batches, end, sink=sink, check=self._setup.history_check)
 
     async def _transform_batch(self, batch: Batch) -> Batch | None:
-        """Count and transform a batch. Returns None if any of its records is rejected."""
+        """Count and transform a row batch. Returns None if any of its records is rejected."""
         progress = self.progress
         if batch.rejected or self._is_error_document(batch):
             return None
@@ -238,7 +242,7 @@ class SmallTask:
         result = batch if transforms is None else await transforms.transform_batch(self._plugins, batch)
         if result is None:
             return None
-        if transforms is not None:  # otherwise these are the source's, which are counted already
+        if transforms is not None:  # otherwise the source has dropped them, and they are counted already
             progress.count_dropped_records(result.dropped)
         progress.count_written_records(written=len(result.records), skipped=len(batch.records) - len(result.records))
         return result

@@ -32,7 +32,7 @@ from plugins.traits import get_traits
 from plugins.transforms.function_code import locate_function
 
 _ITERATIONS = 20_000
-"""Of PBKDF2 (RFC 8018), so that the digest in a sink does not help to guess a password."""
+"""The number of PBKDF2 iterations (RFC 8018), so that the digest in a sink does not help to guess a password."""
 
 
 def can_keep_bookmarks(spec: TaskSpec, registry: PluginRegistry) -> bool:
@@ -51,7 +51,16 @@ def can_keep_bookmarks(spec: TaskSpec, registry: PluginRegistry) -> bool:
 async def draft_bookmarks(
     plugins: JobPlugins, source: Source, streams: Sequence[JobPlugins], *, is_named: bool, is_piped: bool
 ) -> dict[str, BookmarkDraft]:
-    """Identify the source of each stream. `is_piped`: its path is a temporary one."""
+    """Return a bookmark draft for each stream, by name. A draft identifies the source of its stream.
+
+    Args:
+        plugins: The plugins of the job.
+        source: The open source.
+        streams: The plugins of the job, narrowed to each stream.
+        is_named: Whether the user has named the job. The credentials are then no part of the source's identity.
+        is_piped: Whether the input comes from a pipe. Its path is then temporary, and is ignored.
+
+    """
     if not has_endpoints(plugins.info.spec):
         return await _draft_for_source(plugins, source, streams, is_named=is_named, is_piped=is_piped)
 
@@ -103,7 +112,7 @@ async def _draft_for_source(
 
 
 def _describe_stream(stream: JobPlugins, options: dict[str, Any], default_schema: str) -> list[object]:
-    """Return what is equal whether a table is copied alone or with others."""
+    """Return the settings that identify a stream, in the same form whether it is copied alone or with others."""
     info = stream.info
     if info.stream_name:
         options = options | {find_table_option(info.source) or "stream": info.stream_name}
@@ -130,7 +139,7 @@ def _hash_account(table: dict[str, Any], source: Source, salt: str) -> str:
 
 
 async def may_reveal_values(stream: JobPlugins, source: Source) -> bool:
-    """Check whether the state of a stream may hold a hidden value. That of files and offsets has no values of rows."""
+    """Check whether a stream's state may hold a masked or dropped value. File lists and offsets hold no row values."""
     info = stream.info
     spec = info.task_spec
     if not hides_values(spec) or info.spec.mode == "full" or (source.tracks_changes and not spec.incremental):

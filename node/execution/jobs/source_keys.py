@@ -21,7 +21,7 @@ from node.spec.effective import deletes_rows, drop_operational_options
 from plugins.capabilities import ListsKeys, require_capability
 
 ReadRows = Callable[[Collection[str] | None, CollectContext], AsyncGenerator[Batch, None]]
-"""`ListsKeys.read_fields` for one table."""
+"""A function that reads the given fields of all rows of one table, like `ListsKeys.read_fields`."""
 
 
 class _UnknownKey(Permanent):
@@ -41,9 +41,9 @@ async def identify_source_server(plugins: JobPlugins, source: Source) -> None:
 async def read_source_keys(
     plugins: JobPlugins, source: Source, key: Sequence[str], read_rows: ReadRows | None = None
 ) -> AsyncGenerator[Batch, None]:
-    """Yield batches that have only the fields of the sink's key. A key may come twice.
+    """Yield row batches that have only the fields of the sink's key. A key may come twice.
 
-    `read_rows`: reads the table. By default it is the stream of the job.
+    `read_rows` reads the table. By default, the stream of the job is read.
 
     Raises:
         Permanent: The key of some row is unknown, so the list is incomplete.

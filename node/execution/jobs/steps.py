@@ -18,14 +18,14 @@ from plugins.bridges.step import ProgramStep
 from plugins.capabilities import ListsCopies, RunsSql, require_capability
 
 MAX_SHOWN_OUTPUT = 850
-"""Characters of a program's output in an error. The whole error has at most `job.MAX_MESSAGE_LENGTH`."""
+"""Characters of a program's output in an error. The whole error has at most `failures.MAX_MESSAGE_LENGTH`."""
 _COLOUR = re.compile(r"\x1b\[[0-9;]*[A-Za-z]")
 
 
 class StepRunner:
     """Runs the steps of a task.
 
-    `done`: the number of steps that have succeeded. It is the job's position, so the next attempt skips them.
+    `done` is the number of steps that have succeeded. It is the job's position, so the next attempt skips them.
     """
 
     def __init__(self, plugins: JobPlugins, given: StepsInput, emit: Callable[[JobReport], None]) -> None:
@@ -75,7 +75,7 @@ class StepRunner:
                 raise
 
     async def _choose_time_zone(self, step: StepSpec, sink: Sink) -> str:
-        """Return the zone of a SQL step; "" for that of its server.
+        """Return the zone of a SQL step; "" to use the server's time zone.
 
         Version 3.2.0 has run steps in UTC only in MySQL. So only there does a step follow a table that keeps UTC.
         """

@@ -14,7 +14,7 @@ def order_by_references(
 ) -> Iterator[StreamPlan]:
     """Let each stream run after those that it refers to, and after those whose triggers write its table.
 
-    `references`: (index of a sink, stream) -> its table. One reference of each cycle is left out of the order. The
+    `references` describes the table of each sink index and stream. One reference of each cycle is ignored, and the
     streams of the cycle are published together instead.
     """
     parents: dict[str, set[str]] = {stream.name: set() for stream in planned if not (stream.status or stream.copied)}

@@ -30,7 +30,7 @@ def plan_stream_start(info: JobInfo, stream: StreamPlan, state: StreamState | No
     """Give a stream its generation, its cursor, and the settings that earlier runs have fixed.
 
     Args:
-        info: That of the job that plans.
+        info: The description of the job that plans the run.
         stream: The settings that a first run would have now.
         state: What the earlier runs have left; None if there were none.
 
@@ -98,7 +98,10 @@ def _find_request(job: Job, stream: StreamPlan, state: StreamState) -> Request:
 
 
 def find_known_generation(job: Job, stream: StreamPlan, state: StreamState) -> int:
-    """Only a refresh may exceed the generation of a sink that has stopped the stream with a conflict."""
+    """Return the generation that a stream must exceed if it starts over.
+
+    For a refresh, this is the generation that a sink has reported in a conflict. Only a refresh may exceed that one.
+    """
     return state.plan.sink_generation if is_refreshed(job, stream, state) else state.plan.generation
 
 

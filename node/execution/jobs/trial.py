@@ -66,16 +66,25 @@ TABLES_HINT = "sample_tables"
 
 
 class Sample(msgspec.Struct, kw_only=True):
-    """The first records as the sinks would get them.
+    """The first records of a source as the sinks would get them, and what else a trial has found.
 
-    `fields`: name -> type. `left_out`: reason -> number. `note`: why there are not more records.
-    `columns`: for each sink with typed columns, by its plugin: field -> the type that it would store.
-    `streams`: how each stream would be collected. `stream`: the one from which the records are.
-    `warnings`: how a run could harm the source, and the selectors that find nothing.
-    `notes`: what a run would choose, and a proposed key.
-    `selectors`: what each selector of a crawl has found.
-    `tables`: all tables in the database of the source, if they were asked for.
-    `target`: the one from which the records are. `targets`: how many the list has.
+    Attributes:
+        source: The name of the source plugin.
+        shards: The number of shards that the source has planned.
+        fields: The type of each field, by name.
+        records: The records, after the transforms.
+        left_out: The number of rejected or dropped records, by reason.
+        note: Why there are no more records.
+        streams: How each stream would be collected.
+        stream: The stream that the records come from.
+        columns: For each sink with typed columns, by plugin name, the type in which it would store each field.
+        warnings: How a run could harm the source, and which selectors find nothing.
+        selectors: What each selector of a crawl has found.
+        tables: All tables in the database of the source, if they were asked for.
+        target: The target that the records come from.
+        targets: The number of targets in the task's list.
+        notes: The options that a run would choose, and a proposed key.
+
     """
 
     source: str
@@ -99,10 +108,16 @@ class Sample(msgspec.Struct, kw_only=True):
 async def read_sample(
     plugins: JobPlugins, max_records: int, *, timeout: float, queues: bool, stream: str = "", target: str = ""
 ) -> Sample:
-    """Read a sample. `queues`: also from a queue, which gets its records back. Raises what the plugins raise.
+    """Read the first records of a source, and transform them. Raises the errors of the plugins.
 
-    `stream`: the one to read, if there are several. By default the first that has records.
-    `target`: for a task with targets, the id of the one to read. By default the first that is valid.
+    Args:
+        plugins: The plugins of the job.
+        max_records: The most records to return.
+        timeout: The seconds after which the reading ends.
+        queues: Whether to read from a queue too. The queue gets its records back.
+        stream: The stream to read, if there are several. By default, the first that has records.
+        target: The id of the target to read, for a task with targets. By default, the first that is valid.
+
     """
     result = Sample(source=plugins.info.source)
     try:
@@ -273,7 +288,7 @@ async def _fill_sample(
     max_records: int,
     changes: ChangeContext | None = None,
 ) -> None:
-    """Add batches to `result` until it has enough records. With `changes`, read the table `result.stream`."""
+    """Add row batches to `result` until it has enough records. With `changes`, read the table `result.stream`."""
     transforms = create_transforms(plugins)
     left_out = Counter[str]()
     await transforms.open()
@@ -311,7 +326,7 @@ async def _fill_sample(
                 result.left_out = dict((+left_out).most_common(MAX_REASONS))
                 left_out = Counter(result.left_out)
 
-                # An empty batch may declare the fields of an empty table, but must not replace the types of earlier
+                # An empty row batch may declare the fields of an empty table, but must not replace the types of earlier
                 # records.
                 if transformed.records or not result.records:
                     result.records += to_json_batch(transformed, None).records

@@ -34,7 +34,7 @@ def _may_be_weekly(info: JobInfo, index: int) -> bool:
 
 
 async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: Source, sink: Sink) -> None:
-    """Set `SourceFindings` as the next night would. Call it before the sink is verified, which stores that."""
+    """Note in `SourceFindings` if the source is behind the nightly cursor. Call it before `verify_sink` stores that."""
     info = plugins.info
     if not (_may_be_weekly(info, index) and isinstance(source, ListsKeys)):
         return
@@ -67,7 +67,8 @@ async def compare_with_nightly_cursor(plugins: JobPlugins, index: int, source: S
 async def _may_have_rows_above(plugins: JobPlugins, index: int, sink: Sink, pair: tuple[str, str], value: Any) -> bool:
     """Check whether the copy may have a higher cursor value.
 
-    `pair`: the cursor field in the source, and its column; "" if a transform hides or changes it.
+    `pair` has the cursor field in the source and its column in the copy. The column is "" if a transform hides or
+    changes the field.
     """
     info = plugins.info
     field, column = pair
