@@ -3,8 +3,8 @@
     pipeline           runs one shard: source -> stages -> sinks -> commit
     source             reads its source
     stage              the points at which a feature can take part
-    transforms         sends its batches through the transforms
-    shared_transforms  sends the batches of many small tasks through one instance of each transform
+    transforms         sends its row batches through the transforms
+    shared_transforms  sends the row batches of many small tasks through one instance of each transform
     mask_keys          stops a table whose hashes would be made with another key
     sinks              writes to the sinks of a shard and tracks the position of each
     task_identity      the document with which a task marks a sink as its own

@@ -33,13 +33,15 @@ class SavedState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What the runs of one stream pass on to the next. Its JSON is `Bookmark.state`.
 
     Attributes:
-        run, generation: Those of the last published run.
-        cursor, notes, names, known: See `Job`.
+        run, generation: The id and the generation of the last published run.
+        cursor, notes, names, known: The cursor, the source state, the bound names and the fields seen so far, as the
+            next `Job` gets them.
         sealed: The cursor and the notes, encrypted.
-        is_lost: They are unknown, because they were left out or their key is gone.
+        is_lost: The cursor and the notes are unknown, because they were left out or their key is gone.
         settings: The mode, the cursor field and the key that the run has used. They bind the next run as long as
             `rules`, a digest of what the user has said about them, stays the same. A replacement binds nothing.
-        places, aliases: See `BookmarkDraft`.
+        places, aliases: Digests of the source's address and server, and other keys by which a job may find this
+            bookmark; see `BookmarkDraft`.
         empty_fields: Fields that were null in every row of a run. They have a column, or the user has been told.
 
     """
@@ -78,9 +80,13 @@ def add_planned_notes(job: Job, plan: FixedPlan) -> Job:
 
 
 def build_bookmark(plugins: JobPlugins, end: Checkpoint | None, *, rejected: int = 0) -> Bookmark | None:
-    """Build the bookmark of the job's run.
+    """Build the bookmark of the job's run, or return None if the run leaves none.
 
-    `end`: that of its only shard, if this job has run it. `rejected`: the number of its dead letters.
+    Args:
+        plugins: The plugins of the job.
+        end: The last checkpoint of the run's only shard, if this job has run that shard.
+        rejected: The number of the run's dead letters.
+
     """
     info = plugins.info
     job = info.job
@@ -148,7 +154,7 @@ def dismisses_rejected_rows(spec: TaskSpec) -> bool:
 
 
 def describe_rejected_rows(count: int, tables: str, rerun: Rerun | None) -> str:
-    """Word the warning about `Bookmark.rejected`. `rerun`: the remedy that reads these rows again, if any does."""
+    """Return the warning about rows that earlier calls have rejected. It suggests `rerun`, if given, as the remedy."""
     remedy = f"to copy them, remove the cause and {rerun}; " if rerun else ""
     place = f" of {tables}" if tables else ""
     return (
@@ -241,5 +247,5 @@ def select_names(names: BoundNames, stream: str) -> BoundNames:
 
 
 def select_fields(fields: Fields, stream: str) -> Fields:
-    """Leave out the other streams. A key that begins with NUL stands for the whole task."""
+    """Return the entries of one stream, or all for "". A key that begins with NUL stands for the whole task."""
     return {key: names for key, names in fields.items() if stream in ("", key) or key.startswith("\0")}

@@ -1,4 +1,4 @@
-"""Applies the transforms and the key of each table to the batches of a source that `captures_changes`.
+"""Applies the transforms and the key of each table to the row batches of a source that `captures_changes`.
 
 The fields that describe a change, such as `_change`, are taken off each record and added to its results again. So a
 transform sees only rows of the table, and can neither lose nor forge the kind of a change.
@@ -99,7 +99,7 @@ class ComparedTransforms(TracedTransforms):
 
 
 class ChangeTransforms(ShardTransforms):
-    """The transforms of all tables. Those of a table are created with its first batch."""
+    """The transforms of all tables of a change stream. Each table's transforms are created with its first row batch."""
 
     def __init__(self, plugins: JobPlugins) -> None:
         super().__init__(plugins)
@@ -136,7 +136,7 @@ class _Change(NamedTuple):
 
     Attributes:
         marks: The fields that describe the change.
-        row: Its other fields. Those of a delete may be only the key.
+        row: The fields of the table's row. A delete may have only the key.
         old: The whole row before the change, if the log has it.
 
     """
@@ -151,7 +151,13 @@ class _Change(NamedTuple):
 
 
 class TableTransforms(TracedTransforms):
-    """The transforms of one table. `plugins` has them in its spec, and `task` is the job that reports to the user."""
+    """The transforms of one table of a change stream.
+
+    Args:
+        plugins: The plugins of a derived job, whose spec has only this table's transforms.
+        task: The plugins of the original job, through which warnings reach the user.
+
+    """
 
     def __init__(self, plugins: JobPlugins, task: JobPlugins) -> None:
         info = plugins.info
@@ -201,7 +207,7 @@ class TableTransforms(TracedTransforms):
         return replace(result, schema=schema, change=change and self._hide_defaults(batch.stream, change), origins=None)
 
     def _hide_defaults(self, stream: str, step: ChangeStep) -> ChangeStep:
-        """The default of a masked column is one of its values, so it must not get into the schema of an event."""
+        """Remove the defaults of hidden key columns from a step, because an event's schema would reveal them."""
         if step.origin is None or not step.origin.key_defaults:
             return step
         hidden = self._task.binder.list_hidden_fields(stream, 0, dict(step.origin.key_defaults)) or ()
@@ -209,13 +215,13 @@ class TableTransforms(TracedTransforms):
         return replace(step, origin=replace(step.origin, key_defaults=defaults))
 
     def _has_rows(self, batch: Batch) -> bool:
-        """Tell a batch of a table without declared fields from one that only has an action."""
+        """Check whether a row batch has values of table rows, and not only an action such as a TRUNCATE."""
         if isinstance(batch.records, Columns):
             return True
         return any(record.keys() - set(self._reserved) for record in batch.records[:1])
 
     def _choose_key(self, rows: Batch) -> tuple[str, ...]:
-        """Choose the key of `[streams]`, that of the sink if the table has its fields, or else that of the source."""
+        """Choose the key from `[streams]`, else the sink's key if the table has its fields, else the source's key."""
         fields = rows.schema.fields if self._declares_fields else ()
         stream = Stream(name=rows.stream, schema=Schema(fields, self._source_key))
         traced, obstacle = streams.trace_source_key(stream, self._steps)
@@ -252,9 +258,9 @@ class TableTransforms(TracedTransforms):
     # ---- the rows of a load
 
     def _transform_page(self, batch: Batch, letters: DeadLetters) -> Batch:
-        """All rows of a page have the same kind, so it does not matter which result was made of which.
+        """Transform one page of a table's load. A dead letter that is replayed is a page of its own.
 
-        A dead letter that is replayed is a page of its own.
+        All rows of a page have the same kind of change, so the results need not be traced to their rows.
         """
         names = [name for name in list_batch_fields(replace(batch, schema=Schema())) if name in self._reserved]
         marks = narrow_batch(batch, names).records
@@ -301,7 +307,7 @@ class TableTransforms(TracedTransforms):
     def _transform_changes(self, rows: Batch, changes: Sequence[_Change], letters: DeadLetters) -> Batch:
         """Transform the new and the old rows of changes, and return the deletes, inserts and updates that follow.
 
-        `rows`: the batch without its records and without the fields that describe a change.
+        `rows` is the row batch without its records and without the fields that describe a change.
         """
         numbers = [number for number, change in enumerate(changes) if change.kind != "delete"]
         given = replace(rows, records=[changes[number].row for number in numbers])
@@ -368,7 +374,10 @@ class TableTransforms(TracedTransforms):
     def _build_records(
         self, stream: str, changes: Sequence[_Change], old: dict[int, list[Record]], new: dict[int, list[Record]]
     ) -> Iterator[Record]:
-        """Yield the deletes and the rows of each change. `old`, `new`: the results by the number of the change."""
+        """Yield the deletes and the rows that follow from each change.
+
+        `old` and `new` map the index of a change to the results of its old row and of its new row.
+        """
         holders: dict[RowKey, RowKey] = {}  # the key of a result -> the row of the source that has made it last
         # A mirror without a key finds the row to delete by all its values. Leave out those that differ in each run.
         run_fields = () if self._key or not self._mirrors else streams.list_run_fields(stream, self._steps)
@@ -442,7 +451,10 @@ class TableTransforms(TracedTransforms):
             self._require_whole_key(rows)
 
     def _require_whole_key(self, rows: Batch) -> None:
-        """Raise Permanent if the key lacks a part of the primary key. A dropped row would delete its namesakes."""
+        """Raise Permanent if the sink's key lacks a part of the primary key.
+
+        A row that a filter drops would otherwise delete the other rows that have the same key in the sink.
+        """
         if not (self._has_whole_key or self.is_opaque or self.derives_key(rows, self._source_key, self._key)):
             raise self._explain_unknown_keys(rows, f"the rows that share its key {', '.join(self._key)} cannot be told")
         self._has_whole_key = True
@@ -470,7 +482,7 @@ class TableTransforms(TracedTransforms):
         )
 
     async def _warn_of_unknown_rows(self, result: Batch) -> None:
-        """Raise one alert if a history gets a delete that does not tell its row."""
+        """Raise one alert if a history gets a delete without any field that identifies the deleted row."""
         marks = set(self._reserved)
         if not self._has_warned and any(record.keys() <= marks for record in result.records):
             self._has_warned = True

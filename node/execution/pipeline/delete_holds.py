@@ -13,7 +13,7 @@ from node.execution.host.row_origins import DeleteCount, Provenance
 
 
 def review_hold(before: Provenance, counted: DeleteCount, expect: Expectations, *, new_id: str) -> Provenance:
-    """Return the record after a run has counted its deletes. `new_id` dismisses a hold that begins now."""
+    """Return the provenance after a run has counted its deletes. A hold that begins now gets the id `new_id`."""
     doubts = dict(before.doubts)
     old_id = doubts.pop("emptied", "")
     held = before.hold or DeleteCount(missing=0, stored=0)

@@ -1,6 +1,6 @@
 """Keeps a time in the future from silently hiding later rows, for sources that do not see to that themselves.
 
-Their clock is unknown, so that of the node stands in for it. See `plugins.shared.reading.future`.
+The clock of such a source is unknown, so the node's clock is used. See `plugins.shared.reading.future`.
 """
 
 from typing import Any
@@ -14,7 +14,7 @@ from plugins.shared.reading import future
 
 
 def select_present_values(plugins: JobPlugins, batch: Batch, highest: Any) -> list[Any] | None:
-    """Return the values of a batch that may move the cursor, or None if all may. `highest`: the highest value so far.
+    """Return the values of a row batch that may move the cursor, or None if all may. `highest` is the maximum so far.
 
     Without sink keys, a cursor that stayed back would store the rows above it again. So it moves, and the run warns.
     """

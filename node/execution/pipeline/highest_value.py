@@ -28,7 +28,10 @@ async def find_highest_value(plugins: JobPlugins, index: int, sink: Sink | Track
 
 
 async def restore_cursor_value(plugins: JobPlugins, index: int, name: str, stored: Any) -> Any:
-    """Undo the conversion of a stored time. `name`: its field in the source. None: its kind there is unknown."""
+    """Convert a cursor value from a sink back to the source's form, by undoing any conversion between time zones.
+
+    `name` is the cursor field in the source. Returns None if it is unknown whether that field has a time zone.
+    """
     if ordering.get_domain(stored) != ordering.INSTANT:
         return stored
     zones = await plugins.get_time_zones(index).find_zones()

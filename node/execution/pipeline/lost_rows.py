@@ -33,7 +33,7 @@ DISMISS_RESTORED = "rewind-000000"
 REWOUND_HINT = "rewound"
 """In `Job.hints`: the indexes of the sinks for which the job has gone back."""
 _NODE_KEY_PREFIX = "\n"
-"""Begins the keys that the node itself keeps in a source state."""
+"""The prefix of the keys that the node itself keeps in a source state."""
 
 
 class Reread(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -42,7 +42,8 @@ class Reread(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         value: The cursor value at which they begin. None: all rows.
         run: The run that reads them; "" if that is left to the next one.
-        cause: "unsure": the table ends below the cursor, which the job's own filter or deletes may explain.
+        cause: Whether the table was "restored" or "emptied". It is "unsure" if the table ends below the cursor, which
+            the job's own filter or deletes may explain.
 
     """
 
@@ -52,7 +53,7 @@ class Reread(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class RewindNeeded(Permanent):
-    """The job must plan again with `rewind_job`. It has not stored a row yet. `index`: that of the sink."""
+    """The job must plan again with `rewind_job`. Nothing is stored yet. The sink at `index` lacks rows."""
 
     code = "sink-rewound"
 
@@ -67,8 +68,8 @@ class TableReview:
     """Compares the table of the sink `index` with the cursor of a run.
 
     Attributes:
-        check: What the sink has found.
-        pending: What an earlier check has stored, if no published run has read it yet.
+        check: The sink's count of its rows, and its lookup of the newest ones.
+        pending: The reread that an earlier check has stored, if no published run has carried it out yet.
         went_back: The sink's own state is older than the last run, so the whole database was restored.
         has_begun: The run may have stored its plan or its rows, so it can no longer begin elsewhere.
         keeps_marks: The last run has marked its newest rows.
@@ -171,7 +172,7 @@ class TableReview:
 
     @property
     def _dismisses_restore(self) -> bool:
-        """With several sinks, the others would get the rows twice."""
+        """Whether the user accepts a restored table. Never with several sinks, as the others would get rows twice."""
         spec = self._info.spec
         dismiss = spec.expect.dismiss
         return len(spec.sink) == 1 and DISMISS_RESTORED in ([dismiss] if isinstance(dismiss, str) else dismiss)
@@ -199,7 +200,7 @@ class TableReview:
         return is_older if self._info.trace_cursor_field() else self.is_settled
 
     async def _find_highest_value(self) -> Any:
-        """Return it in the spelling of the cursor; None if the two cannot be compared."""
+        """Return the table's highest cursor value, formatted like the cursor; None if the two cannot be compared."""
         cursor = self._info.job.cursor
         highest = await find_highest_value(self.plugins, self.index, self.sink)
         return spell_like(highest, cursor) if ordering.get_domain(highest) == ordering.get_domain(cursor) else None
@@ -211,7 +212,7 @@ class TableReview:
         return not (self.check.is_shared or has_later_rows or is_unordered)
 
     async def _renew_reread(self, pending: Reread) -> Reread:
-        """Let a new run take over. The table may have been restored from a still older backup meanwhile."""
+        """Assign a pending reread to this run. Lower its start if a still older backup was restored meanwhile."""
         if self.has_begun:
             return pending
         value = pending.value
@@ -238,7 +239,7 @@ class TableReview:
         return reread
 
     def _warn_of_erased_rows(self) -> None:
-        """The text has no count, so that the checks before and after a run give one warning."""
+        """Warn that rows were deleted. The text has no count, so the checks before and after a run give one warning."""
         remedy = "" if self._appends else f"; to bring them back, {self._info.suggest_rerun('reload')}"
         self.plugins.notices.warn(f"rows were deleted from {self._table} since the last run, and stay deleted{remedy}")
 

@@ -10,7 +10,7 @@ A binding has a salted, slow hash of the key of a `hash` mask, and is kept in `B
 
 The identity in a sink gets the bindings before the first row is written. So they outlive a report that a node could not
 send before it died, and they serve a command or a task that does not have the state of the copy.
-A task that is new in a shared table, such as each task of a batch, also compares its keys with those of other writers.
+A task that is new in a shared table, as in a task batch, also compares its keys with the keys of other writers.
 A site cannot read its sink. Its buffer stores the keys with each commit instead, and they count before any binding.
 
 Invariant: the hashes that a task has made with one secret since a table was last replaced all have the same key.
@@ -34,17 +34,23 @@ from plugins.changes.stops import MASK_KEY_CODE
 from plugins.shared.tables.scopes import name_main_task
 
 _ITERATIONS = 100_000
-"""Of PBKDF2 (RFC 8018): some tens of milliseconds, once in a process for each salt and key."""
+"""The number of PBKDF2 iterations (RFC 8018). They take tens of milliseconds, once per process, salt and key."""
 _PREFIX = "(mask key) "
-"""Begins the name under which a binding is kept. Its JSON follows."""
+"""The prefix of the name under which a binding is kept in `BoundNames.bound`. The binding's JSON follows."""
 
 
 class KeyBinding(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Records which mask key the rows of a copy were hashed with.
 
-    `salt` is stored, because a task that is moved may get another id, and a worker may have chosen it.
+    Attributes:
+        secret: The name of the secret that holds the key.
+        salt: The salt of `check_value`. It is stored because a task that is moved may get another id, and because a
+            worker may have chosen it.
+        check_value: A slow hash of the key, by which a changed key is noticed.
+        run: The run that has made the binding.
+        generation: The generation for which the key is bound to a table. None if it is bound to a run.
+        reset: The refresh of a change stream's table that the binding belongs to; see `TableRules.refreshed`.
 
-    `run`: the run that has made it. `generation`: None for the binding of a run. `reset`: see `TableRules.refreshed`.
     """
 
     secret: str
@@ -92,16 +98,16 @@ def bind_solo_keys(plugins: JobPlugins, *, is_resumed: bool) -> None:
 
 
 def bind_mask_keys(plugins: JobPlugins, transforms: Sequence[Transform], batch: Batch, published: str | None) -> None:
-    """Bind the keys of the job's transforms to the table of a batch. Raises Permanent if it has other ones.
+    """Bind the keys of the job's transforms to the table of a row batch. Raises Permanent if it has other keys.
 
-    `published`: for a replay or a comparison, the run that the sink has published, or "" if it cannot tell. A replay
+    For a replay or a comparison, `published` is the run that the sink has published, or "" if unknown. A replay
     then takes the run of its dead letter, because a run that replaces the table also discards the earlier dead letters.
     """
     info = plugins.info
     job = info.job
     table = batch.stream if info.follows_log else info.stream_name  # a replay cannot name a single stream
     replay = job.replay
-    # A replay has one dead letter in each batch, and its positions count from 1.
+    # A replay has one dead letter in each row batch, and its positions count from 1.
     letter_run = replay.letter_runs[batch.end - 1] if replay and replay.letter_runs else ""
 
     for step, secret, key in _iter_mask_keys(plugins, transforms, table):
@@ -168,7 +174,7 @@ def discard_new_bindings(plugins: JobPlugins) -> None:
 
 
 def recover_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory, *, is_own: bool) -> None:
-    """Take the bindings from the identity in a sink. Those of another task count only if its rows are kept."""
+    """Take the bindings from the identity in a sink. Another task's bindings count only if its rows are kept."""
     info = plugins.info
     generation = info.job.generation
     if is_own:
@@ -181,13 +187,13 @@ def recover_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history:
 
 
 def adopt_bindings(plugins: JobPlugins, stored: Sequence[KeyBinding], history: SinkHistory) -> None:
-    """Let a comparison without state use the keys of the rows that a sink has. `stored`: from its identity."""
+    """Let a comparison without state use the mask keys of a sink's rows, which are `stored` in the sink's identity."""
     for binding in _iter_stored(stored, history.generation, history.run):
         _record_binding(plugins, plugins.info.stream_name, replace(binding, run="", generation=None))
 
 
 def warn_of_earlier_keys(plugins: JobPlugins, stored: Sequence[KeyBinding]) -> None:
-    """Warn if a history that is never replaced starts over with another key. `stored`: from its identity."""
+    """Warn if a history that is never replaced starts over with another key than the one `stored` in its identity."""
     now = (plugins.info.job.generation, _find_newest_reset(plugins.info))
     for secret in _list_secrets(plugins.info):
         versions = {(binding.generation or 0, binding.reset): binding for binding in stored if binding.secret == secret}
@@ -244,7 +250,7 @@ def _find_newest_reset(info: JobInfo) -> int:
 
 
 def _iter_stored(stored: Sequence[KeyBinding], generation: int, run: str) -> Iterator[KeyBinding]:
-    """Yield the bindings of the rows that a sink has in a generation. `run`: the one that it has published, if any."""
+    """Yield the bindings of the rows that a sink has in a generation. `run` is its published run, if any."""
     for secret in sorted({binding.secret for binding in stored}):
         known = [binding for binding in stored if binding.secret == secret]
         yield from _select_of_table(known, generation, 0) or (_select_of_run(known, run) if run else ())
@@ -264,7 +270,10 @@ def _select_of_buffer(plugins: JobPlugins, table: str, secret: str, reset: int) 
 
 
 def _select_before_reload(plugins: JobPlugins, known: Sequence[KeyBinding], reset: int) -> list[KeyBinding]:
-    """A site that has lost its buffer reloads in a new generation, but its sink keeps the rows of the last one."""
+    """Select the bindings of the previous generation if a site is reloading, and none otherwise.
+
+    A site that has lost its buffer reloads in a new generation, but its sink keeps the rows of the previous one.
+    """
     generations = [binding.generation for binding in known if binding.generation is not None]
     earlier = [generation for generation in generations if generation < plugins.info.job.generation]
     if not (earlier and plugins.buffer_status.is_reload and _keeps_rows(plugins.info)):
@@ -277,7 +286,7 @@ def _select_of_run(known: Sequence[KeyBinding], run: str) -> list[KeyBinding]:
 
 
 def _select_latest(known: Sequence[KeyBinding], run: str) -> list[KeyBinding]:
-    """Select the last bindings that were made up to a run; "": up to now."""
+    """Select the latest bindings that were made in or before `run`, or the latest of all if `run` is ""."""
     earlier = [binding for binding in known if binding.run <= run or not run]
     latest = max((binding.run for binding in earlier), default="")
     return [binding for binding in earlier if binding.run == latest]
@@ -296,7 +305,7 @@ def _check_masked_letter(info: JobInfo, known: Sequence[KeyBinding], run: str, k
 
 
 def _bind_run_key(plugins: JobPlugins, secret: str, key: str) -> None:
-    """Record only a change, so that the bindings do not grow with the number of runs."""
+    """Bind a key to the job's run, unless earlier runs had the same key. So the bindings do not grow with each run."""
     run = plugins.info.job.sink_run
     current = _select_of_run(_list_known(plugins, plugins.info.stream_name, secret), run)
     if not current or (current[0].run != run and not all(binding.has_key(key) for binding in current)):
@@ -314,9 +323,10 @@ def _create_binding(plugins: JobPlugins, secret: str, key: str, run: str) -> Key
 
 
 def _choose_salt(plugins: JobPlugins, secret: str) -> str:
-    """Let the small tasks of a worker share a salt, because a check value costs far more than such a task.
+    """Choose the salt of a new binding.
 
-    The shards, targets and sites of a task must arrive at the same binding, so they derive theirs.
+    The small tasks of a worker share a salt, because computing a check value costs far more than such a task. The
+    shards, targets and sites of a task must arrive at the same binding, so they derive the salt from the task's id.
     """
     info = plugins.info
     is_only_job = info.job.key.kind == JobKind.SOLO and not (info.writes_to_buffer or info.job.target)
@@ -326,7 +336,7 @@ def _choose_salt(plugins: JobPlugins, secret: str) -> str:
 
 
 def _derive_salt(info: JobInfo) -> str:
-    """All sites of a task use its id in the main mesh, which can then compare their keys."""
+    """Derive a salt from the task's id. All sites use its id in the main mesh, which can then compare their keys."""
     task = info.spec.sink[0]["task"] if info.writes_to_buffer else info.job.key.task
     if info.job.target:
         task = name_main_task(task)

@@ -59,9 +59,9 @@ class OtherOwners:
     """The tasks that keep a job out of its sink, or whose place it may take.
 
     Attributes:
-        obstacle: The one that a refusal names. None if the job could join them, but begins a refresh.
+        obstacle: The task that a refusal names. None if the job could join them, but begins a refresh.
         are_deleted: All of them are deleted, and this kind of job can take a sink over.
-        generation: The newest one in which they have written.
+        generation: The newest generation in which they have written.
 
     """
 
@@ -88,7 +88,11 @@ def may_take_over(info: JobInfo) -> bool:
 
 
 def _can_take_over(info: JobInfo) -> bool:
-    """An inspection has asked before the run. A change stream joins a table, and a scope has only a part of one."""
+    """Check whether this kind of job can take a table over from deleted tasks.
+
+    Its source must be replayable. A command cannot, because its inspection has asked the user before the run. Nor can a
+    change stream, which joins a table, or a site or a target, which has only a part of one.
+    """
     job = info.job
     return info.replayable and not (job.run_policy.inspects_sinks_first or job.site or job.target or info.follows_log)
 
@@ -100,7 +104,7 @@ def find_obstacle(info: JobInfo, index: int, writers: Sequence[OtherWriter]) -> 
 
     job = info.job
     upserts = info.spec.sink[index].get("mode") == "upsert"
-    # A command sets `accept_sink` by itself after its inspection, so only that of a task is the user's decision.
+    # A command sets `accept_sink` by itself after its inspection, so the flag is the user's decision only in a task.
     is_accepted = job.past is not None and job.past.accept_sink and not job.run_policy.inspects_sinks_first
     for writer in writers:
         # A legacy identity has no tenant. An upsert could join any table then, so that alone does not stop one.
@@ -280,7 +284,10 @@ def _list_used_bindings(info: JobInfo, index: int, history: SinkHistory) -> list
 
 
 async def _look_up_writer(plugins: JobPlugins, writer: OtherWriter) -> OtherWriter:
-    """Add what the mesh knows. An id derives from a name, so only the time of the submit proves the same task."""
+    """Return the writer with its name and whether it was deleted, as far as the mesh knows it.
+
+    A task's id derives from its name, so only the time of the submit proves that it is the same task.
+    """
     owner = await plugins.find_sink_owner(name_main_task(writer.task))
     if owner is None:
         return writer

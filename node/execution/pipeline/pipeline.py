@@ -1,6 +1,6 @@
-"""Runs one shard: reads batches from the source, passes them through the stages, writes them and commits.
+"""Runs one shard: reads row batches from the source, passes them through the stages, writes them and commits.
 
-It knows no feature. Each feature is a `Stage`, and `stages.assembly` chooses those of a job.
+It knows no feature. Each feature is a `Stage`, and `stages.assembly` chooses the stages of a job.
 
 Invariants:
 
@@ -46,9 +46,12 @@ from node.execution.pipeline.stage import ReadTaskBatch, Stage
 
 
 class Pipeline:
-    """The engine of one shard. `progress` sends the progress reports; the caller sends the last report.
+    """Moves the rows of one shard from its source through the stages into its sinks, and commits them.
 
-    `done`: the source was read to its end and all sinks have committed.
+    Attributes:
+        progress: Counts the records and sends the progress reports. The caller sends the last report.
+        done: Whether the source was read to its end and all sinks have committed.
+
     """
 
     def __init__(
@@ -73,7 +76,7 @@ class Pipeline:
         self._bytes = 0
         self._dirty = False
         self._may_flush = self._continues = False
-        """The last batch forbids a commit; see `ChangeStep`."""
+        """`_continues` is set while the last row batch forbids a commit; see `ChangeStep`."""
         self._exhausted = False
 
     @property
@@ -227,7 +230,7 @@ class Pipeline:
             await self._shield_commit(self._sinks.finish_run(to, self.progress.count_publishable_records()))
 
     async def _fetch_batch(self, read_next: ReadTaskBatch) -> Batch | None:
-        """Fetch the next batch. Returns None if the source ended, the job must stop, or a background commit failed."""
+        """Fetch the next row batch, or None if the source ended, the job must stop, or a background commit failed."""
         self._step = self._source.step
         # A job that drains or has run out of time still commits the batches that it has in memory.
         is_in_memory = self._source.has_read_ahead and self._control.stop_reason is not StopReason.STOP
@@ -247,7 +250,7 @@ class Pipeline:
         return batch
 
     async def _process_batch(self, batch: Batch) -> None:
-        """Send one batch through the stages and sinks, then commit or report if that is due."""
+        """Send one row batch through the stages and sinks, then commit or report if that is due."""
         await self._await_background_commit()
         self._dirty |= self._source.advance(batch)
         self._bytes += batch.bytes
@@ -331,7 +334,7 @@ class Pipeline:
         self.progress.count_written_records(written=-unwritten)
 
     async def _write_checkpoint(self, *, last: bool) -> None:
-        """Commit everything written so far. `last`: the job's last report follows, so send no progress report."""
+        """Commit everything written so far. With `last`, send no progress report, because the last report follows."""
         to = Checkpoint(self._source.position, max_cursor=self.progress.pending_cursor)
         self._dirty = False
         self._bytes = 0

@@ -1,7 +1,7 @@
 """Counts the records of a shard and reports its progress.
 
 Reports between commits show what was read so far. Their position, `written`, `max_cursor` and dead letters cover
-committed batches only, and so does everything in the last report. The next attempt reads the rest again.
+committed row batches only, and so does everything in the last report. The next attempt reads the rest again.
 """
 
 from collections.abc import Callable, Sequence
@@ -64,7 +64,7 @@ class ShardProgress:
     def __init__(self, plugins: JobPlugins, cadence: Cadence, emit: Callable[[JobReport], None]) -> None:
         self._job = job = plugins.info.job
         self._reported_records = self._job.results.records if self._job.results else 0
-        """Those that the steward has from earlier attempts at a solo job."""
+        """The number of written records that earlier attempts at a solo job have reported to the steward."""
         self.cadence = cadence
         self._emit = emit
         self._field = (job.since.field or None) if job.since else None
@@ -72,14 +72,14 @@ class ShardProgress:
         self._now = plugins.process_host.monotonic
         self._reported_at = self._lap_at = self.committed_at = self._now()
         self.is_first_pass = True
-        """Records count only in the first pass over the source; see `sinks`."""
+        """Whether this is the first pass over the source. Records are counted only in that pass; see `sinks`."""
         self._spent = dict.fromkeys(STAGES, 0.0)
 
         self._live = JobCounts()
         self._recurring = bool(plugins.info.spec.name or plugins.info.spec.is_recurring)
         self._streams: dict[str, StreamProfile] = {}
         self.first_fields: list[str] = []
-        """The fields of the first batch that had no value for the cursor."""
+        """The fields of the first row batch that had no value for the cursor."""
 
         self._pending_cursor = self._max_cursor = resume_maximum(job.max_cursor)
         self._cursor_is_text = is_text_cursor(job.since.value) if job.since else False
@@ -99,7 +99,7 @@ class ShardProgress:
         self._reached: Position = None
         self._plugins = plugins
         self.start: Position = None
-        """The position at which the uncommitted batches begin."""
+        """The position at which the uncommitted row batches begin."""
 
     @property
     def max_cursor(self) -> Any:
@@ -126,7 +126,7 @@ class ShardProgress:
         return self._live.read > 0
 
     def count_publishable_records(self) -> int | None:
-        """Count the records that a commit would leave in the sink. None: unfit to publish, or dead letters wait."""
+        """Count the sink's records after a commit. None if the run may not be published, or dead letters wait."""
         live = self._live
         records = (self._initial_records or 0) + live.written
         obstacle = explain_unusable_run(live.read, records, live.drops, min_records=self._job.min_records)
@@ -168,7 +168,11 @@ class ShardProgress:
                 self._streams[batch.stream] = update_profile(profile, sample, others)
 
     def _sample_records(self, batch: Batch) -> Sequence[Record]:
-        """Decoding `EncodedRows` counts the values that it changes. But the sinks get them as they were."""
+        """Return the first records of a row batch, as a sample for the stream's profile.
+
+        Decoding `EncodedRows` counts the values that it changes. That count is undone, because the sinks get the rows
+        as they were.
+        """
         changed = self._plugins.notices.pending.changed
         sample = list_first_records(batch.records, SAMPLE_SIZE)
         self._plugins.notices.pending.changed = changed
@@ -189,7 +193,7 @@ class ShardProgress:
         self._plugins.new_fields = self._live.fields
 
     def advance_cursor(self, batch: Batch) -> None:
-        """Include the batch in the highest value of the incremental field."""
+        """Include a row batch in the highest value of the incremental field."""
         if (field := self._field) is not None:
             values = list_cursor_values(batch.records, field) if batch.max_cursor is None else [batch.max_cursor]
             highest = self._pending_cursor.include_values(values)
@@ -199,7 +203,7 @@ class ShardProgress:
                 self.first_fields = list(list_batch_fields(batch))
 
     def count_written_records(self, *, written: int = 0, skipped: int = 0) -> None:
-        """Count a batch that the sinks have taken."""
+        """Count the records of a row batch that the sinks have taken, and the records that were skipped."""
         self._live.written += written
         self._live.skipped += skipped
 
@@ -210,7 +214,7 @@ class ShardProgress:
         return self.letters.uncommitted if stable_positions else add_digests(self.letters.uncommitted, self.start)
 
     async def store_letters(self, letters: Sequence[DeadLetter]) -> bool:
-        """Write dead letters to the task's ledger. False: the reports must carry them instead. Raises Retryable."""
+        """Write dead letters to the task's ledger. Returns False if reports must carry them. Raises Retryable."""
         job = self._job
         ask = self._plugins.process_host.ask
         if ask is None or job.replay:
@@ -232,7 +236,11 @@ class ShardProgress:
     def mark_committed(self, to: Position | None, *, moved: bool, stored: bool) -> None:
         """Mark everything read so far as committed.
 
-        `moved`: `to` is now the lowest position of all sinks. `stored`: the ledger already has the dead letters.
+        Args:
+            to: The position of the commit.
+            moved: Whether `to` is now the lowest position of all sinks.
+            stored: Whether the ledger already has the dead letters. Otherwise the next report carries them.
+
         """
         self._live.dead = self.letters.count
         self.committed_at = self._now()
@@ -250,7 +258,7 @@ class ShardProgress:
             self.position = to
 
     def roll_back(self) -> None:
-        """Discard the counts of uncommitted batches."""
+        """Discard the counts of uncommitted row batches."""
         self.letters.drop_uncommitted_letters()
         self._plugins.notices.pending.changed = {}
         self._live = msgspec.structs.replace(self.counts)
@@ -276,7 +284,7 @@ class ShardProgress:
             self.send_report(now)
 
     def report_commit(self, *, has_letters: bool) -> None:
-        """A change stream may commit many times a second, so not each of its commits gets a report."""
+        """Report a commit. A change stream commits often, so it reports only when due or when it has dead letters."""
         if has_letters or not self._plugins.info.captures_changes:
             self.send_report(self.committed_at)
         else:
@@ -299,7 +307,7 @@ class ShardProgress:
         }
 
     def _complete_counts(self, counts: JobCounts) -> JobCounts:
-        """Add what does not wait for a commit."""
+        """Return the counts with the committed `written`, and with the bound names, writes and warnings so far."""
         counts = msgspec.structs.replace(
             counts,
             written=self.counts.written,

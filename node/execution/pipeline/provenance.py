@@ -30,7 +30,7 @@ from node.spec.write_modes import hash_filter
 from plugins.capabilities import DeletesByKey, require_capability
 
 ALL_REWINDS = "rewind"
-"""Begins the id of each warning that can be dismissed. Alone, it stands for those that the source went back."""
+"""The prefix of the id of each dismissible warning. Alone, it dismisses all warnings that the source went back."""
 DELETED_KEY_DAYS = 35
 """How long `Provenance.deleted_keys` remembers a key."""
 
@@ -57,18 +57,18 @@ def can_read_copy(info: JobInfo, index: int) -> bool:
 
 
 def can_delete_by_key(info: JobInfo, index: int) -> bool:
-    """Like `can_read_copy`, for a sink that `DeletesByKey`."""
+    """Check whether the sink is one table that runs within the job, can be read back, and can delete rows by key."""
     plugin = str(info.spec.sink[index]["plugin"])
     return can_read_copy(info, index) and issubclass(info.registry.get_sink(plugin), DeletesByKey)
 
 
 def count_days(plugins: JobPlugins) -> int:
-    """Return today's key in `Provenance.deleted_keys`."""
+    """Count the days since the Unix epoch. The result is today's key in `Provenance.deleted_keys`."""
     return int(plugins.process_host.clock() // 86_400)
 
 
 def will_track_keys(before: Provenance, info: JobInfo, index: int) -> bool:
-    """Return what `Provenance.tracks_keys` is from the job's run on."""
+    """Check whether the sink records the job's keys from this run on: the job has had a cursor and `on_delete`."""
     has_cursor = before.has_cursor or info.job.mode == "incremental"
     return has_cursor and (before.has_deleted or deletes_rows(info.spec.sink[index]))
 
@@ -82,7 +82,7 @@ async def start_tracking_keys(plugins: JobPlugins, index: int, sink: Verifiable)
 
 
 async def compare_highest_values(plugins: JobPlugins, index: int, sink: Sink) -> None:
-    """Notice a source that went back in a run without a cursor, such as a reload. The copy's rows take its place."""
+    """Notice that the source went back, in a run without a cursor such as a reload, by comparing it with the copy."""
     info = plugins.info
     findings = plugins.source_findings
     if not (sweeps_by_keys(info, index) and info.job.cursor is None and findings.highest is not None):
@@ -107,7 +107,7 @@ async def clear_settled_rewind(plugins: JobPlugins, index: int, sink: Sink, befo
 
 
 def advance_provenance(before: Provenance, plugins: JobPlugins, index: int, history: SinkHistory) -> Provenance:
-    """Return the record that holds from the job's run on. All jobs of a run may repeat this."""
+    """Return the provenance that holds from the job's run on. All jobs of a run may repeat this."""
     info = plugins.info
     findings = plugins.source_findings
     job = info.job
@@ -162,7 +162,7 @@ def _hides_added_rows(before: Provenance, info: JobInfo, index: int, history: Si
 def infer_provenance(
     info: JobInfo, index: int, history: SinkHistory, *, had_cursor: bool, is_same_source: bool
 ) -> Provenance:
-    """Build the record of rows that were written without one; see `TaskIdentity.provenance`."""
+    """Build the provenance of rows that were written without one; see `TaskIdentity.provenance`."""
     provenance = Provenance(generation=history.generation, has_cursor=had_cursor)
     if not is_same_source:
         return replace(provenance, doubts={"other-source": build_dismissal_id("other-source")})

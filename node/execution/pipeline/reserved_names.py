@@ -11,7 +11,7 @@ from node.execution.host.plugins import JobPlugins
 
 
 def rename_reserved_fields(batch: Batch, reserved: Collection[str], plugins: JobPlugins | None) -> Batch:
-    """Return the batch with other names for its `reserved` fields. `plugins`: the job that tells the user so."""
+    """Return the row batch with other names for its `reserved` fields. With `plugins`, the job tells the user so."""
     fields = list_batch_fields(batch)
     names = {name: rename_reserved_field(name, fields) for name in fields if name in reserved}
     if not names:

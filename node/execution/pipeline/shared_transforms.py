@@ -1,7 +1,7 @@
-"""Sends the batches of many small tasks through one instance of each transform; see `node.execution.jobs.small_tasks`.
+"""Sends the row batches of many small tasks through one instance of each transform; see `jobs.small_tasks`.
 
 A transform that runs in a thread evaluates expressions, and a query costs the same for one row as for a thousand. So
-the batches for it wait in a queue, with those of all leases that have equal transforms. Others are applied at once.
+its row batches wait in one queue for all leases with equal transforms. Other transforms are applied at once.
 
 Names are bound for each small task afterwards, by the code of a shard. A small task gets no result if that would take
 more: a dead letter, a notice or an error. Its own pipeline then transforms its rows again, which has no side effect.
@@ -26,11 +26,11 @@ from node.execution.pipeline.transforms import ShardTransforms
 from plugins.capabilities import TransformsManyRuns, require_capability
 
 CALL_INTERVAL = 0.05
-"""The least seconds between the starts of two calls from a queue. The first batch waits for nothing."""
+"""The least seconds between the starts of two calls from a queue. The first row batch waits for nothing."""
 MAX_CALL_RECORDS = 20_000
 
 StepResults = list[Batch]
-"""What each transform has made of one batch."""
+"""The result of each transform, in order, for one row batch."""
 
 
 def can_share_transforms(info: JobInfo) -> bool:
@@ -40,7 +40,7 @@ def can_share_transforms(info: JobInfo) -> bool:
 
 
 class SharedTransforms:
-    """The transforms of one lease. `plugins`: those of the lease, which get the bindings of its mask keys."""
+    """The transforms that the tasks of one lease share. Their mask keys are bound in the lease's `plugins`."""
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
@@ -79,7 +79,7 @@ class SharedTransforms:
             return None
 
     def apply_steps(self, batches: Sequence[Batch]) -> Sequence[StepResults | None]:
-        """Send the batches through all transforms. If one batch has a notice, none has a result. Raises any error."""
+        """Send row batches through all transforms. If one has a notice, none has a result. Raises any error."""
         steps: list[StepResults] = [[] for _ in batches]
         for transform in self._transforms:
             given = [msgspec.structs.replace(batch, rejected=(), dropped=()) for batch in batches]
@@ -93,7 +93,7 @@ class SharedTransforms:
         return steps
 
     async def apply_in_thread(self, batches: Sequence[Batch]) -> Sequence[StepResults | None]:
-        """Do what `apply_steps` does. After an error no batch has a result, and the task concerned meets it again."""
+        """Run `apply_steps` in a thread. After an error no row batch has a result, and each task transforms its own."""
         with suppress_shortcut_error(self._plugins.notices.log_event):
             return await TransformThread(self._shared).run(lambda: self.apply_steps(batches))
         return [None] * len(batches)
@@ -110,7 +110,7 @@ _NO_LETTERS = DeadLetters("", secrets=set())
 
 
 class _AppliedTransforms(ShardTransforms):
-    """The transforms of one small task, whose results for its batch are known already."""
+    """The transforms of one small task, whose results for its row batch are known already."""
 
     def __init__(self, plugins: JobPlugins, transforms: list[Transform], results: StepResults) -> None:
         super().__init__(plugins)
@@ -127,7 +127,7 @@ class _Request(NamedTuple):
 
 
 class _TransformQueue:
-    """The batches that wait for equal transforms. It is in `shared` under its `key` for as long as there are any."""
+    """A queue of row batches that wait for equal transforms. It stays in `shared` under `key` until it is empty."""
 
     def __init__(self, transforms: SharedTransforms, shared: dict[Hashable, Any], key: Hashable) -> None:
         self._transforms = transforms

@@ -91,8 +91,13 @@ async def verify_sink(
 ) -> None:
     """Check the sink against the task's past, and store the task's identity there. Raises SinkConflict.
 
-    `task`: the id of a task in a bundle. `may_rewind`: the run is about to begin, and the caller handles
-    RewindNeeded.
+    Args:
+        plugins: The plugins of the job.
+        index: The position of the sink in the task's spec.
+        sink: The open sink.
+        task: The id under which the sink knows the task. By default, the id of the job's task.
+        may_rewind: Whether the run is about to begin, and the caller handles `RewindNeeded`.
+
     """
     info = plugins.info
     job = info.job
@@ -206,11 +211,11 @@ def _trace_provenance(plugins: JobPlugins, index: int, sink: SinkState) -> Prove
 
 
 async def _recall_published_identity(sink: Verifiable, task: str, state: SinkState) -> str | None:
-    """Return the `before_refresh` of a run that begins a new generation."""
+    """Return the encoded identity to restore if this refresh fails; see `TaskIdentity.before_refresh`."""
     known = state.identity
     if known is None:
         return None
-    if known.generation > state.history.generation:  # it is that of an earlier attempt
+    if known.generation > state.history.generation:  # an earlier attempt has stored it
         return known.before_refresh
 
     # Some sinks show the rows of a refresh at once. In an emptied table, those must not bring the old cursor back.
@@ -340,7 +345,7 @@ async def store_fingerprint(plugins: JobPlugins, index: int, sink: Sink) -> None
 
 
 def encode_published_identity(plugins: JobPlugins, index: int, fingerprint: str) -> str:
-    """Return the identity that a sink has after the job's run is published. `fingerprint`: "" if there is none."""
+    """Return the identity that a sink has after the job's run is published. `fingerprint` may be ""."""
     job = plugins.info.job
     assert job.past is not None
     published = (job.generation, job.sink_run) if fingerprint else None
@@ -353,7 +358,7 @@ def accepts_history(plugins: JobPlugins, history: SinkHistory, has_lost_rows: bo
 
     A sink calls this before it stores and publishes a whole run in one commit; see `node.execution.jobs.small_runs`.
     It has no trace of that run yet. False is no error: the run then takes the usual steps, including `verify_sink`.
-    A small run has only one sink, whose index is 0. `has_lost_rows`: it has fewer rows than its last run has left.
+    A small run has only one sink, whose index is 0. With `has_lost_rows`, it has fewer rows than its last run left.
     """
     info = plugins.info
     job = info.job
@@ -458,7 +463,8 @@ async def require_shards(
 ) -> None:
     """Raise ShardsLost unless the sink has every shard at the position that the shard reported.
 
-    `reported`: shard -> `hash_position`. A queue cannot deliver lost records again, so it raises SinkConflict.
+    `reported` maps each shard to the `hash_position` of that position. If the source is a queue, which cannot deliver
+    lost records again, SinkConflict is raised instead.
     """
     job = info.job
     past = info.job.past

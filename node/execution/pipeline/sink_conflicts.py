@@ -19,7 +19,7 @@ _SINK_IS_AHEAD = (StartReason.SINK_AHEAD, StartReason.MISSED_EDIT, StartReason.U
 
 
 class SinkConflict(Permanent):
-    """The sink and the mesh disagree. `generation`: the newest in the sink, which a full refresh must exceed."""
+    """Raised if a sink and the mesh disagree. A full refresh must exceed `generation`, the newest in the sink."""
 
     def __init__(self, message: str, *, code: str, generation: int, fault: Fault = NO_FAULT) -> None:
         super().__init__(message, code=code, fault=fault)
@@ -59,10 +59,10 @@ def build_sink_conflict(info: JobInfo, index: int, findings: SinkFindings, refus
 
 
 def explain_unheard_run(job: Job, reason: StartReason) -> str | None:
-    """Explain a sink that is ahead of the task by a partition, if there is one. The rows are good, so no remedy is
-    offered.
+    """Return the error text for a sink that is probably ahead because of a network partition, or else None.
 
-    The run fails instead of waiting, because it has begun at a cursor that the other region has already passed.
+    The rows are good, so no remedy is offered. The run fails instead of waiting, because it has begun at a cursor that
+    the other region has already passed.
     """
     if reason not in _SINK_IS_AHEAD or job.past is None or not job.past.unheard_regions:
         return None
@@ -148,7 +148,7 @@ def _describe_gap(job: Job, findings: SinkFindings, reason: StartReason) -> str:
 def _add_remedies(
     info: JobInfo, explanation: _Explanation, acceptance: Acceptance | None, generation: int
 ) -> SinkConflict:
-    """Build the error with the ways on: a repair or else a full refresh, and accepting the sink."""
+    """Build the error with its remedies: a repair or else a full refresh, and accepting the sink."""
     if explanation.is_overlap:
         fault = Fault(cause=explanation.cause)
         return SinkConflict(explanation.text, code=explanation.code, generation=generation, fault=fault)

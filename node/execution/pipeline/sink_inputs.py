@@ -49,9 +49,9 @@ class SinkState:
     """What a sink has reported.
 
     Attributes:
-        has_leftovers: It has no identity, but has commits under the id of a first run that has not begun.
+        has_leftovers: The sink has no identity, but has commits under the id of a first run that has not begun.
         missing: Describes published records that are gone; "" if there are none.
-        doubt: See `_check_untracked_rows`.
+        doubt: Set if rows may have been inserted by hand, so that `on_delete` must not remove any.
 
     """
 
@@ -137,7 +137,10 @@ async def gather_sink_inputs(
 def compare_with_sink(
     info: JobInfo, index: int, state: SinkState, *, owners: OtherOwners | None, rows: NewestRows | None
 ) -> SinkInputs:
-    """Compare what was read with the job's past. A commit of several small tables reads their state by itself."""
+    """Compare the state of a sink with the job's past, and return the inputs for `decide_start`.
+
+    It reads nothing, so a shared commit of small tables can call it with the state that it has read itself.
+    """
     job = info.job
     past = job.past
     assert past is not None
@@ -174,7 +177,7 @@ def deduplicates_rows(info: JobInfo, index: int) -> bool:
 async def _find_identity(
     job: Job, past: TaskPast, sink: Verifiable, task: str, history: SinkHistory
 ) -> TaskIdentity | None:
-    """Return the identity in the sink, unless it is that of an earlier task which has left no rows."""
+    """Return the identity in the sink, unless it belongs to an earlier task that has left no rows."""
     identity = decode_identity(history.identity)
     is_unused = identity and _is_unused_identity(job, past, history, identity)
     if is_unused and not (await sink.read_content(task)).has_records:
@@ -193,7 +196,10 @@ def _is_unused_identity(job: Job, past: TaskPast, history: SinkHistory, identity
 
 
 async def _has_leftovers(info: JobInfo, index: int, sink: Verifiable, past: TaskPast) -> bool:
-    """The id of a named task derives from its name, so an earlier task may have left commits under the same ids."""
+    """Check whether an earlier task with the same name has left commits under the ids of this task's first run.
+
+    The id of a named task derives from its name, so both tasks use the same ids.
+    """
     job = info.job
     is_new = job.sink_run == FIRST_RUN and not (_has_job_begun(job) or past.later_runs)
     if not (info.spec.name and is_new):

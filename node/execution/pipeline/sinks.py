@@ -5,7 +5,7 @@ make that enough:
 
 - Sinks commit in the order of the spec, each after the one before it. So no sink is ahead of an earlier one,
   and the last sink has the lowest position. The shard resumes there.
-- A sink that is ahead of the reading joins at the first batch that starts exactly at its position. Usually
+- A sink that is ahead of the reading joins at the first row batch that starts exactly at its position. Usually
   there is one, because batches are cut the same way each time. If there is none, the source is read again
   from that position for this sink alone. No row is lost or duplicated; at worst it is read twice.
 
@@ -43,9 +43,10 @@ from plugins.shared.records.json_batches import to_json_batch
 
 
 class _RefusedRemovals(DeadLetters):
-    """A removal never becomes a dead letter, whose replay would store it as a row.
+    """Handles the deletes that a sink refuses. They never become dead letters, whose replay would store them as rows.
 
-    A key that does not fit its column has no row. But a constraint may keep a row from being deleted.
+    A key that does not fit its column matches no row, so that refusal is ignored. Any other, as by a foreign key
+    constraint, causes a warning.
     """
 
     def __init__(self, warn: Callable[[str], None]) -> None:
@@ -62,12 +63,21 @@ class _RefusedRemovals(DeadLetters):
 
 @dataclass(slots=True, eq=False)
 class ShardSink:
-    """One sink of a shard.
+    """One sink of a shard, with its position and its uncommitted writes.
 
-    `position`: what it has committed. `active`: it takes part in the current reading. `finished`: the source was
-    read to its end for it. `earlier_rejects`: the records that it rejects in batches that it has already
-    committed. The node that committed them may have died before it reported them. They count once the sink
-    joins exactly at its position. None: do not collect more. `after_reject`: called before a batch is written again.
+    Attributes:
+        plugin: The sink plugin.
+        step: Names the sink in error messages.
+        ordinal: The number of the sink among the source, the transforms and the sinks, for dead letters.
+        earlier_rejects: The records that the sink rejects in row batches that it has already committed. The node that
+            committed them may have died before it reported them. They count once the sink joins exactly at its
+            position. None if no more are collected.
+        position: The position that the sink has committed.
+        active: Whether the sink takes part in the current pass over the source.
+        finished: Whether the source was read to its end for this sink.
+        after_reject: Called after a record is rejected, before the rest of its row batch is written again.
+        versions: Drops the records that are older than the row with their key, if the sink needs that.
+
     """
 
     plugin: Sink
@@ -84,9 +94,9 @@ class ShardSink:
     _removals: list[RejectionTracker] = field(default_factory=list)
     warn: Callable[[str], None] = lambda _: None
     tables: set[str] = field(default_factory=set)
-    """The tables of a change stream that have batches in the next commit."""
+    """The tables of a change stream that have row batches in the next commit."""
     swaps: int = 0
-    """How many of these batches make a load visible."""
+    """The number of row batches in the next commit that make a table's load visible."""
     cipher: CheckpointCipher = NO_CIPHER
     _opened_at: Position = None
     """`position` as the sink has it, until the first commit. Its writer may have encrypted it or not."""
@@ -99,7 +109,7 @@ class ShardSink:
         return checkpoint
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
-        """Write the batch without the records that the sink rejects. Returns how many records it took."""
+        """Write a row batch without the records that the sink rejects. Returns how many records it took."""
         if batch.removes:
             await self.remove_rows(batch)
             return 0
@@ -122,7 +132,7 @@ class ShardSink:
         return taken
 
     async def remove_rows(self, batch: Batch) -> None:
-        """Write a batch that `removes`."""
+        """Delete the rows whose keys are in a row batch that has `removes` set."""
         if self.versions is not None:
             dropped = self.versions.dropped
             batch = await self.versions.drop_older_records(batch)
@@ -172,7 +182,7 @@ class ShardSink:
         self._has_announcement = False
 
     async def collect_earlier_rejects(self, batch: Batch) -> None:
-        """Collect the records that the sink rejects in a batch before its position, without writing."""
+        """Collect the records that the sink rejects in a row batch before its position, without writing."""
         if self.earlier_rejects is not None:
             await self._deliver_batch(self.plugin.check_batch, batch, self.earlier_rejects)
 
@@ -203,7 +213,7 @@ class ShardSink:
 
 
 class ShardSinks:
-    """All sinks of one shard. `step`: the sink that is running, for error messages."""
+    """All sinks of one shard. `step` names the sink that is running, for error messages."""
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
@@ -256,7 +266,7 @@ class ShardSinks:
         self.opened_at = await sink.open(context)
 
     async def finish_run(self, to: Checkpoint, records: int | None) -> None:
-        """Handle the end of the source. A subclass may publish the run. `records`: None if it must not."""
+        """Handle the end of the source. A subclass may publish the run. `records` is None if it must not."""
 
     @property
     def has_position(self) -> bool:
@@ -286,7 +296,7 @@ class ShardSinks:
                 sink.adopt_earlier_rejects(letters)
 
     def on_source_end(self, position: Position, letters: DeadLetters) -> None:
-        """Handle the end of the source at `position`: no batch will start there for the sinks at this position."""
+        """Handle the end of the source at `position`: the sinks at this position get no further row batch."""
         for sink in self._sinks:
             if not sink.active and not sink.finished and is_same_position(sink.position, position):
                 sink.adopt_earlier_rejects(letters)
@@ -328,12 +338,12 @@ class ShardSinks:
 
     @property
     def needs_commit(self) -> bool:
-        """A sink cannot hold more records without a commit."""
+        """Whether any active sink cannot hold more records without a commit."""
         return any(sink.active and sink.plugin.needs_commit for sink in self._sinks)
 
     @property
     def accepts_structs(self) -> bool:
-        """All sinks take structs in place of dicts."""
+        """Whether all sinks take structs in place of dicts."""
         return all(
             isinstance(sink.plugin, AcceptsStructs) and sink.plugin.accepts_structs and not sink.versions
             for sink in self._sinks
@@ -350,13 +360,11 @@ class ShardSinks:
 
     @property
     def all_aligned(self) -> bool:
-        """No sink waits for a reading of its own, so the last commit is the lowest position of all sinks."""
+        """Whether no sink waits for a pass of its own, so that the last commit is the lowest position of all sinks."""
         return all(sink.active or sink.finished for sink in self._sinks)
 
     async def write(self, batch: Batch, letters: DeadLetters) -> int:
-        """Write the batch to all sinks that take part. Returns how many records the last sink took (0 if it
-        takes no part).
-        """
+        """Write a row batch to all active sinks. Returns how many records the last sink took; 0 if it is inactive."""
         taken = 0
         plain = None
         for sink in self._sinks:
@@ -372,7 +380,7 @@ class ShardSinks:
         return taken
 
     async def remove_rows(self, indexes: Sequence[int], removal: Batch | None) -> None:
-        """Give a batch that `removes` to the sinks with these indexes, or warn that they cannot take it."""
+        """Give a row batch that `removes` to the sinks with these indexes, or warn that they cannot take it."""
         for index in indexes:
             sink = self._sinks[index]
             if removal is None or not sink.active:

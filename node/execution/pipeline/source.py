@@ -1,4 +1,4 @@
-"""Reads the source of one shard, and checks that its batches follow each other."""
+"""Reads the source of one shard, and checks that its row batches follow each other."""
 
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -17,7 +17,7 @@ CreateSource = Callable[[], Awaitable[Source]]
 
 
 class ShardSource:
-    """The source of one shard. Each pass over it has a new `plugin`. `step`: its name, for error messages."""
+    """The source of one shard. Each pass over it has a new `plugin`. `step` names it in error messages."""
 
     def __init__(self, plugins: JobPlugins, create: CreateSource) -> None:
         self._plugins = plugins
@@ -25,7 +25,7 @@ class ShardSource:
         self.step = plugins.info.source_step
         self.plugin: Source | None = None
         self.position: Position = None
-        """Where the last batch ended, or else where the pass began."""
+        """Where the last row batch ended, or else where the pass began."""
         self._at_first_batch = True
         self._stream: AsyncIterator[Batch] | None = None
 
@@ -36,7 +36,7 @@ class ShardSource:
 
     @property
     def repeats_batches(self) -> bool:
-        """Whether reading the committed batches again gives the same counts. A target would read them all."""
+        """Whether reading the committed row batches again gives the same counts. False for a replay or a target."""
         info = self._plugins.info
         return not (info.job.replay or info.job.target) and info.source_class.deterministic
 
@@ -58,7 +58,7 @@ class ShardSource:
         self._stream = self.plugin.collect(context)
 
     async def read_batch(self) -> Batch:
-        """Return the next batch. Raises StopAsyncIteration at the end of the source."""
+        """Return the next row batch. Raises StopAsyncIteration at the end of the source."""
         assert self._stream is not None
         batch = await self._stream.__anext__()
         check_batch_type(batch)
@@ -71,7 +71,7 @@ class ShardSource:
             await close_stream(stream)
 
     def advance(self, batch: Batch) -> bool:
-        """Move to the end of a batch. Returns whether that is a new position. Raises Permanent after a gap."""
+        """Move to the end of a row batch. Returns whether that is a new position. Raises Permanent after a gap."""
         has_moved = not is_same_position(batch.end, self.position)
 
         if self._at_first_batch and batch.records and batch.start is None and self.position is not None:
@@ -107,9 +107,12 @@ class ShardSource:
 
 
 class ReadAheadSource(ShardSource):
-    """A source that is read from its start before a pipeline exists. One that takes over fetches nothing again.
+    """A source that is read before a pipeline exists. A pipeline that takes it over fetches nothing again.
 
-    `batches`: those that were read ahead. `has_ended`: they are all that the source has.
+    Attributes:
+        batches: The row batches that were read ahead.
+        has_ended: Whether the source was read to its end.
+
     """
 
     def __init__(self, plugins: JobPlugins) -> None:
@@ -122,7 +125,7 @@ class ReadAheadSource(ShardSource):
     async def read_ahead(
         self, context: CollectContext, control: JobControl, may_go_on: Callable[[Sequence[Batch]], bool]
     ) -> None:
-        """Read to the end, unless the job must stop, a commit is due, or `may_go_on` refuses the batches so far.
+        """Read to the end, unless the job must stop, a commit is due, or `may_go_on` refuses the row batches so far.
 
         Raises the error of the source. After the first batch it is kept instead, so that a pipeline commits them first.
         """

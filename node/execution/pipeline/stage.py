@@ -47,21 +47,21 @@ class Stage:
         return context
 
     async def read(self, read_next: ReadTaskBatch) -> Batch:
-        """Return the next batch of the source, before its records are counted. StopAsyncIteration ends the source.
+        """Return the source's next row batch, before its records are counted. StopAsyncIteration ends the source.
 
         A stage may wait here: the job can still commit and stop. After a `CollectError`, earlier batches are committed.
         """
         return await read_next()
 
     async def apply(self, batch: Batch) -> Batch:
-        """Return the batch that the next stage gets, and at last the sinks. Its `start` and `end` must not change."""
+        """Return the row batch for the next stage, or else for the sinks. Its `start` and `end` must not change."""
         return batch
 
     def on_source_end(self) -> None:
-        """The source was read to its end. The last commit follows."""
+        """Called when the source has been read to its end, before the last commit."""
 
     def on_commit(self, checkpoint: Checkpoint | None) -> None:
-        """The sinks have committed all batches so far. None: they have only flushed them into an open transaction."""
+        """Called after each commit. `checkpoint` is None if the sinks have only flushed into an open transaction."""
 
     async def recover(self, error: Permanent) -> bool:  # noqa: ARG002 -- for subclasses
         """Return True if a new attempt from the last commit can avoid the error. Otherwise the job fails."""

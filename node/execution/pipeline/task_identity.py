@@ -28,25 +28,39 @@ RESUBMIT_WINDOW_MS = 86_400_000
 
 
 class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The identity of the task that writes to a sink, stored in that sink as JSON. See `TaskPast` for the fields.
+    """The identity of the task that writes to a sink, stored in that sink as JSON.
 
-    `run`, `after`: the run that began last, and the published run from whose cursor it began. A mesh that went back
-    may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
-    `keeps_rows`: see `JobInfo.keeps_deleted_rows`. `transforms`: see `hash_transforms`.
-    `row_filter`: see `hash_filter`. `topic_prefix`: that option of the sink. Version 3.0.0 has stored neither.
-    `tenant`: that of the task. `is_exclusive`: it replaces its rows or follows a log. Version 3.0.0 stores neither.
-    `name`: that of the task, for the errors of others. Version 3.1.0 does not store it.
-    `mask_keys`: the bindings that the task knows; see the module of that name.
-    `has_stale_rows`: this refresh upserts among the rows of a run that was never published; see `_has_stale_rows`.
-    `fingerprint`, `fingerprinted`: what `compute_fingerprint` returned after the run with this generation and id.
-    `is_command`: it is `collect copy`. Version 3.0.0 does not say so. `log`: set if it follows a log.
-    `before_refresh`: the identity of the rows that this run replaces; "" if there were none. See `failed_refresh`.
-    Version 3.1.0 does not store it.
-    `provenance`: set for an upsert; see the module of that name. Version 3.1.0 stores none.
-    `target_log`: set if it is a target that follows a log; see `node.targets.logs`.
-    `keeps_marks`, `reread`: see `TableReview` and `Reread`. Version 3.1.0 stores neither.
-    `time_zones`: see `node.execution.host.time_zones`. Version 3.2.0 does not store it.
-    `target_list`: see `hash_target_list`. Version 3.4.0 does not store it.
+    Older versions do not store all fields. Version 3.0.0 lacks `row_filter`, `topic_prefix`, `tenant`, `is_exclusive`
+    and `is_command`. Version 3.1.0 lacks `name`, `before_refresh`, `provenance`, `keeps_marks` and `reread`. Version
+    3.2.0 lacks `time_zones`, and version 3.4.0 lacks `target_list`.
+
+    Attributes:
+        created_ms: When the task was submitted. This tells it from other tasks with the same name.
+        request: A hash of the mesh id and the Idempotency-Key of the submit.
+        generation: The generation of the run that began last.
+        run, after: The run that began last, and the published run from whose cursor it began. A mesh that was restored
+            may repeat the id of a scheduled run, but not both ids. Full runs have no cursor, and leave them empty.
+        keeps_rows: Whether the sink keeps rows that the source has deleted; see `JobInfo.keeps_deleted_rows`.
+        has_stale_rows: Whether this refresh upserts among the rows of a run that was never published.
+        topic_prefix: The sink's option `topic_prefix`.
+        transforms, row_filter: Digests of the task's transforms and of its filter.
+        mask_keys: The bindings that record which mask keys the rows were hashed with.
+        fingerprint: The result of the sink's `compute_fingerprint`, by which edits of the rows are noticed.
+        fingerprinted: The generation and the id of the run after which the fingerprint was computed.
+        before_refresh: The encoded identity of the rows that this run replaces, or "" if there were none. It is
+            restored if the refresh fails; see `failed_refresh`.
+        tenant, name: The tenant and the name of the task. The errors of other tasks show the name.
+        is_exclusive: Whether the task replaces its rows or follows a log.
+        state_format: The `STATE_FORMAT` of the release that has stored the identity.
+        provenance: For an upsert, where its rows came from, and whether `on_delete` may remove them.
+        is_command: Whether the task is a call of `collect copy`.
+        log: The description of the change stream, if a command follows a log.
+        target_log: The state of a target that follows a log; see `node.targets.logs`.
+        keeps_marks: Whether the run marks its newest rows, so that the next run can notice a restore.
+        reread: The rows below the cursor that must be read again, if there are any.
+        time_zones: The time zones of the table; see `node.execution.host.time_zones`.
+        target_list: A digest of the task's list of targets; see `hash_target_list`.
+
     """
 
     created_ms: Millis
@@ -83,7 +97,10 @@ class TaskIdentity(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     @property
     def needs_own_table(self) -> bool:
-        """A command does not, because it looks at the rows before each run. Only a command has a fingerprint."""
+        """Whether the task cannot share its table, because it replaces the rows or follows a log.
+
+        A command can share it, because it looks at the rows before each run. Only a command has a fingerprint.
+        """
         is_exclusive = self.is_exclusive if self.tenant else not self.keeps_rows
         return is_exclusive and not (self.is_command or self.fingerprint)
 

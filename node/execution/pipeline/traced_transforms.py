@@ -27,7 +27,13 @@ Marks = Callable[[int], Record]
 
 
 class TracedRows(NamedTuple):
-    """The result of the transforms. `batch` has `origins`. `rejected`: the indexes of the rejected records."""
+    """The results of the transforms, each traced to the record that it was made from.
+
+    Attributes:
+        batch: The transformed row batch. Its `origins` give the index of each result's input record.
+        rejected: The indexes of the rejected input records.
+
+    """
 
     batch: Batch
     rejected: Collection[int]
@@ -52,8 +58,8 @@ class TracedTransforms(ShardTransforms):
     """The transforms of one stream.
 
     Attributes:
-        is_opaque: One of them could not tell what it makes of a key.
-        changes_keys: Such a transform was seen to change a key.
+        is_opaque: Whether a transform could not tell what it makes of a key.
+        changes_keys: Whether an opaque transform was seen to change a key.
 
     """
 
@@ -62,7 +68,7 @@ class TracedTransforms(ShardTransforms):
         self.is_opaque = False
         self.changes_keys = False
         self._has_declared_key = False
-        """No transform is opaque, and they were seen to derive the key."""
+        """Whether no transform is opaque, and the transforms were seen to derive the key from the given fields."""
         self._has_kept_sample = False
         self._marks: Marks = lambda _: {}
         self._rejected: set[int] = set()
@@ -71,7 +77,7 @@ class TracedTransforms(ShardTransforms):
         self._declares_fields = plugins.info.source_class.declares_fields
 
     def apply_marked(self, batch: Batch, letters: DeadLetters, marks: Marks) -> Batch:
-        """Like `apply`, but dead letters also get their `marks`. Without `origins`, all get those of the first."""
+        """Transform rows, and add their `marks` to dead letters. Without `origins`, all get the first row's marks."""
         self._marks = marks
         self._rejected = set()
         return self.apply(batch, letters)
@@ -119,7 +125,8 @@ class TracedTransforms(ShardTransforms):
     def map_keys(self, batch: Batch, *, probes: bool) -> TracedRows:
         """Return what follows from records that have only some fields; see `Transform.apply_to_keys`.
 
-        `probes`: call the opaque transforms with None in the other fields. Otherwise they are taken to change nothing.
+        With `probes`, opaque transforms are called with None in the other fields. Otherwise they are assumed to change
+        nothing.
         """
         batch = _number_records(batch)
         for index, transform in enumerate(self._transforms):
@@ -193,8 +200,15 @@ class TracedTransforms(ShardTransforms):
     def has_kept_keys(self, rows: Batch, unchanged: Batch, stored: set[RowKey], key: Sequence[str]) -> bool:
         """Check that the opaque transforms have left the keys of these rows as they are.
 
-        `unchanged`: the rows after `map_keys` without probes. `stored`: the keys of their results. A transform may give
-        each row the key of another, as `id + 1` does. So once, a few rows are transformed again on their own.
+        A transform may give each row the key of another, as `id + 1` does. So once, a few rows are transformed again on
+        their own.
+
+        Args:
+            rows: The rows before the transforms.
+            unchanged: The rows after `map_keys` without probes.
+            stored: The keys of the actual results of these rows.
+            key: The names of the key fields.
+
         """
         row_keys = [extract_row_key(record, key) for record in select_fields(unchanged.records, key)]
         if not stored.issubset(row_keys):
@@ -212,7 +226,10 @@ class TracedTransforms(ShardTransforms):
 
 
 def _keep_key(probed: Record, key: Sequence[str]) -> Record:
-    """The other fields of a probe are made up. A history may have no key, so it gets the fields that have a value."""
+    """Return only the key fields of a probe's result, because its other fields are made up.
+
+    A history may have no key. It then gets the fields that have a value.
+    """
     if key and set(key) <= probed.keys():
         return {name: probed[name] for name in key}
     return {name: value for name, value in probed.items() if value is not None}
@@ -235,7 +252,7 @@ def select_fields(records: Sequence[Record], names: Collection[str]) -> Sequence
 
 
 def narrow_batch(batch: Batch, names: Collection[str]) -> Batch:
-    """Return the batch with only these fields, and without a key."""
+    """Return the row batch with only these fields, and without a key."""
     fields = tuple(field for field in batch.schema.fields if field.name in names)
     return replace(batch, records=select_fields(batch.records, names), schema=Schema(fields))
 
@@ -283,7 +300,7 @@ def _join_batches(given: Batch, parts: Sequence[Batch]) -> Batch:
 
 
 def join_schemas(schemas: Sequence[Schema]) -> Schema:
-    """Return the schema for the records of several batches. The sink infers a type on which they do not agree."""
+    """Return the schema for the records of several row batches. The sink infers a type on which they do not agree."""
     distinct = [schema for schema, _ in itertools.groupby(schemas)]
     if len(distinct) < 2:
         return distinct[0] if distinct else Schema()

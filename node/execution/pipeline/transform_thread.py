@@ -9,15 +9,15 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 MAX_IDLE_THREADS = 64
-"""That a worker keeps for later batches."""
+"""The most idle threads that a worker keeps for later row batches."""
 _POLL_SECONDS = 0.25
 
 
 class TransformThread:
-    """Runs the transforms of one batch in a thread of their own, which can hand single steps back to the event loop.
+    """Runs the transforms of one row batch in their own thread, which can hand single steps back to the event loop.
 
     A job that is cancelled does not wait for its thread. The thread then ends after its current step.
-    `shared`: see `PluginContext`. With it, a thread that has done its work serves a later batch.
+    If `shared` is given, idle threads are kept in it for later row batches; see `PluginContext`.
     """
 
     def __init__(self, shared: dict[Hashable, Any] | None) -> None:

@@ -1,4 +1,4 @@
-"""Sends the batches of a shard through the transforms of its task."""
+"""Sends the row batches of a shard through the transforms of its task."""
 
 import asyncio
 import functools
@@ -40,7 +40,7 @@ def needs_transforms(plugins: JobPlugins) -> bool:
 
 
 class ShardTransforms:
-    """All transforms of one shard. `step`: the transform that is running, for error messages."""
+    """All transforms of one shard. `step` names the transform that is running, for error messages."""
 
     def __init__(self, plugins: JobPlugins) -> None:
         self._plugins = plugins
@@ -52,7 +52,7 @@ class ShardTransforms:
         self.needed = needs_transforms(plugins)
 
     async def open(self, stream: str = "") -> None:
-        """Create the transforms. `stream`: the table of a change stream that they are for."""
+        """Create the transforms. In a change stream, `stream` is the table that they are for."""
         self._transforms = []
         for index, table in enumerate(self._info.spec.transform):
             self.step = JobStep("transform", table["plugin"])
@@ -67,11 +67,11 @@ class ShardTransforms:
         return functools.reduce(merge_fields, (transform.new_fields for transform in self._transforms), {})
 
     async def transform_batch(self, batch: Batch, letters: DeadLetters) -> Batch:
-        """Return what `apply` does. A subclass may first create the transforms that the batch needs."""
+        """Transform a row batch, in a thread if necessary. A subclass may first create the transforms that it needs."""
         return await self.run_steps(lambda: self._transform_records(batch, letters))
 
     def bind_mask_keys(self, batch: Batch, published: str | None = None) -> None:
-        """Call it before the transformed records of this batch are written or compared; see `mask_keys`."""
+        """Check and bind the mask keys for a row batch's table. Call it before its results are written or compared."""
         bind_mask_keys(self._plugins, self._transforms, batch, published)
 
     def _transform_records(self, batch: Batch, letters: DeadLetters) -> Batch:
@@ -96,7 +96,7 @@ class ShardTransforms:
         return self._thread.call_here(step) if transform.runs_in_thread else self._thread.call_on_loop(step)
 
     def apply(self, batch: Batch, letters: DeadLetters) -> Batch:
-        """Return the transformed batch. Its `dropped` is what the transforms left out, not the source.
+        """Return the transformed row batch. Its `dropped` is what the transforms left out, not the source.
 
         A replayed dead letter resumes at the step that rejected it, because the earlier steps have already changed it.
         """
@@ -131,7 +131,7 @@ class ShardTransforms:
     def _announce_empty_table(self, received: Batch, result: Batch) -> Batch:
         """Declare the key fields of a table without rows. Only these are known of a function's result.
 
-        `received`: what the last transform got.
+        `received` is the row batch that the last transform got.
         """
         if received.start is not None or received.end is not None:
             return result
@@ -145,7 +145,7 @@ class ShardTransforms:
         return msgspec.structs.replace(result, schema=Schema(fields, key))
 
     async def list_step_fields(self, batch: Batch) -> list[list[str]]:
-        """List the fields that each transform gets from this batch, and at last those of the result."""
+        """List the fields that each transform gets from this row batch, and at last those of the result."""
         return await self.run_steps(lambda: self._trace_step_fields(batch))
 
     def _trace_step_fields(self, batch: Batch) -> list[list[str]]:

@@ -29,7 +29,7 @@ _RESPELLED_KINDS = ("date", "datetime", "timestamp", "time", "decimal", "uuid")
 
 
 class VersionFilter:
-    """Follows the versions of the keys that one shard writes into one sink. `dropped`: counts the older records."""
+    """Follows the versions of the keys that one shard writes into one sink. `dropped` counts the older records."""
 
     def __init__(self, plugins: JobPlugins, index: int, field: str) -> None:
         self._plugins = plugins
@@ -38,13 +38,13 @@ class VersionFilter:
         key = plugins.info.spec.sink[index]["key"]
         self._key = plugins.info.drop_site_field(key) if plugins.info.scope else key
         self._stored_limit = parse_version(plugins.info.job.cursor)
-        """No row of an earlier run has a higher version."""
+        """The version in the job's cursor. No row of an earlier run has a higher one."""
         self._newest: dict[RowKey, ordering.SortKey] = {}
         self._highest: ordering.SortKey | None = None
         self.dropped = 0
 
     async def drop_older_records(self, batch: Batch) -> Batch:
-        """Return the batch without the records that are older than an earlier one, or than the stored row."""
+        """Return the row batch without the records that are older than an earlier one, or than the stored row."""
         keys, versions = self._list_versions(batch)
         late = [key for key, version in zip(keys, versions, strict=True) if is_older(version, self._stored_limit)]
         stored = await self._read_stored_versions(batch, late) if late else {}
@@ -126,7 +126,7 @@ def list_values(records: Sequence[Record], name: str) -> list[Any]:
 
 
 def spell_names(batch: Batch, names: Sequence[str]) -> list[str]:
-    """Return the names as the batch spells them, because many sinks ignore their case."""
+    """Return the names as the row batch spells them, because many sinks ignore their case."""
     fields = list_batch_fields(batch)
     spellings = {field.casefold(): field for field in fields}
     return [name if name in fields else spellings.get(name.casefold(), name) for name in names]
