@@ -39,7 +39,8 @@ class RouteOptions(TypedDict, total=False):
         open: The route needs no token.
         destroys: Whether the operation can destroy data. Every route except GET must say so. If it can, the method
             takes an argument of the type `Confirmed`, and calls `require_confirmation`.
-        problems: The statuses of the method's own refusals. Those of parameters, bodies and tokens are added.
+        problems: The statuses of the method's own refusals. The statuses for invalid parameters, bodies and tokens are
+            added.
         status: The status of a successful answer; by default 200.
         answers: Status -> type of the answer, if the return type does not say it.
         answer_media: The media types of the answer. With NDJSON among them, a list is sent as lines on request.

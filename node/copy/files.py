@@ -168,12 +168,15 @@ def is_foreign_file(destination: Path, origin: str) -> bool:
 
 
 def has_other_filter(destination: Path, row_filter: str) -> bool:
-    """Compare `hash_filter` with the receipt of a file that is not foreign. That of version 3.0.0 has no filter."""
+    """Check whether the receipt of a file has another `hash_filter` than `row_filter`. The file must not be foreign.
+
+    A receipt of version 3.0.0 has no filter, and never differs.
+    """
     return _locate_receipt(destination).read_text().split(_FILTER_MARK)[1:] not in ([], [row_filter])
 
 
 def read_target_list(destination: Path) -> str:
-    """Return `hash_target_list` from the receipt of a file that is not foreign. That of version 3.4.0 has none."""
+    """Return the `hash_target_list` in the receipt of a file that is not foreign; "" in a receipt of version 3.4.0."""
     entries = _locate_receipt(destination).read_text().split()
     return next((entry.removeprefix(_LIST_MARK) for entry in entries if entry.startswith(_LIST_MARK)), "")
 

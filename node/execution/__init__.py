@@ -4,7 +4,7 @@ A job is one unit of a lease: plan a run, run one shard, or publish a finished r
 jobs this node runs. This folder carries them out and knows nothing of slots, leases or other nodes.
 
 Theory of operation. `Runner` hands each job to a worker process. There, a `JobRun` calls the handler that
-`node.job_catalog` has for the job's kind. That of a shard drives a `Pipeline`: source -> stages ->
+`node.job_catalog` has for the job's kind. A shard's handler drives a `Pipeline`: source -> stages ->
 sinks -> commit. The sinks hold the true position of a shard (see `collect_node.plugin`). After a crash the next
 attempt asks the sinks for their positions and continues there. Reports only inform the core: exactly-once
 delivery never depends on them.

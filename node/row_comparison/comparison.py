@@ -56,7 +56,8 @@ async def compare_batches(
         copy: From `Comparable.describe_copy`.
         key: The fields that identify a row. Without any, the rows are compared as multisets.
         selection: Rows outside of it are left out on both sides, so either stream may have more.
-        ignored: Fields that are not compared, such as the time of the load. Those of change capture never are.
+        ignored: Fields that are not compared, such as the time of the load. The fields that change capture adds are
+            never compared.
         limit: The most differences to list. All are counted.
 
     """

@@ -43,7 +43,7 @@ class LogState(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         task_generation, reset: The last full refresh of the task, and that of the target.
-        load_ms: That of the last run.
+        load_ms: The load time of the last run, in Unix milliseconds.
         template, address: Digests of the source, before and after the values of the target were filled in.
 
     """

@@ -45,7 +45,7 @@ from state.facts import StreamPlan, StreamState
 async def read_valid_history(plugins: JobPlugins, *, refreshes: bool) -> SinkHistory:
     """Read the history of a table, after withdrawing a failed refresh that this run does not repeat.
 
-    The refresh of a task is in its ledger, and stays due until it is published. That of a command ends with its call.
+    The refresh of a task is in its ledger, and stays due until it is published. A command's refresh ends with its call.
     """
     job = plugins.info.job
     history = await read_sink_history(plugins, 0)
@@ -80,10 +80,10 @@ class KnownTable:
     """A table of a target that an earlier run has published.
 
     Attributes:
-        plugins: Those of the target, with the states of its tables.
+        plugins: The plugins of the target, with the states of its tables.
         before: What that run has left.
         now: What this run would leave, with its plan.
-        identity: That of the last writer.
+        identity: The identity that the last writer has stored in the sink.
         is_listed: The status of the target names the table, so a command has seen it before it began.
 
     """

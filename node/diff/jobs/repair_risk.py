@@ -15,7 +15,7 @@ async def find_repair_loss(plugins: JobPlugins, task: ComparedTask, differences:
     """Return what a repair of these differences would destroy, if that is more than the faults of a copy.
 
     Args:
-        plugins: Those of the compared task, narrowed to the stream.
+        plugins: The plugins of the compared task, narrowed to the stream.
         task: The compared task.
         differences: The rows of the source, and the differences.
 

@@ -104,7 +104,7 @@ class MigrationRecord(msgspec.Struct, kw_only=True):
         existing: The statements that would drop the objects which the sink had before the migration.
         created: The same for the objects that the step "prepare" has created.
         unloaded: The tables that the step "load" copies, by their names in the source.
-        upserted: Those of them that it writes by key, without staging them. They were empty before it.
+        upserted: The tables that "load" writes by key, without staging them. They were empty before that step.
         stale: The tables that differed at the last verdict. The next call loads them again.
         loads: Counts the times that the step "load" has started over.
         caveats: The losses that the last comparison has found.

@@ -100,7 +100,10 @@ class ExpressionTranslator:
         return _negate_term(self._read_not(reader)) if reader.accept("NOT") else self._read_predicate(reader)
 
     def _read_predicate(self, reader: TokenReader) -> Term:
-        """MySQL reads a row of comparisons from the left. Those of SQLite have two ranks, and need parentheses."""
+        """Read a comparison, or in MySQL a chain of comparisons, which it evaluates from the left.
+
+        SQLite's comparison operators have two levels of precedence, so a chain needs parentheses there.
+        """
         term = self._read_test(reader, self._read_sum(reader))
         while self._is_mysql and reader.peek().keyword in (*_COMPARISONS, "IS", "<=>"):
             term = self._read_test(reader, term)

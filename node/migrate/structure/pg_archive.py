@@ -14,7 +14,7 @@ from node.migrate.structure.quoting import quote_name
 
 _OLDEST_FORMAT = (1, 12)
 _NEWEST_FORMAT = (1, 16)
-"""That of pg_dump 17 and 18."""
+"""The newest archive format that can be read. pg_dump 17 and 18 write it."""
 _NO_SECTION = 1
 """The entry, such as a comment, belongs to the section of the one before it."""
 _POST_DATA = 4

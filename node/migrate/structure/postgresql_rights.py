@@ -69,7 +69,7 @@ async def keep_revocations(
 def _add_revocations(entry: DumpEntry, rights: Sequence[_Right]) -> Iterator[DumpEntry]:
     """Yield an entry with its REVOKE statements, so that they run in the transaction that creates its object.
 
-    Those of an extension are an entry of their own, because it arrives even if they are not allowed.
+    An extension's REVOKE statements get their own entry, because it is created even if they are not allowed.
     """
     if entry.type == "EXTENSION" and rights:
         yield entry

@@ -100,7 +100,7 @@ def _build_statement(db: Database, entry: DumpEntry, phase: Phase) -> DdlStateme
 def _arrange_late_entries(db: Database, entries: Sequence[DumpEntry]) -> Iterator[DdlStatement]:
     """Give a phase to each entry that pg_dump puts after the rows.
 
-    The keys by which rows are loaded come before the rows. That of a partitioned table needs those of its parts.
+    The keys by which rows are loaded come before the rows. A partitioned table's key needs the keys of its partitions.
     """
     keys = set[tuple[str, str]]()
     for entry in entries:

@@ -62,7 +62,8 @@ def update_active_alert(
     if alert is None or (now - alert.updated_at).total_seconds() >= REFRESH_INTERVAL:
         return after
 
-    # Most examples contain a time that changes in every round. Those of these alerts, and places, must be current.
+    # Most examples contain a time that changes in every round. The examples of the following alerts, and places, must
+    # be current.
     has_stable_examples = (
         group.rule in ("dead_letters", "targets") or group.cause == CONFLICTS or is_about_region(group)
     )

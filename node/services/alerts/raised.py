@@ -104,7 +104,7 @@ class PluginAlerts:
         self._by_tenant.pop(tenant, None)
 
     def list_symptoms(self) -> Iterator[Symptom]:
-        """Yield the alerts that still hold, and forget the others. That of a stopped table outlasts ALERT_TTL."""
+        """Yield the alerts that still hold, and forget the others. A stopped table's alert outlasts ALERT_TTL."""
         oldest = read_boottime() - ALERT_TTL - self._host.settings.get(WAIT)
         open_task = cache(self._open_task)
         read_checkpoint = cache(lambda task_id: _read_checkpoint(open_task(task_id)))

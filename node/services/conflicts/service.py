@@ -113,7 +113,7 @@ class ConflictService(Service):
         return find_task_conflicts(ledger, submission)
 
     def _find_token_conflicts(self) -> list[ConflictRecord]:
-        """Return the conflicts of tokens that are still valid. Those of the others dismiss themselves."""
+        """Return the conflicts of tokens that are still valid. Conflicts of other tokens dismiss themselves."""
         records = []
         for token, record in find_token_conflicts(self._tokens.list_records(time.time())):
             is_over = self._has_ended(token)

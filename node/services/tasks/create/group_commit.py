@@ -43,9 +43,14 @@ class SubmitTerms(NamedTuple):
 class StoredTasks(msgspec.Struct):
     """The result of storing a submission of tasks.
 
-    `created`: False if the tasks existed already. `level`: the number of disks that have them.
-    `batch`: the batch that they have. That of an existing task may differ from a generated one in the request.
-    `deleted`: the ids of the tasks that an earlier request with the same key has created, and that were deleted since.
+    Attributes:
+        created: False if the tasks existed already.
+        level: The number of disks that have the tasks.
+        batch: The task batch that the tasks belong to. An existing task may be in another task batch than the one that
+            was generated for the request.
+        deleted: The ids of the tasks that an earlier request with the same key has created, and that were deleted
+            since.
+
     """
 
     created: bool

@@ -159,7 +159,7 @@ class TaskSubmits:
         """By the tenant of the sender's token."""
         self._groups = GroupCommitter(self._write_group)
         self._shapes = ShapeCache()
-        """Those of single submits."""
+        """Caches the results of checking tasks that were submitted one at a time."""
 
     @post(
         "/v1/tasks",

@@ -161,7 +161,8 @@ def describe_changed_task(reader: TaskReader, run_key: str) -> Task:
 def name_run(kind: str, reader: TaskReader, key: str, *, published: Iterable[str] = ()) -> str:
     """Name a new run so that it sorts after all runs of the task that this node knows.
 
-    `published`: runs that the sinks have. Those of another state folder may have any revision, or a later time.
+    `published` lists the runs that the sinks have. A run from another state folder may have any revision, or a later
+    time.
     """
     known = {*reader.facts.runs, *(request.run for request in reader.desired.requests)}
     known |= {format_instant_after(run) for run in published if run not in known}
