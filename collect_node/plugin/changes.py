@@ -326,13 +326,13 @@ class TableState(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     Attributes:
         version: The definition of the table, in a form that only the source understands.
-        digest, refreshed: Those of its `TableRules`.
+        digest, refreshed: The values that the table's `TableRules` had. If either changes, it is loaded again.
         live: The visible copy gets the changes. That may be so during a load too.
-        load, refreshes: Those of `ChangeStep`, while the table is being loaded.
+        load, refreshes: During a load, the id of the hidden table, and whether the user has asked for the load.
         ranges: What the load has yet to read. None: it has not begun to read.
         status: "stopped" if the table cannot be followed, and "dropped" if the source no longer has it.
         reason: Why it has this status, or why it is being loaded.
-        code: That of the error that has stopped it; "" if the catalogue shows the problem. The code and the reason stay
+        code: The code of the error that stopped it; "" if the catalogue shows the problem. The code and the reason stay
             while a new load tries whether the cause is gone.
         fault: That error as a value.
         waits: It stays stopped until the user asks for a new load, or its definition or its rules change.
@@ -435,7 +435,7 @@ class ChangePosition(msgspec.Struct, kw_only=True, omit_defaults=True):
         at: When the checkpoint was made, in seconds since the epoch.
         lag: The seconds by which the checkpoint was behind the source at that time.
         lag_bytes: The same in bytes of the log; None if the source cannot tell.
-        warnings: Those of `ChangePreview`, in the attempt that has begun to follow the log.
+        warnings: The warnings of the `ChangePreview` in the attempt that has begun to follow the log.
         sequence: The last `_sequence` of a history.
         synced_at: The checkpoint has every transaction that was visible in the source at this time.
         names: What `ChangeContext.list_names` has returned.

@@ -449,7 +449,7 @@ class Bookmark(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         source: A digest of what the run has read.
-        run, generation: Those of the run.
+        run, generation: The id and the generation of the published run.
         after: The run whose cursor it has continued; "" if there was none. None: it reads all rows each time.
         state: JSON text that only the node understands, such as the cursor and the files that were read.
         lost_runs: Runs whose rows were gone when this one began. Their bookmarks are deleted.
