@@ -26,7 +26,7 @@ class WindowBatches:
         self._emitted = context.resume
 
         self.batches: list[Batch] = []
-        """Those of this window, without their positions."""
+        """The row batches of this window, without their positions."""
         self.changed_at = time.monotonic()
         """When the last batch was added."""
         self.old_rows_remedies: dict[str, str] = {}

@@ -118,7 +118,7 @@ class UsualStatus:
     """Remembers the code of the pages of one endpoint that have rows.
 
     Args:
-        context: That of the source. Without a `job_name`, the code is remembered only by this object.
+        context: The plugin context of the source. Without a `job_name`, the code is remembered only by this object.
         endpoint: Tells the endpoint from the others of that job.
         has_siblings: Whether other requests for first pages may be under way, here or in other shards.
 

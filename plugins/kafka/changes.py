@@ -118,7 +118,7 @@ class KafkaChangesSource(ChangeSource[KafkaChangesOptions]):
         """A load is prepared at the same time as other methods run."""
         self._known: KnownValues | None = None
         self._layout: EventLayout | None = None
-        """That of the last event, or else of the first one in the topic."""
+        """The layout of the last event, or else of the first event in the topic."""
         self._noted: EventLayout | None = None
         """The layout that `origin` describes."""
         self._changes = ChangeContext()

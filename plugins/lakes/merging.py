@@ -36,7 +36,7 @@ Item = TypeVar("Item")
 def choose_schema(table: LakeTable[Any], snapshot: Snapshot | None, pending: PendingCommit) -> Schema:
     """Return the columns that a table has after a commit. Raises Permanent if they cannot hold all rows.
 
-    A commit that replaces all rows also replaces the columns of the sink. Those of the user always stay as they are.
+    A commit that replaces all rows also replaces the columns of the sink. The user's own columns never change.
     """
     staged = pending.staged
 

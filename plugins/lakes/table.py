@@ -136,7 +136,7 @@ class DataFile(msgspec.Struct, frozen=True, omit_defaults=True):
             a time is a text in UTC: "2024", "2024-01", "2024-01-31" or "2024-01-31-10". New files also contain the
             columns that they are partitioned by.
         bounds: Column -> its lowest and highest value, and its nulls. New files have them for integers, for dates as
-            days and for timestamps as microseconds. Those of an integer key let an upsert skip the file.
+            days and for timestamps as microseconds. The bounds of an integer key let an upsert skip the file.
 
     """
 
@@ -245,7 +245,7 @@ class LakeTable(ABC, Generic[OptionsT]):
     Attributes:
         metadata_folder: The folder that every table of the format has.
         partitions_empty_text: The format can tell an empty text from null in a partition value.
-        options: Those of the plugin, with the name of the stream in place of `{stream}`.
+        options: The options of the plugin, with the name of the stream in place of `{stream}`.
         store: The folder `path`.
         writer: Names the task that writes, in letters, digits and `-`. Empty for a source.
         owner: For a scope: names all scopes of the task.

@@ -107,7 +107,7 @@ class MongoSource(Source[MongoSourceOptions], HandlesFutureTimes, ListsKeys):
     reads_tables = True
     stream_options = ("stream", "collection")
     _cluster_time: str | None = None
-    """That of all collections that this instance plans."""
+    """The cluster time that is shared by all collections that this instance plans."""
 
     async def initialize(self, context: PluginContext) -> None:
         await super().initialize(context)

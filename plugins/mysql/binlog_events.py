@@ -3,7 +3,7 @@
 The formats are those of MySQL's "Replication Protocol" and MariaDB's "Binlog Events". Each event has `end`, the offset
 after it in the file that the last `Rotate` has named. Times are in seconds since the epoch.
 
-The decoder is our own because the libraries lose data. That of asyncmy 0.2 fails on decimals in JSON and on MariaDB's
+The decoder is our own because the libraries lose data. asyncmy 0.2 fails on decimals in JSON and on MariaDB's
 UUID, and takes columns from today's catalogue unchecked. `mysql-replication` 1.0 blocks the event loop. Both skip the
 events that they do not know, which include all compressed ones.
 """
@@ -62,7 +62,7 @@ class Gtid(NamedTuple):
     """The start of a transaction or of a single statement.
 
     Attributes:
-        time: That of the commit in MySQL 8. Otherwise that of the last statement, in whole seconds.
+        time: The time of the commit in MySQL 8. Otherwise the time of the last statement, in whole seconds.
         gtid: `uuid:number` or `uuid:tag:number` in MySQL, and "" if GTIDs are off. `domain-server-number` in MariaDB.
         begins: It stands for BEGIN, as in MariaDB. Otherwise a `Query` follows: BEGIN, XA START, or one that is alone.
         xa: In MariaDB, the XA transaction that this group prepares or completes; see `XaPrepare.xid`.

@@ -38,7 +38,7 @@ async def read_members(db: Mysql, table: str, column: str, declaration: str, cha
     quoted = db.quote_name(column)
     is_set = declaration.startswith("set")
     while unknown := [index for index, member in enumerate(members) if member is None]:
-        # Member n of a SET is the bit n - 1. That of an ENUM is the number n.
+        # Member n of a SET is the bit n - 1. Member n of an ENUM is the number n.
         numbers = [1 << index - 1 for index in unknown] if is_set else unknown
         row = await _find_value(db, table, quoted, numbers, is_set=is_set)
         if row is None:

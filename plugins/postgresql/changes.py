@@ -114,7 +114,7 @@ class PostgresqlChanges(SqlChangeSource[PostgresqlChangesOptions], CountsReplica
 
         self._database = ""
         self._origin: dict[str, Any] = {}
-        """That of the position."""
+        """The `origin` of the change position, which identifies the log that the position belongs to."""
         self._server_start: str | None = None
         """Identifies the server whose log is read."""
         self._published: dict[str, CatalogTable] = {}

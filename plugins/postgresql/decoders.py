@@ -164,7 +164,7 @@ class TableDecoders:
         )
 
     def _choose_decoders(self, oid: int, columns: Sequence[Column]) -> list[Callable[[str], Any] | None]:
-        """Choose the function that decodes each column. Those of enums note new labels."""
+        """Choose the function that decodes each column. The decoder of an enum also records new labels."""
         table = self._tables.by_id.get(oid)
         enums = {column.name for column in table.columns if column.is_enum} if table else set()
         known = table.labels if table else set()

@@ -1388,7 +1388,7 @@ def _add_catalog_details(column: Column, stored: StoredColumn) -> Column:
     if column.native and stored.dimensions > 1:
         column = _declare_column(column, column.native[1] + "[]" * (stored.dimensions - 1))
 
-    # A type modifier is offset by 4. That of a decimal has the precision in its upper half, and the scale below.
+    # A type modifier is offset by 4. A decimal's modifier has the precision in its upper half, and the scale below.
     modifier = stored.modifier
     if column.kind == "decimal" and modifier >= 0:
         kind, convert = describe_decimal((modifier - 4) >> 16, (modifier - 4) & 0x7FF)

@@ -118,7 +118,7 @@ def _format_date(text: str) -> str:
 
 
 def format_timestamp(text: str) -> str:
-    """Write an instant in UTC. That of a view or a query has the offset of the zone in which it was read."""
+    """Write an instant in UTC. A value from a view or a query has the offset of the zone in which it was read."""
     text = _format_date(text).replace(" ", "T", 1)
     if text.endswith(("+00", "infinity")):
         return text.replace("+00", "Z")

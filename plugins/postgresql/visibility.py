@@ -77,4 +77,4 @@ SELECT virtualtransaction FROM pg_locks
 WHERE relation = ANY({PLACEHOLDER}::oid[]) AND mode IN ('RowExclusiveLock', 'AccessExclusiveLock') AND granted
   AND database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
 _NEXT_ID = "SELECT known::text::int8 + age(known::xid) FROM pg_snapshot_xmax(pg_current_snapshot()) AS known"
-"""The id that the next transaction will get. That of a snapshot only follows the last one that has ended."""
+"""Selects the id that the next transaction will get. A snapshot's `xmax` only follows the last one that has ended."""

@@ -354,7 +354,7 @@ class FieldsTransform(Transform[FieldsOptions], TransformsManyRuns):
         }
         copied = [name for name in options.types if name not in options.compute and options.get_new_name(name)]
         self._types = {name: options.types[name] for name in copied}
-        """The casts of the result. That of a field which is replaced or dropped is only for the expressions."""
+        """The casts of the result. The cast of a replaced or dropped field applies only in the expressions."""
         self._changes = list(self._types | options.mask)
         self._choose_change = functools.lru_cache(maxsize=1024)(self._build_change)
         self._names = functools.lru_cache(maxsize=1024)(self._map_field_names)

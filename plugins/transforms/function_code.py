@@ -64,7 +64,7 @@ class FunctionCode:
         self._module, _, self._name = reference.rpartition(":")
         self._is_file = self._module.endswith(".py")
         self._sources: dict[str, tuple[Path, bytes]] = {}
-        """The file and the content of each module, by name. That of a file which the task names is ""."""
+        """The file and the content of each module, by name. A file that the task names has the module name ""."""
         self._imports: set[str] = set()
         if self._is_file:
             self._file = Path(folder, self._module)
@@ -106,7 +106,7 @@ class FunctionCode:
     def choose_thread(self, references: Iterable[str]) -> Hashable:
         """Return the key of the thread that loads and calls the function. `references`: all functions of the task.
 
-        Those of one module share its global variables, and thus a thread. A task with other functions of the module
+        A module's functions share its global variables, and thus a thread. A task with other functions of the module
         gets its own thread and its own copy, unless the module is a library, which may not survive a second import.
         """
         siblings = frozenset(reference for reference in references if reference.rpartition(":")[0] == self._module)

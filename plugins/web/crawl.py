@@ -119,7 +119,7 @@ class CrawlSource(Source[CrawlOptions], VisitsSites):
 
     @staticmethod
     def list_hosts(options: CrawlOptions) -> list[str]:
-        """List the hosts that get secrets. Those of the option `hosts` get none."""
+        """List the hosts that get secrets. The hosts in the option `hosts` get none."""
         store = list_hosts(options.download) if options.download else []
         return [*options.urls, *([options.login.url] if options.login else []), *store]
 

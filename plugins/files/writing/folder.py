@@ -227,7 +227,7 @@ class OutputFolder:
         names = [f"{TEMP_FOLDER}/{name}" for name in self.store.list_files(TEMP_FOLDER)]
         opened = set(list_run_folders(self.store) if names else ()) - set(log.obsolete_folders)
         hidden = {part.temp for run in log.runs for part in run.parts}
-        # A shard is sealed once the log has it. Those of its parts that are not in `hidden` are leftovers.
+        # A shard is sealed once the log has it. Its parts that are not in `hidden` are leftovers.
         sealed = {(get_run_folder(run.run), to_file_name(shard)) for run in log.runs for shard in run.shards}
 
         def is_abandoned(name: str) -> bool:

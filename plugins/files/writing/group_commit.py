@@ -55,7 +55,7 @@ class FolderGroup:
     create_encoder: CreateEncoder
     build_publisher: Callable[[RunSummary], RunPublisher]
     rows: GroupRows | None = None
-    """Those of the last attempt. They are published once `OutputFolder.update_log` has returned."""
+    """The rows of the last attempt. They are published once `OutputFolder.update_log` has returned."""
     _run: PublishedRun | None = None
 
     def add_to_log(self, log: PublishLog) -> bool:

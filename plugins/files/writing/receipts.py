@@ -36,7 +36,7 @@ class Receipt(msgspec.Struct, frozen=True):
 
 
 class FolderReceipts:
-    """The receipts as of one version of the log, or a later one. Those of each submission are read once."""
+    """The receipts as of one version of the log, or a later one. Each submission's receipts are read once."""
 
     def __init__(self, store: FileStore, log: PublishLog) -> None:
         self._store = store

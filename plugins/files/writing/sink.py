@@ -206,7 +206,7 @@ class FileSink(
         """The format's description of the columns, stored with each commit. Assign a new list to change it."""
         self._published_columns: list[str] = []
         self._newest_columns: list[str] = []
-        """Those of the last published run, even if the task starts over."""
+        """The columns of the last published run, even if the task starts over."""
         self._parts: dict[str, PartWriter] = {}
         self._finished: list[PartFile] = []
         self._position: Position = None

@@ -59,7 +59,7 @@ class BoundaryState(msgspec.Struct, array_like=True):
         null_cursor: The same for the rows without a usable value.
         tie_count, null_cursor_count: The numbers of these rows.
         low: Where the overlap begins; None if there is none.
-        checksum: That of the ties of an overlap.
+        checksum: The checksum of the `ties` of an overlap.
 
     """
 

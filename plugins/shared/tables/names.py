@@ -14,7 +14,7 @@ from urllib.parse import unquote
 ALL_SCHEMAS = "*"
 """The value of the option `schema` with which the names of tables are qualified."""
 DEFAULT_SCHEMAS = ("public", "main")
-"""Those of PostgreSQL and DuckDB."""
+"""The names of the default schemas of PostgreSQL and DuckDB."""
 JOURNAL_TABLE = "_collect_changes"
 """Stands for `{stream}` in the path of a journal of changes. No source follows a table with this name."""
 INTERNAL_PREFIX = "_collect_"

@@ -34,7 +34,7 @@ class RowMark(msgspec.Struct, frozen=True):
     """One row of a table, with its values in JSON form.
 
     Attributes:
-        generation: That of the run which has written it.
+        generation: The generation of the run that has written the row.
         key: The values that find the row, by field.
         field, value: The cursor field and its value. None: only the presence of the row can be checked.
 

@@ -112,7 +112,7 @@ def guess_encoding(sample: bytes) -> str:
     if 2 * unicode.count("\ufffd") <= len(unicode):  # mostly valid UTF-8, with a few damaged bytes
         return "utf-8"
 
-    # The special letters of a Latin alphabet stand next to ASCII letters. Those of other scripts do not.
+    # The special letters of a Latin alphabet stand next to ASCII letters. The letters of other scripts do not.
     in_latin_words = len(_LATIN_LETTER.findall(text))
     is_latin = 2 * in_latin_words >= len(_SIGNS.sub("", _list_special_characters(text, "cp1252")))
     scores = {

@@ -510,7 +510,7 @@ class SqlSource(
     async def _enter_time_zone(self, relations: list[Relation]) -> list[Relation]:
         """Give the connection the zone in which the relations are read, and return them as it reads them then.
 
-        The rows of a view or a query may depend on the zone. Those of a table do not, so it is read in UTC.
+        The rows of a view or a query may depend on the zone. A table's rows do not, so it is read in UTC.
         """
         db = await self._ensure_connected()
         zone = UTC

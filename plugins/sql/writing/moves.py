@@ -36,7 +36,7 @@ class TableMove:
         is_empty: The table is known to have no rows to replace.
         partitions: With `replaces`: only these rows are replaced.
         has_other_columns: The table has columns that the task does not write.
-        filled_columns: Those of them in which somebody has stored values.
+        filled_columns: The columns that the task does not write, and in which somebody has stored values.
         redefine: Empties the table and gives it new types. Returns False if the table stays as it is.
 
     """
