@@ -42,7 +42,7 @@ from node.execution.host.plugin_host import PluginHost
 from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sinks import ShardSinks
 from node.execution.pipeline.source import ShardSource
-from node.execution.pipeline.stage import ReadTaskBatch, Stage
+from node.execution.pipeline.stage import ReadRowBatch, Stage
 
 
 class Pipeline:
@@ -195,7 +195,7 @@ class Pipeline:
         self._may_flush = context.changes.whole_transactions
         await self._host.turn.keep_in_step()
         self._source.start_reading(context)
-        read_next: ReadTaskBatch = self._source.read_batch
+        read_next: ReadRowBatch = self._source.read_batch
         for stage in self._stages:
             read_next = functools.partial(stage.read, read_next)
 
@@ -229,7 +229,7 @@ class Pipeline:
             to = Checkpoint(self._source.position, max_cursor=self.progress.pending_cursor)
             await self._shield_commit(self._sinks.finish_run(to, self.progress.count_publishable_records()))
 
-    async def _fetch_batch(self, read_next: ReadTaskBatch) -> Batch | None:
+    async def _fetch_batch(self, read_next: ReadRowBatch) -> Batch | None:
         """Fetch the next row batch, or None if the source ended, the job must stop, or a background commit failed."""
         self._step = self._source.step
         # A job that drains or has run out of time still commits the batches that it has in memory.

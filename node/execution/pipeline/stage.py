@@ -16,7 +16,7 @@ from node.execution.pipeline.progress import ShardProgress
 from node.execution.pipeline.sinks import ShardSinks
 from node.execution.pipeline.source import ShardSource
 
-ReadTaskBatch = Callable[[], Awaitable[Batch]]
+ReadRowBatch = Callable[[], Awaitable[Batch]]
 
 
 @dataclass(eq=False)
@@ -46,7 +46,7 @@ class Stage:
         """Return the context with which the source, which now exists, is to be read."""
         return context
 
-    async def read(self, read_next: ReadTaskBatch) -> Batch:
+    async def read(self, read_next: ReadRowBatch) -> Batch:
         """Return the source's next row batch, before its records are counted. StopAsyncIteration ends the source.
 
         A stage may wait here: the job can still commit and stop. After a `CollectError`, earlier batches are committed.

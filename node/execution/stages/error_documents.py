@@ -12,7 +12,7 @@ from collect_node.plugin.remedies import SetOption
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records
-from node.execution.pipeline.stage import ReadTaskBatch, Stage
+from node.execution.pipeline.stage import ReadRowBatch, Stage
 from plugins.shared.records.error_messages import may_be_error_message
 from plugins.shared.records.status_envelopes import read_status_envelope
 from plugins.traits import TRAITS
@@ -28,7 +28,7 @@ _DOCUMENT_START = re.compile(
 class ErrorDocumentStage(Stage):
     """The stage that turns an error document into rejected rows."""
 
-    async def read(self, read_next: ReadTaskBatch) -> Batch:
+    async def read(self, read_next: ReadRowBatch) -> Batch:
         batch = await read_next()
         info = self.plugins.info
         is_first = self.source.position is None or not (self.progress.has_read_records or info.job.resume)

@@ -8,7 +8,7 @@ from collect_node.plugin import (
     Retryable,
 )
 from node.execution.host.records import slice_records
-from node.execution.pipeline.stage import ReadTaskBatch, Stage
+from node.execution.pipeline.stage import ReadRowBatch, Stage
 
 _QUOTA_DELAY = 15.0
 """Seconds until the usage of a tenant includes what a shard has stored. The shard is retried after this time."""
@@ -19,7 +19,7 @@ _QUOTA_TIMEOUT = 86_400.0
 class RateLimitStage(Stage):
     """The stage that applies the rate limit per record, for a source that does not apply it itself."""
 
-    async def read(self, read_next: ReadTaskBatch) -> Batch:
+    async def read(self, read_next: ReadRowBatch) -> Batch:
         batch = await read_next()
         self.progress.record_stage_time("source")
         try:
@@ -38,7 +38,7 @@ class QuotaStage(Stage):
 
     _new_bytes = 0
 
-    async def read(self, read_next: ReadTaskBatch) -> Batch:
+    async def read(self, read_next: ReadRowBatch) -> Batch:
         quota = self.plugins.info.byte_quota
         if quota is not None and self._new_bytes > max(quota, self.progress.cadence.commit_bytes):
             raise Retryable(
@@ -62,7 +62,7 @@ class SampleStage(Stage):
     def prepare_source(self, context: CollectContext) -> CollectContext:
         return replace(context, is_sample=True)
 
-    async def read(self, read_next: ReadTaskBatch) -> Batch:
+    async def read(self, read_next: ReadRowBatch) -> Batch:
         if self._count_allowed_records() <= 0:
             raise StopAsyncIteration
         return await read_next()

@@ -15,7 +15,7 @@ from collect_node.plugin.remedies import SetOption
 from node.execution.checks.empty_input import replaces_rows
 from node.execution.host.job_info import JobInfo
 from node.execution.host.records import list_first_records
-from node.execution.pipeline.stage import ReadTaskBatch, Stage
+from node.execution.pipeline.stage import ReadRowBatch, Stage
 from node.execution.stages.error_documents import may_replace_by_document
 from node.spec.streams import has_placeholder
 from plugins.files.outputs import remove_work_folders
@@ -45,7 +45,7 @@ class LoneMessageStage(Stage):
     _is_named_message = False
     _may_be_message = False
 
-    async def read(self, read_next: ReadTaskBatch) -> Batch:
+    async def read(self, read_next: ReadRowBatch) -> Batch:
         batch = await read_next()
         self._is_named_message = False
         self._may_be_message = False
