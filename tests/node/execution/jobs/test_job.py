@@ -1,15 +1,13 @@
 """What holds for a job of any kind."""
 
 import gc
-import sys
 from collections.abc import Callable
 from typing import Any
 
+from node.execution.jobs.job import JobRun
+from node.execution.pipeline.pipeline import Pipeline
 from tests.node.execution.conftest import JobHarness, job
 from tests.node.execution.samples import MemoryStore
-
-MAX_GARBAGE_BYTES = 4000
-"""The plugins of a job and its time zones refer to each other, and take about 3,400 bytes."""
 
 
 async def test_a_job_of_an_unknown_kind_asks_for_an_upgrade(bench: JobHarness) -> None:
@@ -18,7 +16,7 @@ async def test_a_job_of_an_unknown_kind_asks_for_an_upgrade(bench: JobHarness) -
     assert "upgrade collect-node" in report.error
 
 
-async def test_a_small_task_leaves_little_for_the_garbage_collector(
+async def test_a_job_and_its_pipeline_are_freed_without_the_garbage_collector(
     bench: JobHarness, store: Callable[[], tuple[dict[str, Any], MemoryStore]]
 ) -> None:
     """Workers collect garbage rarely, so objects that refer to each other stay in memory for long."""
@@ -31,7 +29,7 @@ async def test_a_small_task_leaves_little_for_the_garbage_collector(
     try:
         assert (await bench.run(job({}, store()[0], kind="solo"))).state == "done"
         gc.collect()
-        assert sum(map(sys.getsizeof, gc.garbage)) <= MAX_GARBAGE_BYTES
+        assert not [each for each in gc.garbage if isinstance(each, JobRun | Pipeline)]
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
