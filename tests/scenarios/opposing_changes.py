@@ -145,6 +145,11 @@ class OpposingChanges:
         await self._wait_for_same_list(nodes, len(EXPECTED) - 2)
         async with self._us.open_client() as client:
             assert "DELETED" in {secret.name for secret in await client.list_secrets()}
+
+            async def has_tenant() -> bool:
+                return "gone" in {tenant.name for tenant in await client.list_tenants()}
+
+            await wait_until(has_tenant, "the new tenant has reached us")  # settings spread by gossip
             assert (await client.get_tenant("gone")).policy.weight == 1
 
     async def _wait_for_same_list(self, nodes: Sequence[Node], count: int) -> list[Conflict]:
