@@ -295,7 +295,7 @@ async def test_the_cost_of_a_task_does_not_grow(tmp_path: Path) -> None:
 
 # ---- faults
 
-STEPS = pytest.mark.parametrize(("step", "start"), [("members", 0), ("members", 8), ("alone", 8)])
+STEPS = pytest.mark.parametrize(("step", "start"), [("together", 0), ("together", 8), ("alone", 8)])
 
 
 async def prepare_fault(base: Path, place: Place | None, step: str, start: int) -> tuple[Folder, Any, range]:
