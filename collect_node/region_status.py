@@ -11,6 +11,7 @@ MAX_VALUE_LENGTH = 200
 
 
 def list_unreachable_regions(cluster: Cluster) -> list[Region]:
+    """List the regions that are down or cut off, as the node that has answered sees them."""
     return [region for region in cluster.regions if region.state == "unreachable"]
 
 
