@@ -349,7 +349,10 @@ def encode_command(
         is_default = value == field.default or (not value and field.default_factory is not msgspec.NODEFAULT)
         if not is_default:
             arguments[field.encode_name] = value
-    if author is not NO_AUTHOR:
+
+    # An undelete that creates a task again is recognised by having no arguments at all, also in version 3.4.0.
+    creates_task_again = isinstance(command, Undelete) and not arguments
+    if author is not NO_AUTHOR and not creates_task_again:
         arguments[_AUTHOR_ARGUMENT] = list(msgspec.structs.astuple(author))
     run = arguments.pop("run", "")
     return CommandFact(revision, command.kind, at_ms, indices, by, arguments, run)
