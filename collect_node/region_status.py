@@ -27,6 +27,8 @@ def describe_takeover(region: Region) -> str | None:
         return None
     if region.takeover_in_s is None:
         return "too few regions answer here to take over its tasks"
+    if region.takeover_in_s > 0 and region.since is None:
+        return f"its tasks start elsewhere once no region has reached it for {round(region.takeover_in_s):,} s"
     if region.takeover_in_s > 0:
         return f"its tasks start elsewhere in {max(1, round(region.takeover_in_s)):,} s"
     return "its tasks have been taken over"

@@ -308,6 +308,11 @@ class RegionTracker:
         returned = {region for region, at in self._returned_at.items() if now < at + MERGE_TIME}
         return sorted(returned | (self.known - self.answering))
 
+    def list_silent_since(self, changed_at: float) -> list[str]:
+        """List the regions that do not answer, and may have stopped before a change of that time had reached them."""
+        silences = {region: self.find_silence_time(region) for region in sorted(self.known)}
+        return [region for region, since in silences.items() if since is not None and since < changed_at + MERGE_TIME]
+
     def is_region_dead(self, region: str, now: float) -> bool:
         """Return True if other regions may take over this region's tasks."""
         takeover_at = self.find_takeover_time(region)

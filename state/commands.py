@@ -28,12 +28,14 @@ class Pause(Command, frozen=True):
         quarantine: The reason, if the steward pauses the task because it keeps crashing its worker.
         superseded_by: If the steward pauses the task because another one has the same name, the id of that other task,
             which keeps the name.
+        is_equal: Whether that other task has the same definition, so that no change has lost.
 
     """
 
     kind = "pause"
     quarantine: str = ""
     superseded_by: str = ""
+    is_equal: bool = False
 
 
 class NoteDuplicate(Command, frozen=True):
@@ -41,11 +43,13 @@ class NoteDuplicate(Command, frozen=True):
 
     Attributes:
         task: The id of the superseded task.
+        is_equal: Whether it has the same definition, so that no change has lost.
 
     """
 
     kind = "duplicate"
     task: str
+    is_equal: bool = False
 
 
 class Resume(Command, frozen=True):
@@ -71,12 +75,14 @@ class Delete(Command, frozen=True):
     Attributes:
         whole_batch: Whether the user has deleted the whole task batch. Tasks that wait for that batch then do not run.
         moved: Whether the task was moved to another mesh, which continues its runs.
+        with_tenant: Whether a node has deleted the task because it is older than the deletion of its tenant.
 
     """
 
     kind = "delete"
     whole_batch: bool = False
     moved: bool = False
+    with_tenant: bool = False
 
 
 class Undelete(Command, frozen=True):

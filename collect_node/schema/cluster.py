@@ -104,7 +104,8 @@ class Region(msgspec.Struct, kw_only=True):
 
     - `state`: "unreachable" if none of its nodes answers. It may then be down, or only cut off.
     - `nodes`, `live_nodes`: how many members it has, and how many of them answer.
-    - `since`: when it became unreachable, or when the answering node started if that is later.
+    - `since`: when it became unreachable, or when the answering node started if that is later. It is null while other
+      nodes may still reach the region. The time to a takeover does not run then.
     - `lag_s`: the seconds for which its changes may be missing on the answering node, or null if that is unknown.
     - `takeover_in_s`: the seconds until other regions run its tasks, or 0 if they do. It is null if the region is
       reachable, or if the answering node reaches too few regions to take over.

@@ -41,7 +41,8 @@ def list_conflict_warnings(
     for duplicate in sorted(desired.duplicates):
         warnings.append(
             f"another region accepted the task {duplicate} under the same name, and it was paused in favour of this "
-            f"one; `collect show {duplicate}` shows it; {DISMISS}"
+            f"one; if both have appended to one sink, rows may be there twice; `collect show {duplicate}` shows it; "
+            f"{DISMISS}"
         )
     return warnings
 

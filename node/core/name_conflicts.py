@@ -9,8 +9,11 @@ of a losing task pauses it, and names the winner in that command. Nothing is del
 `sinks` win or lose together.
 """
 
+import hashlib
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+
+import msgspec
 
 from gossip.identity import NodeId
 from gossip.member import MemberState
@@ -121,13 +124,14 @@ class NameConflicts:
                 continue
             claims.append(claim)
             has_lost = not rival.is_superseded and rank_claim(rival) < rank_claim(claim)
+            is_equal = rival.digest == claim.digest
             for task in list(self._list_tasks(slot, names[name])):
                 if task.desired.superseded_by:
                     continue
                 if has_lost:
-                    self._write_command(task, Pause(superseded_by=rival.task))
+                    self._write_command(task, Pause(superseded_by=rival.task, is_equal=is_equal))
                 elif rival.task not in task.desired.noted_duplicates:
-                    self._write_command(task, NoteDuplicate(rival.task))
+                    self._write_command(task, NoteDuplicate(rival.task, is_equal=is_equal))
         return claims
 
     def _index_names(self, slot: int) -> dict[Name, list[str]]:
@@ -154,8 +158,10 @@ class NameConflicts:
                 yield LiveTask(TaskId(slot, submission_id, 0), submission, effective, desired)
 
     def _build_claim(self, slot: int, name: Name, submissions: list[str]) -> NameClaim | None:
+        tasks = list(self._list_tasks(slot, submissions))
+        digest = _hash_definitions(tasks)
         claims = []
-        for task in self._list_tasks(slot, submissions):
+        for task in tasks:
             resubmits = (fact.at_ms for fact in task.facts.commands if fact.kind == Undelete.kind)
             claim = NameClaim(
                 tenant=name[0],
@@ -165,6 +171,7 @@ class NameConflicts:
                 is_recurring=task.recurring,
                 is_superseded=bool(task.desired.superseded_by),
                 version=self._count_changes(slot, submissions),
+                digest=digest,
             )
             claims.append(claim)
         return min(claims, key=rank_claim, default=None)
@@ -177,6 +184,11 @@ class NameConflicts:
             ledger, task.id.submission, [0], command, writer=scheduler.writer, key=key, now_ms=scheduler.wall_ms
         )
         scheduler.replicator.write(task.id.slot, [fact], scheduler.now)
+
+
+def _hash_definitions(tasks: Iterable[LiveTask]) -> bytes:
+    definitions = sorted(msgspec.json.encode(task.effective.current, order="deterministic") for task in tasks)
+    return hashlib.blake2b(b"".join(definitions), digest_size=16).digest()
 
 
 def rank_claim(claim: NameClaim) -> tuple[bool, bool, int, str]:

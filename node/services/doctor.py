@@ -16,7 +16,7 @@ import msgspec
 from collect_node.platform.processes import read_open_file_limits
 from collect_node.plugin.faults import split_remedy
 from collect_node.plurals import format_count
-from collect_node.schema.cluster import Diagnosis
+from collect_node.schema.cluster import Concern, Diagnosis
 from gossip.identity import NodeId
 from gossip.member import MemberState
 from node.api.route import get
@@ -268,19 +268,34 @@ class DoctorService(Service):
     @get("/v1/doctor", role="viewer")
     async def read_doctor(self) -> list[Diagnosis]:
         """Check the ports, clocks, disks and versions of all live nodes. Each finding has a remedy."""
-        results = await asyncio.gather(*map(self._fetch_examination, sorted(self.host.core.ownership.get_live_nodes())))
+        # An unreachable region is one finding, even while gossip still lists its nodes as alive.
+        concerns = await self._fetch_region_concerns()
+        members = self.host.core.ownership.members
+        live = sorted(self.host.core.ownership.get_live_nodes())
+        hidden = [node for node in live if members[node].meta.region in concerns]
+        hidden_addresses = {members[node].address for node in hidden}
+
+        results = await asyncio.gather(*(self._fetch_examination(node) for node in live if node not in hidden))
         examined = [result for result in results if isinstance(result, Examination)]
         unexamined = [result for result in results if isinstance(result, Diagnosis)]
-        return [*await self._diagnose_regions(), *unexamined, *diagnose_nodes(examined), *self._diagnose_network()]
+        for each in examined:
+            each.unreached = {name: at for name, at in each.unreached.items() if at not in hidden_addresses}
 
-    async def _diagnose_regions(self) -> list[Diagnosis]:
-        if len(set(self.host.core.map_node_regions().values())) <= 1:
-            return []
-        return [
+        regions = [
             Diagnosis(check="regions", state="problem", what=f"{concern.what}; {concern.effect}", remedy=concern.remedy)
+            for concern in concerns.values()
+        ]
+        return [*regions, *unexamined, *diagnose_nodes(examined), *self._diagnose_network()]
+
+    async def _fetch_region_concerns(self) -> dict[str, Concern]:
+        """Return the concern about each unreachable region, by the name of the region."""
+        if len(set(self.host.core.map_node_regions().values())) <= 1:
+            return {}
+        return {
+            concern.id.removeprefix(REGION_CONCERN_PREFIX): concern
             for concern in await self.host.rpc.call_local(ListConcerns())
             if concern.id.startswith(REGION_CONCERN_PREFIX)
-        ]
+        }
 
     def _diagnose_network(self) -> Iterator[Diagnosis]:
         """Yield this node's hints. They are warnings only while it is the only member."""

@@ -12,6 +12,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.schema.access import Role
 from collect_node.schema.cluster import Conflict
 from collect_node.schema.connections import ConnectionSpec
+from tests.scenarios.commands import run_collect
 from tests.scenarios.mesh import Node, wait_until
 
 RULES = [{"claim": "groups", "value": name, "role": "admin"} for name in ("admins", "former")]
@@ -28,6 +29,8 @@ EXPECTED = {
     ("setting", "tasks.keep_runs"): ("eu-admin", "us-admin"),
     ("task", "edited"): ("eu-admin", "us-admin"),
     ("tenant", "gone"): ("us-admin", "eu-admin"),
+    ("tenant", "late"): ("late", "eu-admin"),
+    ("tenant", "early"): ("early", "eu-admin"),
     ("tenant", "sales"): ("eu-admin", "us-admin"),
     ("token", "backdoor"): ("leaked", "eu-admin"),
 }
@@ -61,6 +64,9 @@ class OpposingChanges:
             for name, role in roles.items():
                 self._tokens[name] = (await eu.create_access_token(name, role=role)).token
             self._tokens["sales"] = (await eu.create_access_token("sales", role="admin", tenant="sales")).token
+            for name in ("early", "late"):  # they submit a task in us before and after their deletion in eu
+                await eu.create_tenant(name, {})
+                self._tokens[name] = (await eu.create_access_token(name, role="operator", tenant=name)).token
             async with self._open_client(self._eu, "leaked") as leaked:
                 await leaked.create_access_token("earlier", role="viewer")
 
@@ -89,7 +95,12 @@ class OpposingChanges:
     async def make_changes(self) -> None:
         async with self._open_client(self._eu, "eu-admin") as eu:
             await eu.update_tenant("sales", {"networks": [], "tasks": 5})
-            await eu.delete_tenant("gone", yes=True)
+            await self._submit_as_tenant("early")
+            for name in ("gone", "early", "late"):
+                await eu.delete_tenant(name, yes=True)
+            await self._submit_as_tenant("late")
+            with pytest.raises(ProblemError, match="may still accept tasks for the deleted tenant late"):
+                await eu.create_tenant("late", {})
             await eu.change_settings({"access.oidc": PROVIDER | {"rules": RULES[:1]}})
             await eu.delete_secret("DELETED")
             await eu.remove_connection("removed")
@@ -98,7 +109,7 @@ class OpposingChanges:
             await self._change_shared_things(eu, "eu", 1)
 
         async with self._open_client(self._us, "us-admin") as us, self._open_client(self._us, "leaked") as leaked:
-            for weight in (2, 3):  # so that this side has the higher revisions
+            for weight in range(2, 6):  # so that this side has the higher revisions
                 await us.update_tenant("gone", {"weight": weight})
             await us.update_tenant("sales", {"weight": 3, "tasks": 7})
             await us.change_settings({"access.oidc": PROVIDER | {"scope": "openid"}})
@@ -111,6 +122,10 @@ class OpposingChanges:
             assert "Region eu cannot be reached" in verdict.headline + verdict.detail
             await self._change_shared_things(us, "us", 2)
 
+    async def _submit_as_tenant(self, tenant: str) -> None:
+        async with self._open_client(self._us, tenant) as client:
+            await client.submit(make_task("unseen"))
+
     async def _change_shared_things(self, client: AsyncClient, region: str, number: int) -> None:
         receiver = {"url": f"http://127.0.0.1:9/made-up-{region}"}
         changes = {"tasks.keep_runs": 50 + number, "plugins.mine.size": number, "alerts.receivers.chat": receiver}
@@ -120,7 +135,8 @@ class OpposingChanges:
         await client.add_connection("crm", make_connection(region), yes=True)
         await client.add_connection("equal", make_connection("equal"), yes=True)
         await client.replace_task("edited", make_task("edited", f"0 {number} 1 1 *"))
-        await client.submit(make_task("twin"))
+        await client.submit(make_task("twin", f"0 {number} 1 1 *"))
+        await client.submit(make_task("equal-twin"))
 
     async def check_merge(self, nodes: Sequence[Node]) -> None:
         conflicts = await self._wait_for_same_list(nodes, len(EXPECTED))
@@ -135,6 +151,7 @@ class OpposingChanges:
             async with node.open_client() as client:
                 await check_withdrawals(client)
         await self._check_views(by_name)
+        await self._check_reuse_of_names(by_name["late"].remedy)
 
         # A dismissal spreads. So does the end of a token that needed a decision.
         async with self._open_client(self._us, "sales") as sales, self._eu.open_client() as owner:
@@ -151,6 +168,23 @@ class OpposingChanges:
 
             await wait_until(has_tenant, "the new tenant has reached us")  # settings spread by gossip
             assert (await client.get_tenant("gone")).policy.weight == 1
+
+    async def _check_reuse_of_names(self, remedy: str) -> None:
+        """Check that no later tenant inherits the tasks that a deleted one has submitted during the cut."""
+        async with self._eu.open_client() as owner:
+            twins = [task async for task in owner.iter_tasks(name="equal-twin")]
+            assert sorted(task.state for task in twins) == ["paused", "scheduled"]
+
+            await owner.create_tenant("early", {})
+            with pytest.raises(ProblemError, match=f"has left 1 task.*{remedy}"):
+                await owner.create_tenant("late", {})
+            assert (await run_collect(self._eu, *remedy.split()[1:], "--yes")).returncode == 0
+            await wait_until(lambda: owner.create_tenant("late", {}), "the counts of tasks have followed")
+
+            async def are_tasks_gone() -> bool:  # eu lists them from its copy, which lags
+                return not [task async for task in owner.iter_tasks(name="unseen")]
+
+            await wait_until(are_tasks_gone, "neither tenant has a task")
 
     async def _wait_for_same_list(self, nodes: Sequence[Node], count: int) -> list[Conflict]:
         lists: list[list[Conflict]] = []

@@ -21,10 +21,13 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from node.services.resources.key_locks import GRANT_AHEAD
+from gossip.identity import NodeId
+from node.services.resources.key_locks import GRANT_AHEAD, LOCK_TTL
+from sharding.placement import choose_node
 from tests.page.browser import NEEDS_BROWSER, launch_chromium, new_tab
 from tests.plugins.databases import ScratchDatabase
 from tests.scenarios.backlog import count_peak, wait_for_limits
+from tests.scenarios.locks import wait_until_voting
 from tests.scenarios.mesh import Node, submit_task, wait_until
 from tests.scenarios.opposing_changes import EXPECTED, OpposingChanges
 from tests.scenarios.rights import needs_networks
@@ -155,6 +158,37 @@ async def test_each_region_keeps_a_share_of_the_rate_and_of_the_concurrency(tmp_
         await asyncio.gather(paced.wait_for_requests("eu", "us"), narrow.wait_for_requests("eu", "us"))
         paced.check_rate()
         assert narrow.peak_open == 3
+
+
+async def test_a_rate_goes_on_if_only_two_of_three_regions_are_cut_apart(tmp_path: Path) -> None:
+    """The region ap reaches both others, so gossip keeps all nodes alive. It has the first lock of every key."""
+    mesh = RegionMesh(tmp_path, {"a": "ap", "e1": "eu", "e2": "eu", "u1": "us", "u2": "us"}, profile="lan")
+    eu, us = mesh.get_node("e1"), mesh.get_node("u1")
+
+    async with mesh, serve_api(mesh) as api:
+        await wait_until_voting(*mesh.nodes)
+        nodes = {NodeId(node.id): 0.0 for node in mesh.nodes}
+        keys = (f"key{number}" for number in itertools.count())
+        key = next(key for key in keys if choose_node(key, nodes) == eu.id)
+        await change_settings(eu, {f"rates.{key}": f"{RATE}/s"})
+        await wait_for_limits(us, {"rate": RATE})
+        for region in ("eu", "us"):
+            source = {"plugin": "http", "url": f"{api.url}/1", "params": {"page": "{page}"}}
+            spec = {"source": source, "sink": {"plugin": "discard"}, "limits": {"rate_key": key}}
+            await submit_task(eu, spec | {"placement": {"region": region}})
+        await api.wait_for_requests("eu", "us")
+
+        mesh.net.cut(["e1", "e2"], ["u1", "u2"])
+        await asyncio.sleep(LOCK_TTL)  # the reservations from before the cut have been used
+        for _ in range(3):
+            await api.wait_for_requests("eu", "us")
+        async with us.open_client() as client:
+            findings = [each for each in await client.diagnose_nodes() if each.check in ("regions", "nodes", "ports")]
+        assert [each.check for each in findings if each.state != "good"] == ["regions"]
+
+        mesh.net.heal()
+        await api.wait_for_rate(0.85 * RATE, 5)
+        api.check_rate()
 
 
 async def submit_batch(node: Node, region: str, numbers: range, api: LoggingApi, database: ScratchDatabase) -> None:

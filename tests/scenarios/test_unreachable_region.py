@@ -24,6 +24,13 @@ pytestmark = pytest.mark.processes
 HARMFUL_ADVICE = ("--forget", "--found-mesh", "--full-refresh")
 UNCONFIRMED = "not confirmed by region eu"
 LACKS = "region eu cannot be reached, so it lacks this change"
+APPENDING_TASK = {
+    "name": "events",
+    "mode": "incremental",
+    "incremental": {"field": "id"},
+    "source": {"plugin": "sql", "url": "sqlite:default:source.db", "table": "events"},
+    "sink": {"plugin": "sql", "url": "sqlite:default:copy.db", "table": "copy", "mode": "append"},
+}
 
 
 def make_nightly_spec(name: str, **more: Any) -> dict[str, Any]:
@@ -175,6 +182,14 @@ async def wait_for_rows(node: Node, root: Path, count: int) -> None:
     assert run_sql(root / "copy.db", "SELECT id FROM copy ORDER BY id") == [(n,) for n in range(1, count + 1)]
 
 
+async def wait_for_failure(node: Node) -> str:
+    async def fetch_error() -> str | None:
+        task = await fetch_task(node, "events")
+        return task.reason if task.state == "failed" else None
+
+    return await wait_until(fetch_error, "the run stops")
+
+
 @pytest.mark.core
 async def test_an_append_waits_for_the_region_that_is_ahead_and_a_restart_forgets_nothing(tmp_path: Path) -> None:
     async with make_local_mesh(tmp_path, "eu", "us") as mesh:
@@ -183,14 +198,7 @@ async def test_an_append_waits_for_the_region_that_is_ahead_and_a_restart_forget
 
         run_sql(mesh.root / "source.db", "CREATE TABLE events (id INTEGER PRIMARY KEY)")
         run_sql(mesh.root / "source.db", "INSERT INTO events DEFAULT VALUES")
-        spec = {
-            "name": "events",
-            "mode": "incremental",
-            "incremental": {"field": "id"},
-            "source": {"plugin": "sql", "url": "sqlite:default:source.db", "table": "events"},
-            "sink": {"plugin": "sql", "url": "sqlite:default:copy.db", "table": "copy", "mode": "append"},
-        }
-        await submit_task(eu, spec)
+        await submit_task(eu, APPENDING_TASK)
         await submit_task(eu, make_nightly_spec("pinned", placement={"region": "eu"}))
         await wait_for_rows(eu, mesh.root, 1)
         await wait_for_copies(eu, us)
@@ -207,11 +215,7 @@ async def test_an_append_waits_for_the_region_that_is_ahead_and_a_restart_forget
         assert list_concern_ids(await wait_for_takeover(us, "eu")) == ["region eu"]
         await append_row(us, mesh.root)
 
-        async def fetch_error() -> str | None:
-            task = await fetch_task(us, "events")
-            return task.reason if task.state == "failed" else None
-
-        error = await wait_until(fetch_error, "the run stops")
+        error = await wait_for_failure(us)
         assert "region eu" in error
         assert not any(advice in error for advice in HARMFUL_ADVICE)
         async with us.open_client() as client:
@@ -236,6 +240,40 @@ async def test_an_append_waits_for_the_region_that_is_ahead_and_a_restart_forget
         await us.start()
         assert "eu (" in (await run_collect(us, "cluster", "drain", "eu", "--forget")).stdout
         assert [region.name for region in (await fetch_cluster(us)).regions] == ["us"]
+
+
+async def test_a_task_does_not_offer_to_replace_the_rows_of_its_namesake_in_another_region(tmp_path: Path) -> None:
+    async with make_local_mesh(tmp_path, "eu", "us") as mesh:
+        eu, us = mesh.nodes
+        await wait_until_voting(eu, us)
+        run_sql(mesh.root / "source.db", "CREATE TABLE events (id INTEGER PRIMARY KEY)")
+        run_sql(mesh.root / "source.db", "INSERT INTO events DEFAULT VALUES")
+
+        await us.kill()
+        await mesh.wait_until_ready([eu])
+        spec = {key: APPENDING_TASK[key] for key in ("name", "source")}
+        spec["sink"] = {"plugin": "sql", "url": "sqlite:default:copy.db", "table": "copy"}
+        await submit_task(eu, spec)
+        await wait_for_rows(eu, mesh.root, 1)
+        await eu.kill()
+        await us.start()
+        await mesh.wait_until_ready([us])
+        await submit_task(us, spec)
+
+        error = await wait_for_failure(us)
+        assert "same name, probably in region eu" in error
+        assert not any(advice in error for advice in HARMFUL_ADVICE)
+
+        await eu.start()
+        await mesh.wait_until_ready()
+
+        async def is_namesake_paused() -> bool:
+            async with us.open_client() as client:
+                return any([task.superseded_by and task.region == "us" async for task in client.iter_tasks()])
+
+        await wait_until(is_namesake_paused, "the task in us has lost its name", every=0.3)
+        await append_row(eu, mesh.root)
+        await wait_for_rows(eu, mesh.root, 2)
 
 
 @pytest.mark.core

@@ -21,7 +21,14 @@ def make_cut(takeover_in_s: float | None) -> Snapshot:
     ]
     regions = [
         Region(name="eu", state="reachable", nodes=2, live_nodes=1),
-        Region(name="us", state="unreachable", nodes=1, live_nodes=0, takeover_in_s=takeover_in_s),
+        Region(
+            name="us",
+            state="unreachable",
+            nodes=1,
+            live_nodes=0,
+            since="2027-01-01T00:00:00Z",
+            takeover_in_s=takeover_in_s,
+        ),
     ]
     return make_snapshot(cluster=make_cluster(nodes=nodes, regions=regions))
 

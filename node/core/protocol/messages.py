@@ -203,7 +203,13 @@ class Acknowledged(ReplicaMessage, frozen=True, array_like=True, tag="Noted"):
 
 
 class NameClaim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    """The task that has a name in one region. `version` grows with every command for the tasks of that name."""
+    """The task that has a name in one region.
+
+    Attributes:
+        version: A number that grows with every command for the tasks of that name.
+        digest: A hash of the current definitions of these tasks. Version 3.4.0 sends none.
+
+    """
 
     tenant: str
     name: str
@@ -212,6 +218,7 @@ class NameClaim(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     is_recurring: bool
     is_superseded: bool
     version: int
+    digest: bytes = b""
 
 
 class NameQuery(ReplicaMessage, frozen=True, array_like=True):

@@ -12,6 +12,7 @@ from node.execution.host.job_info import JobInfo
 from node.execution.pipeline.other_writers import OtherOwners
 from node.execution.pipeline.sink_inputs import SinkFindings
 from node.execution.pipeline.task_identity import TaskIdentity, is_exclusive
+from sharding.ids import parse_task_id
 
 _TAKE_OVER = "take it over and replace its records"
 _MESH_WENT_BACK = "the mesh was probably restored from an older backup, or has lost data"
@@ -47,12 +48,12 @@ class _Explanation:
 
 def build_sink_conflict(info: JobInfo, index: int, findings: SinkFindings, refusal: TableStart) -> SinkConflict:
     """Build the error for a run that must not write to the sink `index`."""
+    if text := explain_unheard_run(info.job, refusal.reason) or _explain_unheard_namesake(info, findings, refusal):
+        return SinkConflict(text, code=REGION_UNREACHABLE, generation=findings.state.newest_generation)
+
     if refusal.reason in (StartReason.TAKEN, StartReason.ABANDONED):
         assert findings.owners is not None
         return _build_taken_error(info, index, findings.owners)
-
-    if text := explain_unheard_run(info.job, refusal.reason):
-        return SinkConflict(text, code=REGION_UNREACHABLE, generation=findings.state.newest_generation)
 
     explanation = _explain_refusal(info.job, findings, refusal.reason)
     return _add_remedies(info, explanation, refusal.acceptance, findings.state.newest_generation)
@@ -70,6 +71,28 @@ def explain_unheard_run(job: Job, reason: StartReason) -> str | None:
         f"it has a later run, probably from region {' or '.join(job.past.unheard_regions)}, which could not be "
         "reached; this run has stopped so that no row is stored twice, and the next run after the regions have met "
         "again continues from there"
+    )
+
+
+def _explain_unheard_namesake(info: JobInfo, findings: SinkFindings, refusal: TableStart) -> str | None:
+    """Return the error text if both sides of a partition have probably accepted this task's name, or else None."""
+    unheard = info.job.past.unheard_regions if info.job.past else ()
+    identity = findings.state.identity
+    if refusal.reason is StartReason.OTHER_COPY and identity is not None and not identity.is_command:
+        regions = list(unheard)  # the other task has this id too, so the id does not tell where it ran
+    elif refusal.reason is StartReason.TAKEN and findings.owners and (writer := findings.owners.obstacle):
+        task = parse_task_id(writer.task)
+        has_same_name = writer.name == info.spec.name and not writer.has_other_tenant(info)
+        regions = [task.region] if task and has_same_name and task.region in unheard else []
+    else:
+        regions = []
+
+    if not regions:
+        return None
+    return (
+        f"it was written by another task with the same name, probably in region {' or '.join(regions)}, which could "
+        "not be reached; this run has stopped and the rows stay. When the regions meet again, one of the two tasks "
+        "keeps the name and the other is paused"
     )
 
 

@@ -6,6 +6,7 @@ A region whose nodes were all stopped in good order is reported in the same way.
 
 Gossip declares the nodes of a region dead one after the other. So a region counts as out of reach as soon as none of
 its nodes answers, which is a few seconds before `RegionTracker` calls it unreachable and the time to a takeover begins.
+That time never begins if a third region still reaches it, because gossip then keeps its nodes alive everywhere.
 """
 
 from collections.abc import Mapping
@@ -91,10 +92,12 @@ class RegionView:
             takeover_in_s=self._count_seconds_to_takeover(name),
         )
 
-    def _format_loss_time(self, region: str) -> str:
+    def _format_loss_time(self, region: str) -> str | None:
+        """Return since when gossip has missed the region. None if only this node's calls have failed so far."""
         lost_at = self._tracker.find_silence_time(region)
-        seconds_ago = 0.0 if lost_at is None else read_boottime() - lost_at
-        return format_timestamp(read_wall_ms() - round(seconds_ago * 1000))
+        if lost_at is None:
+            return None
+        return format_timestamp(read_wall_ms() - round((read_boottime() - lost_at) * 1000))
 
     def _count_seconds_to_takeover(self, region: str) -> float | None:
         """Return the seconds until other regions run the region's tasks. None if this side will not take them over."""
@@ -138,7 +141,7 @@ class RegionView:
         exception = "except those that are pinned to it, need its files, or pause in a partition"
         if is_stored or region in self._tracker.alive:
             delay = format_duration(self._core.config.ownership.region_takeover)
-            return f"its tasks start on this side once it has been unreachable for {delay}, {exception}"
+            return f"its tasks start on this side once no other region has reached it for {delay}, {exception}"
         if seconds:
             return f"its tasks start on this side in {format_duration(max(1, round(seconds)))}, {exception}"
         return f"this side has taken over its tasks, {exception}"

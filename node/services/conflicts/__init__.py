@@ -5,6 +5,7 @@
     view      what a caller may see and dismiss, and the words for it
     settings  the conflicts of settings and tenants
     tasks     the conflicts of edits, commands and names
+    tenants   the tasks that a deleted tenant has submitted
     tokens    the tokens that a revoked token has created
 
 Nothing here decides a conflict. Settings merge in `node.security.setting_history`, secrets and connections in

@@ -24,6 +24,7 @@ from node.calls import (
     handles,
 )
 from node.clock import read_wall_ms
+from node.config.setting import TENANT_EPOCHS, TENANTS
 from node.core.task_view import format_timestamp
 from node.logs import get_logger
 from node.problems import Refused, build_not_found, build_refusal
@@ -33,6 +34,7 @@ from node.services.conflicts import view
 from node.services.conflicts.log import RETENTION_MS, ConflictLog, ConflictRecord, RecordedChange, derive_conflict_id
 from node.services.conflicts.settings import describe_setting_conflict
 from node.services.conflicts.tasks import find_task_conflicts
+from node.services.conflicts.tenants import find_deletion_conflict
 from node.services.conflicts.tokens import TokenEvent, TokenHistory, find_token_conflicts
 from node.spec.tenant_grants import parse_secret_owner
 from state.envelope import Writer
@@ -63,13 +65,16 @@ class ConflictService(Service):
         self._recorded_settings: Sequence[SettingConflict] = ()
         self._changed: set[SubmissionKey] = set()
         """The submissions that have got a command since the last search."""
+        self._deleted_tenants: set[str] = set()
+        """The names whose tenants were deleted, and have not been created again."""
         host.core.listeners.append(self._on_facts_changed)
 
     # ---- finding conflicts
 
     def _on_facts_changed(self, slot: int, changes: list[FactChange], _author: Writer) -> None:
         for key, fact in changes:
-            may_conflict = isinstance(fact, CommandFact) or (isinstance(fact, SubmitPart) and fact.name)
+            is_contested = isinstance(fact, SubmitPart) and (fact.name or fact.tenant in self._deleted_tenants)
+            may_conflict = is_contested or isinstance(fact, CommandFact)
             if may_conflict and (submission := parse_submission_id(key)):
                 self._changed.add((slot, submission))
 
@@ -83,6 +88,7 @@ class ConflictService(Service):
         }
         while True:
             await asyncio.sleep(CHECK_INTERVAL)
+            self._follow_tenant_deletions()
             quiet = waiting - self._changed
             waiting = self._changed
             self._changed = set()
@@ -92,6 +98,15 @@ class ConflictService(Service):
                 conflicts += self._find_task_conflicts(slot, submission)
                 await asyncio.sleep(0)
             await self._record_conflicts(conflicts)
+
+    def _follow_tenant_deletions(self) -> None:
+        """Have the submissions of a tenant examined once this node has learned of its deletion."""
+        settings = self.host.settings
+        deleted = {name for name in settings.get_all_values(TENANT_EPOCHS) if settings.get(TENANTS, name) is None}
+        if news := deleted - self._deleted_tenants:
+            for slot, ledger in self.host.core.replicator.ledgers.items():
+                self._changed.update((slot, name) for name, entry in ledger.submissions.items() if entry.tenant in news)
+        self._deleted_tenants = deleted
 
     def _find_setting_conflicts(self) -> Iterator[ConflictRecord]:
         settings = self.host.settings
@@ -103,14 +118,16 @@ class ConflictService(Service):
             if record := describe_setting_conflict(conflict, settings.find_setting(conflict.key)):
                 yield record
 
-    def _find_task_conflicts(self, slot: int, submission: str) -> Iterable[ConflictRecord]:
+    def _find_task_conflicts(self, slot: int, submission: str) -> Iterator[ConflictRecord]:
         ledger = self.host.core.replicator.ledgers.get(slot)
         if ledger is not None and submission not in ledger.submissions:
             with contextlib.suppress(Refused):  # it is damaged, and the check of the archive reports that
                 ledger = self.host.driver.compactor.read_archived(slot, submission)
         if ledger is None or submission not in ledger.submissions:
-            return ()
-        return find_task_conflicts(ledger, submission)
+            return
+        yield from find_task_conflicts(ledger, submission)
+        if conflict := find_deletion_conflict(ledger.submissions[submission], self.host.settings):
+            yield conflict
 
     def _find_token_conflicts(self) -> list[ConflictRecord]:
         """Return the conflicts of tokens that are still valid. Conflicts of other tokens dismiss themselves."""

@@ -149,7 +149,7 @@ def _find_name_conflicts(task: TaskId, entry: SubmissionFacts) -> Iterable[Confl
 
     for fact in entry.list_commands(0):
         match decode_command(fact):
-            case Pause(superseded_by=winner) if winner:
+            case Pause(superseded_by=winner, is_equal=False) if winner:
                 yield build_record(str(task), describe_other_task(winner, fact.at_ms), own, f"collect show {task}")
-            case NoteDuplicate(task=loser):
+            case NoteDuplicate(task=loser, is_equal=False):
                 yield build_record(loser, own, describe_other_task(loser, fact.at_ms), f"collect show {loser}")

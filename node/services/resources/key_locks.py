@@ -22,7 +22,7 @@ class LockAnswer(NamedTuple):
         epoch: The fencing token of the lock, if it was granted.
         trouble: Why it was refused.
         holder: The node that holds it, if the refusal names one.
-        is_holder_live: Whether that is another node, to which callers can be sent.
+        is_holder_live: Whether that is another node which answers this one, so that callers can be sent there.
 
     """
 

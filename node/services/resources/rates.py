@@ -281,11 +281,9 @@ class SharedRates:
 
     def _prefer_own_region(self, key: str, silent: NodeId) -> None:
         """If a node of another region is silent, ask in this region next. Gossip is slow to report a partition."""
-        members = self._host.core.ownership.members
-        own_region = self._host.core.config.region
-        if silent not in members or members[silent].meta.region == own_region:
+        if silent not in self._host.core.ownership.members or self._is_in_own_region(silent):
             return
-        near = [node for node in self._list_candidates() if members[node].meta.region == own_region]
+        near = filter(self._is_in_own_region, self._list_candidates())
         if substitute := choose_node(key, dict.fromkeys(near, 0.0)):
             self._last_answers[key] = (substitute, read_boottime())
 
@@ -383,9 +381,27 @@ class SharedRates:
             )
         except Refused as refused:
             holder = find_lock_holder(refused)
-            is_live = holder != me and self._can_keep_key(holder)
+            is_live = holder != me and self._can_keep_key(holder) and await self._can_reach_holder(key, NodeId(holder))
             return LockAnswer(sent_at, trouble=str(refused), holder=holder, is_holder_live=is_live)
         return LockAnswer(sent_at, lock.expires_in, lock.token or 0)
+
+    async def _can_reach_holder(self, key: str, holder: NodeId) -> bool:
+        """Check whether the holder of a lock answers calls from this region.
+
+        Gossip does not tell: if only two of three regions are cut apart, the third keeps their nodes alive for both.
+        """
+        if self._is_in_own_region(holder):
+            return True
+        try:
+            await self._host.rpc.call_node(holder, ReadTokenAge(key), timeout=GRANT_AHEAD)
+        except NoAnswer:
+            return False
+        except Refused:  # that is an answer too
+            pass
+        return True
+
+    def _is_in_own_region(self, node: NodeId) -> bool:
+        return self._host.core.ownership.members[node].meta.region == self._host.core.config.region
 
     async def _adopt_last_token(self, key: str, schedule: TokenSchedule) -> None:
         """Continue after the last token of the former coordinator. At a low rate, the next one is not due yet."""

@@ -2,8 +2,8 @@
 
 Each region that has voters has one share of a key, and one lock for it, on which its own nodes vote. A coordinator
 takes all these locks that it can, in the order of their names, and grants that part of the limits. If the first lock
-that it reaches belongs to another live node, it takes none and sends its callers there. So a connected mesh has one
-coordinator with the whole rate, and a partition has one on each side.
+that it reaches belongs to another node that answers it, it takes none and sends its callers there. So a connected mesh
+has one coordinator with the whole rate, and a partition has one on each side.
 
 Invariant: each share has at most one holder, and all holders divide by the same regions. So all together never grant
 more than the limit.

@@ -10,6 +10,9 @@ Each node does the rest when it learns of the epoch, so a node that was away nee
 - Locks, cache entries and daily usage have the epoch in their keys, and expire. The audit log stays for the mesh.
 - `Service.forget_tenant` drops what a node holds alone, such as counters and recent events.
 - The tenant's folder is moved out of reach. Its files are not deleted.
+
+A region that is cut off may accept tasks for the tenant after the epoch. These remain, and `node.services.conflicts`
+lists them. The name cannot be used again until that region is back and they are deleted.
 """
 
 import contextlib

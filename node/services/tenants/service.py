@@ -10,6 +10,7 @@ import msgspec
 from aiohttp import web
 
 from collect_node.platform import find_isolation_problem
+from collect_node.plurals import format_count
 from collect_node.schema.access import GRANTS, QUOTAS, Tenant, TenantPolicy
 from collect_node.schema.losses import Loss
 from collect_node.schema.spec import NAME
@@ -17,7 +18,7 @@ from collect_node.schema.tasks import ProblemItem
 from node.api.context import Caller, get_caller, record_change
 from node.api.request import Confirmed, NameParam, decode_json, read_body
 from node.api.route import delete, get, patch, post
-from node.clock import read_boottime
+from node.clock import read_boottime, read_wall_ms
 from node.config.setting import PAUSED_TENANTS, TENANT_EPOCHS, TENANTS
 from node.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.service import Metric, Service, ServiceHost
@@ -208,9 +209,37 @@ class TenantService(Service):
             raise build_refusal(
                 409, "name-taken", f"the tenant {tenant} exists; `collect tenant set {tenant}` changes it"
             )
+        await self._check_predecessor(tenant)
         created = await self._store_policy(tenant, table, caller.name)
         record_change(request, None, created.policy)
         return created
+
+    async def _check_predecessor(self, tenant: str) -> None:
+        """Raise Refused 409 if a new tenant could inherit tasks that were submitted after the deletion of its name."""
+        epoch = self.host.settings.get_tenant_epoch(tenant)
+        if not epoch:
+            return
+
+        deleted_at = read_boottime() - (read_wall_ms() - epoch) / 1000
+        if regions := self.host.core.ownership.regions.list_silent_since(deleted_at):
+            raise build_refusal(
+                409,
+                "name-taken",
+                f"region {', '.join(regions)} cannot be reached, and may still accept tasks for the deleted tenant "
+                f"{tenant}, which a new one would inherit; choose another name, or wait until the region is back",
+            )
+
+        await self._usage.refresh_usage()
+        if tasks := self._count_kept_tasks(tenant):
+            raise build_refusal(
+                409,
+                "has-tasks",
+                f"the deleted tenant {tenant} has left {format_count(tasks, 'task')}, which a new one would inherit; "
+                f"choose another name, or remove them with `collect task delete --tenant {tenant}`",
+            )
+
+    def _count_kept_tasks(self, tenant: str) -> int:
+        return sum(answer.get_use(tenant).kept for answer in self._usage.answers.values())
 
     @patch(PATH, role="admin", body=TenantPolicy, problems=(404, 412, 422, 503), destroys=False)
     async def change_tenant(self, tenant: NameParam, caller: Caller, request: web.Request) -> Tenant:
@@ -256,7 +285,7 @@ class TenantService(Service):
 
     def _check_deletion(self, tenant: str) -> None:
         uses = [answer.get_use(tenant) for answer in self._usage.answers.values()]
-        if tasks := sum(use.kept for use in uses):
+        if tasks := self._count_kept_tasks(tenant):
             raise build_refusal(
                 409,
                 "has-tasks",

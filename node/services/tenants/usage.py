@@ -13,6 +13,7 @@ import msgspec
 from collect_node.schema.tasks import TERMINAL
 from gossip.identity import NodeId
 from node.calls import Call, handles
+from node.config.setting import TENANT_EPOCHS
 from node.logs import get_logger
 from node.runtime.quotas import DAY
 from node.service import ServiceHost
@@ -124,7 +125,9 @@ class UsageTracker:
     async def _report_use(self, _: ReadTenantUse) -> NodeUse:
         counts = await self._host.counts.read()
         self.count_daily_usage()
-        uses = {tenant: self._measure_use(tenant) for tenant in self._quotas.tenants}
+        # A deleted tenant may still have tasks, which were submitted beyond a partition.
+        names = {*self._quotas.tenants, *self._host.settings.get_all_values(TENANT_EPOCHS)}
+        uses = {tenant: self._measure_use(tenant) for tenant in names}
         for (tenant, state), number in counts.items():
             if tenant in uses:
                 uses[tenant].kept += number

@@ -38,8 +38,8 @@ const renderControls = (node) => {
   const drain = makeOrder('drain', 'hands its work and data to other nodes.', { label: 'Undo', work: undrain });
   const resume = makeOrder('resume', 'takes work again.');
   const pause = makeOrder('pause', 'takes no new work.', { label: 'Undo: resume', work: resume });
-  // Orders do not reach it, and to forget a node that is only cut off would do harm.
-  if (node.state === 'unreachable') return null;
+  // Orders do not reach it. To forget a node that is only cut off would do harm.
+  if (node.state === 'unreachable' || node.state === 'left') return null;
   if (node.state === 'dead') return button('Forget', () => forgetNode(node, path), { kind: 'small danger' });
   if (node.draining) return button('Take it back into work', undrain, { kind: 'small' });
   return [

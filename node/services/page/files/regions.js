@@ -15,10 +15,11 @@ export const chooseNodeState = (node, mesh) => {
 /** Whether a concern says that a region cannot be reached. */
 export const isAboutRegion = ({ id }) => id.startsWith('region ');
 
-const describeTakeover = ({ takeover_in_s: seconds }) => {
+const describeTakeover = ({ takeover_in_s: seconds, since }) => {
   if (seconds === null) return 'its tasks do not start on this side, which reaches too few regions';
+  const when = since ? 'in' : 'once no other region has reached it for';
   const takeover = seconds > 0
-    ? `its tasks start on this side in ${duration(Math.ceil(seconds))}`
+    ? `its tasks start on this side ${when} ${duration(Math.ceil(seconds))}`
     : 'this side has taken over its tasks';
   return `${takeover}, except those that can only run there`;
 };

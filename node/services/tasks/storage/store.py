@@ -88,7 +88,7 @@ class TaskStore:
                 ledger,
                 submission,
                 indexes,
-                Delete(),
+                Delete(with_tenant=True),
                 writer=self.core.writer,
                 key=uuid.uuid4().hex,
                 now_ms=read_wall_ms(),
