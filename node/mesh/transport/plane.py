@@ -196,6 +196,9 @@ class ZmqPlane:
         try:
             self._sender.send(link.route, zmq.SNDMORE | zmq.NOBLOCK)
         except zmq.Again:
+            # If the peer has refused this node's key while the queue was full, libzmq reports a full queue for ever.
+            # It removes the ended session only when the socket is polled for input.
+            self._sender.getsockopt(zmq.EVENTS)
             return False
         except zmq.ZMQError as error:
             if error.errno != zmq.EHOSTUNREACH:

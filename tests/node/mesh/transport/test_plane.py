@@ -274,11 +274,13 @@ def test_a_libzmq_that_is_too_old_or_cannot_encrypt_is_an_error() -> None:
         require_secure_libzmq((4, 3, 5), curve=False)
 
 
-async def test_a_refused_node_gets_through_once_it_is_listed(stack: contextlib.ExitStack) -> None:
+@pytest.mark.parametrize("queued", [1, 100], ids=["one message", "a full queue"])
+async def test_a_refused_node_gets_through_once_it_is_listed(stack: contextlib.ExitStack, queued: int) -> None:
     own_keys, other = new_keys(), new_keys()
     node = PlaneNode(stack, own_keys, make_roster(own_keys))
     newcomer = PlaneNode(stack, other, make_roster(own_keys, other))
-    newcomer.send(node, b"early")
+    for _ in range(queued):
+        newcomer.send(node, b"early")
     await wait_until(lambda: newcomer.send(node, b"early") is False and newcomer.refusals)
     assert newcomer.refusals[0] == own_keys.id
     node.roster.merge_entries([RosterEntry(public_key=other.pair.public)])
