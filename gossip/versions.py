@@ -12,11 +12,11 @@ Rules for changing a format that is sent or stored:
 2.  A new kind of message (bulk plane, gossip packet or roster) names the protocol that introduced it and is
     sent only to nodes that speak it (`state.replication.messages.ReplicaMessage.since`). Readers skip unknown kinds,
     and still read the rest of the packet.
-3.  A new kind of fact is written only when the mesh speaks its protocol (`Core.protocol`). A node that does not
+3.  A new kind of ledger fact is written only when the mesh speaks its protocol (`Core.protocol`). A node that does not
     know the kind logs, relays and hashes its envelopes without reading them, and may lose the fact in a
     compaction.
 4.  A new operation between nodes needs no protocol. A node without it answers 501, and the caller reports that.
-5.  New facts in data that every node must read (roster entries, gossip claims) go into `Meta`, which is relayed
+5.  New fields in data that every node must read (roster entries, gossip claims) go into `Meta`, which is relayed
     verbatim.
 6.  The version byte in front of a packet, message or envelope changes only with the framing itself. All nodes
     keep sending the old one until the mesh speaks the new protocol.

@@ -160,19 +160,21 @@ def _render_batch(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[
 
     row = task_batches.build_batch_row(batch, snapshot)
     pace = f"   {row.ended} ended   rate {row.rate}   eta {row.eta}   {format_count(batch.records, 'row')}"
-    facts: dict[str, object] = {
+    details: dict[str, object] = {
         "status": render_state(row.state) + pace,
         "progress": render_bar(row.progress, 40),
         "tasks": task_batches.format_batch_states(batch),
     }
     if batch.outages:
-        spare_lines = lines_left - len(facts) - 2 - BORDER_LINES - MIN_TASK_ROWS
+        spare_lines = lines_left - len(details) - 2 - BORDER_LINES - MIN_TASK_ROWS
         height = max(1, min(OUTAGE_LINES, spare_lines // 2))
-        facts["outage"] = WrappedText(render_plain(task_batches.describe_largest_outage(batch), style="yellow"), height)
-        facts["remedy"] = WrappedText(render_plain(batch.outages[0].remedy), height)
+        details["outage"] = WrappedText(
+            render_plain(task_batches.describe_largest_outage(batch), style="yellow"), height
+        )
+        details["remedy"] = WrappedText(render_plain(batch.outages[0].remedy), height)
         lines_left -= 2 * (height - 1)
-    yield _render_details(f"batch {row.name}" + ("" if batch.complete else f"  {task_batches.INCOMPLETE}"), facts)
-    lines_left -= len(facts) + 2
+    yield _render_details(f"batch {row.name}" + ("" if batch.complete else f"  {task_batches.INCOMPLETE}"), details)
+    lines_left -= len(details) + 2
 
     causes = task_batches.build_cause_rows(batch)
     room = lines_left - BORDER_LINES - MIN_TASK_ROWS
@@ -225,7 +227,7 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         return
 
     free, total = (view.format_size(node.load.get(name)) for name in ("disk_free", "disk_total"))
-    facts = {
+    details = {
         "id": node.id,
         "state": render_state(choose_node_state(node, snapshot.cluster)),
         "addresses": "  ".join(f"{k} {v}" for k, v in sorted(node.addresses.items())),
@@ -236,12 +238,12 @@ def _render_node(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
         "plugins": " ".join(sorted({name.rpartition(":")[2] for name in node.plugins})),
         "note": node.reason or "-",
     }
-    yield _render_details(node.name, facts)
+    yield _render_details(node.name, details)
 
     yield render_tasks(
         view.build_task_rows(snapshot, ui),
         ui,
-        height=lines_left - len(facts) - 2 - BORDER_LINES,
+        height=lines_left - len(details) - 2 - BORDER_LINES,
         title="tasks that this node runs, schedules or has failed",
     )
 
@@ -255,10 +257,10 @@ def _describe_failures(node: Node, tasks: Iterable[Task]) -> str:
     return count
 
 
-def _render_details(title: str, facts: Mapping[str, object]) -> Panel:
+def _render_details(title: str, details: Mapping[str, object]) -> Panel:
     """Render a panel with a row for each detail."""
     table = Table.grid(Column(no_wrap=True), Column(no_wrap=True, ratio=1), padding=(0, 3), expand=True)
-    for name, value in facts.items():
+    for name, value in details.items():
         table.add_row(name, value if isinstance(value, Text | WrappedText) else render_plain(str(value)))
     return Panel(table, title=render_plain(title), title_align="left")
 
@@ -275,7 +277,7 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
     note_height = max(1, min(cell_len(row.note) // NOTE_WIDTH + 1, lines_left // 4))
     lines_left -= note_height - 1
     work = {"steps": row.route} if task.has_only_steps else {"copies": f"{row.source}  →  {row.sink}"}
-    facts = {
+    details = {
         "status": render_state(row.state) + render_plain(f"   on {', '.join(task.hosts)}" if task.hosts else ""),
         **work,
         "progress": render_bar(row.progress, 40),
@@ -288,14 +290,14 @@ def _render_task(snapshot: Snapshot, ui: UiState, lines_left: int) -> Iterable[R
 
     if task.targets is not None:
         failed = f"; failed: {', '.join(task.targets.errors)}" if task.targets.errors else ""
-        facts["targets"] = f"the key a lists them{failed}"
+        details["targets"] = f"the key a lists them{failed}"
     if task.sites is not None:
-        del facts["progress"], facts["runs"]
-        facts["rows"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"
-        facts["keys"] = "p r n act on all sites; after Tab, on the selected site"
+        del details["progress"], details["runs"]
+        details["rows"] = f"{row.records} delivered   backlog {view.format_number(task.sites.backlog_records)}"
+        details["keys"] = "p r n act on all sites; after Tab, on the selected site"
 
-    yield _render_details(f"{task.name or task.label}  {task.id}".strip(), facts)
-    lines_left -= len(facts) + 2
+    yield _render_details(f"{task.name or task.label}  {task.id}".strip(), details)
+    lines_left -= len(details) + 2
     if task.sites is not None:
         yield from _render_sites(snapshot, ui, lines_left)
     else:

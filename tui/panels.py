@@ -363,12 +363,12 @@ def _render_batched_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
 def _render_task_cells(row: TaskRow, marks: frozenset[str]) -> Cells:
     progress = render_state(row.trouble) if row.trouble else render_bar(row.progress, 8)
     done = progress if row.trouble or row.progress is None else f"{row.progress:.0%}"
-    facts = (row.mode, row.priority, progress, done, row.records, row.rate, row.eta)
+    figures = (row.mode, row.priority, progress, done, row.records, row.rate, row.eta)
     host = _shorten_middle(render_plain(row.host), MAX_HOST_WIDTH)
     runs = (host, render_recent_runs(row.recent[-LISTED_RUNS:]), row.last_run, row.next_run)
     name = _render_task_name(row, marks)
     ends = (_shorten_middle(render_plain(text), MAX_ENDPOINT_WIDTH) for text in (row.route, row.source, row.sink))
-    return [name, render_state(row.state), *ends, *facts, *runs, render_plain(row.steward), render_plain(row.note)]
+    return [name, render_state(row.state), *ends, *figures, *runs, render_plain(row.steward), render_plain(row.note)]
 
 
 def render_batches(rows: Sequence[TaskBatchRow], ui: UiState, *, height: int, complete: bool) -> Listing[TaskBatchRow]:

@@ -30,10 +30,7 @@ from collect_node.plugin.capabilities import (
     list_methods,
 )
 from collect_node.plugin.context import PluginContext
-from collect_node.plugin.copies import (
-    BATCH_BYTES,
-    BATCH_RECORDS,
-)
+from collect_node.plugin.copies import BATCH_BYTES, BATCH_RECORDS
 from collect_node.plugin.data import (
     Batch,
     Checkpoint,

@@ -331,9 +331,10 @@ class PluginContext(msgspec.Struct, frozen=True, kw_only=True):
         task_key: For transforms: the key by which a sink upserts, if the task names it. For HTTP sources: the key of
             the sinks, under the names that its fields have before the transforms.
         expects_one_record: For HTTP sources: the task declares that a single record is data, whatever it looks like.
-        job_name: For HTTP sources: a name that all runs of this task share, or all tasks of its batch. It is "" for a
-            task that runs once and alone.
-        has_siblings: For HTTP sources: other lines of a list, slices of a range or tasks of a batch ask the same API.
+        job_name: For HTTP sources: a name that all runs of this task share, or all tasks of its task batch. It is ""
+            for a task that runs once and alone.
+        has_siblings: For HTTP sources: other lines of a list, slices of a range or tasks of a task batch ask the same
+            API.
         discards_records: For HTTP sources: nothing uses the records, so only the requests matter.
         needs_source_key: For transforms: a sink upserts by the primary key of the source, as `trace_key` has traced it.
         known_fields: For transforms: stream -> the fields that published runs have reported as `new_fields`.

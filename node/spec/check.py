@@ -43,11 +43,7 @@ from collect_node.schema.spec import (
 from collect_node.schema.tasks import ProblemItem
 from node.problems import MAX_ERRORS
 from node.spec import endpoint_rules, target_rules
-from node.spec.credentials import (
-    refuse_crawl_credentials,
-    refuse_sign_in_credentials,
-    refuse_url_credentials,
-)
+from node.spec.credentials import refuse_crawl_credentials, refuse_sign_in_credentials, refuse_url_credentials
 from node.spec.diff_tasks import explain_incomparable, explain_incomparable_sinks
 from node.spec.effective import contains_placeholder
 from node.spec.fields import TransformStep, build_step, check_fields

@@ -13,7 +13,7 @@ from collect_node.plugin import Checkpoint, SinkHistory, Source, WritesFiles
 from collect_node.plugin.bookmarks import decode_bookmarks
 from collect_node.plugin.data import Bookmark
 from collect_node.plugin.runs import build_superseded_error
-from node.core.protocol.jobs import ACCEPT_NEW_HINT, RETRIED_RUN_HINT, FixedPlan, Job
+from node.core.protocol.jobs import ACCEPT_NEW_HINT, RETRIED_RUN_HINT, FixedPlan, Job, JobKind
 from node.core.protocol.streams import narrow_job
 from node.execution.checks.shared_names import bind_sampled_names
 from node.execution.host.job_info import JobInfo
@@ -330,7 +330,7 @@ class TablePlanner(planning.RunPlanner):
         notes = state.source_state if state and planning.continues_stream(stream, state) else {}
         return replace(
             job,
-            key=replace(job.key, run=run, kind="solo", shard="0"),
+            key=replace(job.key, run=run, kind=JobKind.SOLO.value, shard="0"),
             origin=begun if may_resume else "",
             past=past,
             notes=notes,

@@ -387,6 +387,7 @@ def parse_message(line: bytes, convert_constant: Callable[[str], Any] = str) -> 
 
 def handle_stray_line(line: Rejected, process: ProgramProcess) -> RecordMessage | None:
     """Handle a line outside the protocol. A damaged message becomes a dead letter; other text is a log line."""
+    # The line is no valid JSON, so only its text can tell whether it was meant as a message.
     if line.raw.lstrip().startswith("{") or '"RECORD"' in line.raw:
         return RecordMessage("", line)
     process.handle_log_line(line.raw)

@@ -17,20 +17,8 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Generic, Literal, Se
 import msgspec
 
 from collect_node.plugin import Field, Permanent, PluginContext, Schema, Type, types
-from collect_node.plugin.options import (
-    InvalidOption,
-    OptionProblem,
-    PluginOptions,
-    PluginUsage,
-    about,
-    require_package,
-)
-from collect_node.plugin.tables import (
-    STREAM_PLACEHOLDER,
-    OnDeleteOption,
-    check_type_names,
-    find_ignored_deletes,
-)
+from collect_node.plugin.options import InvalidOption, OptionProblem, PluginOptions, PluginUsage, about, require_package
+from collect_node.plugin.tables import STREAM_PLACEHOLDER, OnDeleteOption, check_type_names, find_ignored_deletes
 from plugins.files.stores.address import check_address, check_store, find_ignored_access, open_store
 from plugins.files.stores.bucket import S3
 from plugins.files.stores.store import FileStore

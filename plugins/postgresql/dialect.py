@@ -89,13 +89,7 @@ from plugins.sql.url import (
     create_tls_context,
     strip_query_wrapper,
 )
-from plugins.sql.values import (
-    describe_decimal,
-    encode_float,
-    format_datetime,
-    shorten_float32,
-    to_base64,
-)
+from plugins.sql.values import describe_decimal, encode_float, format_datetime, shorten_float32, to_base64
 
 if TYPE_CHECKING:
     import pyarrow as pa

@@ -22,13 +22,7 @@ from aiohttp.test_utils import TestServer
 from collect_node import ProblemError, RunFailed
 from tests.plugins.buckets import Place, remote
 from tests.scenarios.mesh import fetch_shards, wait_until
-from tests.support.postgresql_replication import (
-    BANK,
-    Replication,
-    connect,
-    generate_transaction,
-    start_replication,
-)
+from tests.support.postgresql_replication import BANK, Replication, connect, generate_transaction, start_replication
 
 __all__ = ["remote"]
 

@@ -16,13 +16,7 @@ from collect_node import AsyncClient, ProblemError
 from collect_node.schema.diff import DiffResult
 from tests.node.diff.routes import list_rows
 from tests.scenarios.mesh import wait_for_end, wait_until
-from tests.support.postgresql_replication import (
-    BANK,
-    Replication,
-    connect,
-    generate_transaction,
-    start_replication,
-)
+from tests.support.postgresql_replication import BANK, Replication, connect, generate_transaction, start_replication
 
 pytestmark = [pytest.mark.core, pytest.mark.processes, pytest.mark.slow]
 ACTIVE_SLOTS = "SELECT 1 FROM pg_replication_slots WHERE active AND database = current_database()"

@@ -19,14 +19,7 @@ from collect_node.plugin import Retryable
 from tests.plugins.buckets import Files
 from tests.plugins.http_server import respond_with, serve_api
 from tests.plugins.queues import ScratchQueue
-from tests.support.plugin_runs import (
-    DEADLINE,
-    FOR_EVER,
-    RECORDS,
-    Relay,
-    prepare_server,
-    run_plugin,
-)
+from tests.support.plugin_runs import DEADLINE, FOR_EVER, RECORDS, Relay, prepare_server, run_plugin
 
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 """Drivers forget sockets that go silent while they connect."""

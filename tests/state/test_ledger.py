@@ -8,11 +8,7 @@ from sharding.ownership import NO_TOKEN
 from state import facts as model
 from state import ledger
 from state.envelope import MAX_UPDATE_BYTES, BadEnvelope, Envelope, Writer, decode_envelope
-from state.facts import (
-    CommandFact,
-    StewardClaim,
-    SubmitPart,
-)
+from state.facts import CommandFact, StewardClaim, SubmitPart
 from state.ledger import Ledger, SequenceGap
 from tests.support.ledger_writers import AUTHORS, FactOf, RandomWriters, describe_ledger
 

@@ -150,7 +150,7 @@ def _build_row(status: BatchStatus) -> dict[str, Any]:
 
 
 def _describe_batch(status: BatchStatus) -> str:
-    facts = {
+    details = {
         "batch": status.name,
         "tenant": status.tenant,
         "state": status.state,
@@ -161,7 +161,7 @@ def _describe_batch(status: BatchStatus) -> str:
         "created": status.created_at,
         "finished": status.finished_at,
     }
-    return format_pairs({key: value for key, value in facts.items() if value})
+    return format_pairs({key: value for key, value in details.items() if value})
 
 
 def _print_causes(status: BatchStatus) -> None:

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from collect_node.plugin.faults import Fault
 from collect_node.schema.spec import TaskSpec
 from gossip.identity import NodeId
-from node.core.protocol.jobs import JobReport
+from node.core.protocol.jobs import JobKind, JobReport
 from node.core.protocol.messages import EndpointFailure
 from node.core.scheduling.endpoints import MIN_BACKOFF, FailingEndpoints, list_endpoints
 from node.core.scheduling.fault_hosts import find_failed_node, get_local_fault, has_worked
@@ -135,7 +135,8 @@ class HostAvoidance:
 
     def _is_tested(self, failure: HostFailure, kind: str, started_ms: float) -> bool:
         """Check whether a job of this kind, begun at this time, has repeated the work that had failed."""
-        if kind == "publish" and failure.kind != "publish":  # it needs neither the source nor the transforms
+        # A job that publishes needs neither the source nor the transforms.
+        if kind == JobKind.PUBLISH and failure.kind != JobKind.PUBLISH:
             return False
         return failure.at_ms <= started_ms + 1 or self._is_in_future(failure.at_ms)  # 1 ms for rounding
 

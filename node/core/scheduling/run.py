@@ -293,7 +293,7 @@ class LiveRun:
         self.reported_fields = model.merge_fields(self.reported_fields, new)
         return new
 
-    def can_cancel(self, now: float, *, is_in_batch: bool) -> bool:
+    def can_cancel(self, now: float, *, is_in_task_batch: bool) -> bool:
         """Check whether a cancelled run can end as cancelled now.
 
         A run that may have been published cannot, because the next run would collect its records again. So the
@@ -307,7 +307,7 @@ class LiveRun:
             self.cancelled_since = now
 
         leased = self.list_leased_shards()
-        if is_in_batch and (leased or self.published_plan is not None):
+        if is_in_task_batch and (leased or self.published_plan is not None):
             return False
         if any(map(self.is_stream_publish, leased)):
             return False

@@ -735,7 +735,7 @@ class Steward:
     def _end_run_if_cancelled(self, task: LiveTask, run: LiveRun) -> bool:
         if not task.is_cancelled(run.request):
             return False
-        can_end = run.can_cancel(self.scheduler.now, is_in_batch=bool(task.submission.batch))
+        can_end = run.can_cancel(self.scheduler.now, is_in_task_batch=bool(task.submission.batch))
         if run.phase != "publish":
             self.reclaimer.revoke_leases(task, drain=False, keep_publishing=True)
         if not can_end:

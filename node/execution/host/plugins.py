@@ -231,6 +231,10 @@ class JobPlugins:
             self._time_zones[index] = JobTimeZones(self, index)
         return self._time_zones[index]
 
+    def drop_time_zones(self) -> None:
+        """Drop the time zones when the job has ended, because they refer back to this object."""
+        self._time_zones.clear()
+
     async def find_sink_owner(self, task: str) -> SinkOwner | None:
         """Ask the mesh for another task of this tenant. None: the task is unknown, or its nodes do not answer."""
         if self._host.ask is None or self.info.job.run_policy.keeps_state_in_sink:  # no ledger has the other tasks

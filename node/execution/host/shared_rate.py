@@ -84,7 +84,7 @@ class KeyClient:
         self._limits = (False, False)
         self._limits_until = -math.inf
         self._reading_limits: asyncio.Task[None] | None = None
-        self._batches: dict[_ReservationKind, list[asyncio.Future[_Reservation]]] = {}
+        self._unsent: dict[_ReservationKind, list[asyncio.Future[_Reservation]]] = {}
         self._calls: set[asyncio.Task[None]] = set()
         self._clock_offset = math.inf
         """This host's clock minus the coordinator's, plus the shortest time that an answer has taken."""
@@ -108,17 +108,17 @@ class KeyClient:
 
     def request_reservation(self, kind: _ReservationKind) -> Awaitable[_Reservation]:
         """Ask for one reservation. The result raises Refused."""
-        if kind not in self._batches:
-            self._batches[kind] = []
-            call = asyncio.create_task(self._send_batch(kind))
+        if kind not in self._unsent:
+            self._unsent[kind] = []
+            call = asyncio.create_task(self._send_requests(kind))
             self._calls.add(call)
             call.add_done_callback(self._calls.discard)
         reservation: asyncio.Future[_Reservation] = asyncio.get_running_loop().create_future()
-        self._batches[kind].append(reservation)
+        self._unsent[kind].append(reservation)
         return reservation
 
-    async def _send_batch(self, kind: _ReservationKind) -> None:
-        reservations = self._batches.pop(kind)
+    async def _send_requests(self, kind: _ReservationKind) -> None:
+        reservations = self._unsent.pop(kind)
         sent_at = read_boottime()
         try:
             answer = await self.ask(RequestReservations(self.key, len(reservations), *kind))

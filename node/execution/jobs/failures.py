@@ -5,31 +5,16 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from collect_node.plugin import (
-    CollectError,
-    Permanent,
-    RecordError,
-    Retryable,
-)
+from collect_node.plugin import CollectError, Permanent, RecordError, Retryable
 from collect_node.plugin.faults import NO_FAULT, Fault
 from collect_node.plugin.local_faults import may_be_local
 from collect_node.plugin.remedies import Phrase
-from node.core.protocol.jobs import (
-    NO_STEP,
-    FailedReport,
-    Job,
-    JobStep,
-    StoppedReport,
-)
+from node.core.protocol.jobs import NO_STEP, FailedReport, Job, JobStep, StoppedReport
 from node.execution.host.fallbacks import locate_error
 from node.execution.host.plugins import JobPlugins
 from node.execution.host.secrets import mask_secrets, replace_surrogates
-from node.execution.jobs.planning import (
-    StreamFailure,
-)
-from node.execution.pipeline.sink_check import (
-    ShardsLost,
-)
+from node.execution.jobs.planning import StreamFailure
+from node.execution.pipeline.sink_check import ShardsLost
 from node.execution.pipeline.sink_conflicts import SinkConflict
 from plugins.capabilities import BUFFER_SINK
 from plugins.registry import format_plugin_error

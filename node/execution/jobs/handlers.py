@@ -10,24 +10,9 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from collect_node.plugin import (
-    CollectError,
-    Erasable,
-    FollowsLog,
-    Permanent,
-    SinkContext,
-    Verifiable,
-)
+from collect_node.plugin import CollectError, Erasable, FollowsLog, Permanent, SinkContext, Verifiable
 from collect_node.plugin.notices import merge_notices
-from node.core.protocol.jobs import (
-    CONNECTION_TEST,
-    HEALTH_CHECK,
-    NO_STEP,
-    JobCounts,
-    JobReport,
-    JobStep,
-    PlannedReport,
-)
+from node.core.protocol.jobs import CONNECTION_TEST, HEALTH_CHECK, NO_STEP, JobCounts, JobReport, JobStep, PlannedReport
 from node.execution.host.job_calls import (
     DiscardRunJob,
     EraseJob,
@@ -40,10 +25,7 @@ from node.execution.jobs.failures import build_failure_report, describe_stream_f
 from node.execution.jobs.inspection import InspectJob, TaskInspector
 from node.execution.jobs.job import JobHandler, JobRun
 from node.execution.jobs.omissions import OmissionsJob, find_differences
-from node.execution.jobs.planning import (
-    PlanInterrupted,
-    RunPlanner,
-)
+from node.execution.jobs.planning import PlanInterrupted, RunPlanner
 from node.execution.jobs.sink_changes import SINK_CHANGES
 from node.execution.pipeline.task_identity import decode_identity
 from node.problems import Refused

@@ -9,28 +9,13 @@ from typing import Protocol
 
 import msgspec
 
-from collect_node.plugin import (
-    Permanent,
-)
+from collect_node.plugin import Permanent
 from collect_node.plugin.faults import Fault
-from node.core.protocol.jobs import (
-    NO_STEP,
-    DoneReport,
-    FailedReport,
-    Job,
-    JobKind,
-    JobReport,
-    JobStep,
-    StoppedReport,
-)
+from node.core.protocol.jobs import NO_STEP, DoneReport, FailedReport, Job, JobKind, JobReport, JobStep, StoppedReport
 from node.execution.host.loop import JobControl, StopReason
 from node.execution.host.plugin_host import PluginHost
 from node.execution.host.plugins import UNENCODABLE, JobPlugins
-from node.execution.jobs.failures import (
-    build_failure_report,
-    build_refusal_report,
-    find_blamed_plugin,
-)
+from node.execution.jobs.failures import build_failure_report, build_refusal_report, find_blamed_plugin
 from node.execution.jobs.small_tasks import LeaseContext
 from node.execution.pipeline.owner_names import insert_owner_name
 from plugins.registry import format_plugin_error
@@ -127,7 +112,10 @@ class JobRun:
             await self._close_plugins()
 
         progress = self.shard.build_final_fields() if self.shard else {}
-        self.shard = None  # the two refer to each other, and would otherwise wait for the garbage collector
+
+        # Objects that refer to each other would wait for the garbage collector, which a worker runs rarely.
+        self.shard = None
+        self.plugins.drop_time_zones()
         report = msgspec.structs.replace(report, **progress, seconds=self._host.monotonic() - self._started)
 
         try:

@@ -6,13 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
-from collect_node.plugin import (
-    Checkpoint,
-    Permanent,
-    RunSummary,
-    Sink,
-    Verifiable,
-)
+from collect_node.plugin import Checkpoint, Permanent, RunSummary, Sink, Verifiable
 from collect_node.plugin.errors import NOT_ADMITTED
 from collect_node.plugin.remedies import KEEP_SLOT
 from node.core.protocol.jobs import (
@@ -35,10 +29,7 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.commit_queue import queue_commit
 from node.execution.jobs.job import JobRun
 from node.execution.jobs.missing_rows import remove_missing_rows, review_unseen_rows, spares_unseen_rows
-from node.execution.jobs.planning import (
-    agree_on_plan,
-    narrow_to_only_stream,
-)
+from node.execution.jobs.planning import agree_on_plan, narrow_to_only_stream
 from node.execution.jobs.small_runs import DeferredSinks, may_read_before_sink
 from node.execution.jobs.small_tasks import LeaseContext, SmallTask
 from node.execution.jobs.weekly_runs import warn_of_separate_twin
@@ -125,7 +116,7 @@ class ShardRun:
         self._run.step = NO_STEP
 
     async def _create_small_task(self) -> SmallTask | None:
-        if self.job.key.kind != "solo" or self.job.batch is None:
+        if self.job.key.kind != JobKind.SOLO or self.job.batch is None:
             return None
         lease = self._run.lease or LeaseContext(self.job, self.plugins.process_host)
         setup = await lease.admit_small_task(self.plugins)

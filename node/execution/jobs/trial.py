@@ -9,16 +9,7 @@ from typing import Any
 
 import msgspec
 
-from collect_node.plugin import (
-    CollectContext,
-    Field,
-    FollowsLog,
-    Permanent,
-    Record,
-    Schema,
-    ShardPlan,
-    Source,
-)
+from collect_node.plugin import CollectContext, Field, FollowsLog, Permanent, Record, Schema, ShardPlan, Source
 from collect_node.plugin.changes import ChangeContext
 from collect_node.plugin.data import SelectorMatches
 from collect_node.plugin.text_times import INSTANT_KINDS, infer_time_type

@@ -22,21 +22,9 @@ from node.execution.host.plugins import JobPlugins
 from node.execution.host.row_origins import Doubt, Provenance
 from node.execution.pipeline.bookmarks import get_draft
 from node.execution.pipeline.lost_rows import Reread, TableReview
-from node.execution.pipeline.other_writers import (
-    OtherOwners,
-    find_other_owners,
-    may_take_over,
-)
-from node.execution.pipeline.provenance import (
-    can_delete_by_key,
-    needs_provenance,
-    will_track_keys,
-)
-from node.execution.pipeline.task_identity import (
-    TaskIdentity,
-    decode_identity,
-    hash_transforms,
-)
+from node.execution.pipeline.other_writers import OtherOwners, find_other_owners, may_take_over
+from node.execution.pipeline.provenance import can_delete_by_key, needs_provenance, will_track_keys
+from node.execution.pipeline.task_identity import TaskIdentity, decode_identity, hash_transforms
 from node.spec.effective import deletes_rows
 from node.spec.streams import has_several_streams
 from plugins.capabilities import TracksNewestRows, require_capability

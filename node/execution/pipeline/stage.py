@@ -3,12 +3,7 @@
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from collect_node.plugin import (
-    Batch,
-    Checkpoint,
-    CollectContext,
-    Permanent,
-)
+from collect_node.plugin import Batch, Checkpoint, CollectContext, Permanent
 from node.core.protocol.jobs import NO_STEP, JobStep
 from node.execution.host.loop import JobControl
 from node.execution.host.plugins import JobPlugins

@@ -14,11 +14,7 @@ from node.execution.host.row_origins import Provenance
 from node.execution.host.time_zones import NO_RECORD, ZoneRecord
 from node.execution.pipeline.log_identity import LogIdentity, build_log_identity
 from node.execution.pipeline.lost_rows import Reread
-from node.execution.pipeline.mask_keys import (
-    KeyBinding,
-    has_mask_keys,
-    list_bindings,
-)
+from node.execution.pipeline.mask_keys import KeyBinding, has_mask_keys, list_bindings
 from node.spec.write_modes import hash_filter, hash_target_list
 from plugins.capabilities import TracksNewestRows
 from state.facts import Millis

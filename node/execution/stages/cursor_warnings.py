@@ -1,8 +1,6 @@
 """The stage that warns of what an incremental run misses below its cursor."""
 
-from collect_node.plugin import (
-    Checkpoint,
-)
+from collect_node.plugin import Checkpoint
 from node.execution.checks.cursor_gaps import warn_of_added_columns, warn_of_shared_cursor
 from node.execution.checks.rewinds import check_rewind
 from node.execution.pipeline.stage import Stage

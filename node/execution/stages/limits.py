@@ -2,11 +2,7 @@
 
 from msgspec.structs import replace
 
-from collect_node.plugin import (
-    Batch,
-    CollectContext,
-    Retryable,
-)
+from collect_node.plugin import Batch, CollectContext, Retryable
 from node.execution.host.records import slice_records
 from node.execution.pipeline.stage import ReadRowBatch, Stage
 

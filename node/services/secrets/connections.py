@@ -29,13 +29,7 @@ from node.api.signature import From, Param
 from node.calls import Call, CheckConnectionAddress, handles
 from node.clock import read_wall_ms
 from node.core.scheduling.task import LiveTask
-from node.problems import (
-    Refused,
-    build_not_found,
-    build_refusal,
-    build_validation_error,
-    require_confirmation,
-)
+from node.problems import Refused, build_not_found, build_refusal, build_validation_error, require_confirmation
 from node.service import ServiceHost
 from node.services.secrets.connection_tests import ConnectionTester, ProbeConnection
 from node.services.secrets.distribution import SecretDistribution, SecretValue

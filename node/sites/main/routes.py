@@ -21,24 +21,12 @@ from node.api.route import delete, get, patch, post
 from node.api.signature import Param
 from node.calls import CreatedToken, handles
 from node.core.task_view import format_timestamp
-from node.problems import (
-    build_not_found,
-    build_parameter_error,
-    build_refusal,
-    require_confirmation,
-)
+from node.problems import build_not_found, build_parameter_error, build_refusal, require_confirmation
 from node.service import ServiceHost
 from node.site_calls import CheckSiteRunsTask
 from node.sites.main.catalog import TaskCatalog
 from node.sites.main.exchange import choose_urls
-from node.sites.main.records import (
-    DELETED_SUFFIX,
-    MAX_SITES,
-    Authorities,
-    SiteRecord,
-    SiteRecords,
-    derive_authority,
-)
+from node.sites.main.records import DELETED_SUFFIX, MAX_SITES, Authorities, SiteRecord, SiteRecords, derive_authority
 from node.sites.main.settings import Urls, check_urls
 from node.sites.main.sightings import Sightings
 from node.sites.main.views import SiteViews

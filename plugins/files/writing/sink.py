@@ -60,12 +60,7 @@ from collect_node.plugin.options import InvalidOption, OptionProblem, PluginUsag
 from collect_node.plugin.remedies import Phrase, SetOption
 from collect_node.plugin.runs import is_same_position
 from collect_node.plugin.state_format import require_state_format
-from collect_node.plugin.tables import (
-    STREAM_PLACEHOLDER,
-    OwnedByTask,
-    ReplaceBy,
-    build_shared_expiry_error,
-)
+from collect_node.plugin.tables import STREAM_PLACEHOLDER, OwnedByTask, ReplaceBy, build_shared_expiry_error
 from plugins.capabilities import CommitsGroups, DiscardsRuns, KeepsScopes, RunCommit, ScopePart
 from plugins.files.stores.address import check_store, find_ignored_access, is_url, list_hosts, list_paths, open_store
 from plugins.files.stores.bucket import S3

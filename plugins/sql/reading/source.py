@@ -85,14 +85,7 @@ from plugins.sql.reading.new_columns import find_backfilled_columns
 from plugins.sql.reading.probing import probe_fields
 from plugins.sql.reading.relation import Relation, has_null_key
 from plugins.sql.reading.row_filter import is_natively_ordered
-from plugins.sql.reading.shards import (
-    INDEX_ORDER,
-    IRREGULAR,
-    NULL_KEY,
-    UpperBound,
-    has_irregular_key,
-    plan_shards,
-)
+from plugins.sql.reading.shards import INDEX_ORDER, IRREGULAR, NULL_KEY, UpperBound, has_irregular_key, plan_shards
 from plugins.sql.reading.side_effects import require_harmless_query
 from plugins.sql.reading.snapshot import SnapshotPlanner, read_data_version, read_snapshot_batches
 

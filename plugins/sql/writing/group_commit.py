@@ -61,10 +61,7 @@ from plugins.sql.state_place import StatePlace, locate_state
 from plugins.sql.writing.constraints import Deletion, delete_together, find_blocking_key
 from plugins.sql.writing.fitting import TableFitter, may_need_spelling
 from plugins.sql.writing.moves import RowMover, TableMove
-from plugins.sql.writing.newest_rows import (
-    MarkedRows,
-    look_up_marks,
-)
+from plugins.sql.writing.newest_rows import MarkedRows, look_up_marks
 from plugins.sql.writing.ownership import TableClaim, TableOwnership
 from plugins.sql.writing.schema_manager import BeforeChange, SchemaManager, index_columns
 from plugins.sql.writing.scopes import admit_scope, check_scope_batch, check_scope_key, count_scopes

@@ -36,12 +36,7 @@ from collect_node.plugin.changes import CHANGE, CHANGED_AT
 from collect_node.plugin.data import EncodedRows, list_batch_fields
 from collect_node.plugin.exact_json import to_json
 from collect_node.plugin.remedies import Phrase, Remedy
-from collect_node.plugin.tables import (
-    DELETED_AT,
-    OnDelete,
-    build_taken_error,
-    explain_kept_rows,
-)
+from collect_node.plugin.tables import DELETED_AT, OnDelete, build_taken_error, explain_kept_rows
 from collect_node.plugin.types import NULL, TEXT, Type
 from collect_node.plugin.values import to_json_value
 from plugins.shared.tables.names import INTERNAL_PREFIX

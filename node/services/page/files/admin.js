@@ -3,7 +3,9 @@
 import { button, confirmed, sayWarnings } from './act.js';
 import { get, hasRole, post, remove } from './api.js';
 import { h } from './dom.js';
-import { amount, bar, bytes, card, duration, emptyState, facts, number, prose, state, table, when } from './show.js';
+import {
+  amount, bar, bytes, card, duration, emptyState, number, properties, prose, state, table, when,
+} from './show.js';
 
 const renderHint = (text) => h('p.quiet', null, prose(text));
 
@@ -17,10 +19,10 @@ const renderQuota = (name, used, limit = null) => {
 };
 
 const renderTenant = ({ name, policy, used, held }) => {
-  const toFact = ([quota, value]) => [quota.replaceAll('_', ' '), renderQuota(quota, value, policy[quota])];
+  const toProperty = ([quota, value]) => [quota.replaceAll('_', ' '), renderQuota(quota, value, policy[quota])];
   return card(h('a', { href: `#/tasks?tenant=${name}` }, name),
     held && h('p.notice', null, prose(held)),
-    facts([['weight', String(policy.weight ?? 1)], ...Object.entries(used).map(toFact)]));
+    properties([['weight', String(policy.weight ?? 1)], ...Object.entries(used).map(toProperty)]));
 };
 
 /** Show each tenant with the use of its quotas. */

@@ -4,7 +4,7 @@ import { button, confirmed, controlMatching } from './act.js';
 import { get } from './api.js';
 import { h } from './dom.js';
 import {
-  amount, bar, capitalize, card, count, duration, emptyState, facts, formatError, number, pageTitle, prose, state,
+  amount, bar, capitalize, card, count, duration, emptyState, formatError, number, pageTitle, properties, prose, state,
   table, when,
 } from './show.js';
 import { findRemark, formatBatchAddress, nameTask, renderStatus } from './task-cells.js';
@@ -206,7 +206,7 @@ const renderBatch = async (name, mesh, query) => {
       failed > 0 && renderAction(`Retry ${number(failed)} failed`, 'retry', batch),
       batch.state !== 'finished' && renderAction('Cancel', 'cancel', batch)),
     renderIncomplete(batch),
-    card(null, renderProgress(batch), facts([
+    card(null, renderProgress(batch), properties([
       ['State', renderState(batch)],
       ['Tasks ended', formatEnded(batch)],
       ['Rows', number(batch.records)],

@@ -7,7 +7,7 @@ import { hasPassword, openEditor, openNewConnection, openPasswordChange } from '
 import { drawConnectionProblem, locateConnection, testConnection } from './connection-form.js';
 import { h } from './dom.js';
 import {
-  badge, capitalize, card, count, emptyState, facts, formatError, nameHost, pageTitle, state, table, when,
+  badge, capitalize, card, count, emptyState, formatError, nameHost, pageTitle, properties, state, table, when,
 } from './show.js';
 import { isStreaming } from './task-cells.js';
 
@@ -154,7 +154,7 @@ function drawDetails(connection, mesh) {
       mayChange(connection, mesh) && button('Edit', () => changeWith(openEditor, connection)),
       button('Delete', () => deleteConnection(connection), { kind: 'danger', role: 'admin' })),
     h('div', { 'data-key': 'test', 'aria-live': 'polite' }, drawTest(connection, tasks, mesh)),
-    card('Settings', h('p.address', null, connection.url), facts([
+    card('Settings', h('p.address', null, connection.url), properties([
       ['System', kind.title],
       ['Credentials', !kind.isFile ? 'Never shown' : null],
       ['SSH tunnel', connection.ssh],

@@ -5,7 +5,7 @@ import { get, hasRole, post, remove } from './api.js';
 import { h, svg } from './dom.js';
 import { formatShare, isAbsent, renderFailover } from './failover.js';
 import { findRegionConcern, isAboutRegion, listUnreachableRegions, renderRegionState } from './regions.js';
-import { bar, bytes, capitalize, card, count, facts, lasting, number, pageTitle, prose, state } from './show.js';
+import { bar, bytes, capitalize, card, count, lasting, number, pageTitle, properties, prose, state } from './show.js';
 import { renderAddButton } from './sites.js';
 import { judgeNodes } from './verdict.js';
 
@@ -78,7 +78,7 @@ const renderNode = (node, work, regionSlots, mesh) => {
     drain && h('p', null, describeDrain(drain)),
     node.dependents && renderDependents(node.dependents, drain?.done),
     drain?.problem && h('p.error', null, prose(drain.problem)),
-    node.state !== 'unreachable' && facts([
+    node.state !== 'unreachable' && properties([
       ['share of the work', formatShare(node.slots, regionSlots)],
       ['active tasks', ifKnown(work?.tasks, number)],
       ['running', ifKnown(load.running, (jobs) => count(jobs, 'job'))],

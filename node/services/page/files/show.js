@@ -103,9 +103,10 @@ export const prose = (text) => {
 };
 
 /** Show [name, value] pairs. Pairs without a value are left out. */
-export const facts = (pairs) => {
+export const properties = (pairs) => {
   const known = pairs.filter(([, value]) => !isMissing(value) && value !== '' && value !== false);
-  return h('dl.facts', null, known.map(([name, value]) => h('div', null, h('dt', null, name), h('dd', null, value))));
+  const renderPair = ([name, value]) => h('div', null, h('dt', null, name), h('dd', null, value));
+  return h('dl.properties', null, known.map(renderPair));
 };
 
 /** Show a panel. The title may be null. */

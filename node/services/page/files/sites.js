@@ -4,7 +4,7 @@ import { button, confirmed, openDialog, say } from './act.js';
 import { ask, get, post, remove, taskPath } from './api.js';
 import { h } from './dom.js';
 import {
-  bytes, card, count, duration, emptyState, facts, number, pageTitle, percent, prose, state, table, when,
+  bytes, card, count, duration, emptyState, number, pageTitle, percent, properties, prose, state, table, when,
 } from './show.js';
 import { SITE_TONES } from './task-cells.js';
 import { renderCardTitle, renderSentence } from './task-parts.js';
@@ -171,7 +171,7 @@ const renderSite = (site) => {
       button('Change labels', () => relabelSite(site), admin),
       site.state !== 'revoked' && button('Revoke', () => revokeSite(site), { ...admin, kind: 'danger' })),
     site.problems.map((problem) => renderProblem(problem)),
-    card(null, facts([
+    card(null, properties([
       ['Status', renderStatus(site)],
       ['Last seen', renderLastSeen(site)],
       ['Backlog', count(site.backlog_records, 'row')],

@@ -4,8 +4,8 @@ import { button, normalButton } from './act.js';
 import { get, getFile, hasRole, taskPath } from './api.js';
 import { h, svg } from './dom.js';
 import {
-  amount, bar, bytes, capitalize, card, count, duration, emptyState, facts, formatError, formatExactTime, localTime,
-  nameHost, number, state, table,
+  amount, bar, bytes, capitalize, card, count, duration, emptyState, formatError, formatExactTime, localTime, nameHost,
+  number, properties, state, table,
 } from './show.js';
 import { renderSentence, saveFile, taskAddress } from './task-parts.js';
 import { renderShards } from './task-shards.js';
@@ -45,7 +45,7 @@ export function renderRunFacts(task, run) {
   const speed = run.rate > 0 && h('small.below', null, `${amount(run.rate)} rows/s`);
   return [
     !run.finished_at && !task.changes && run.progress !== null && bar(run.progress),
-    facts([
+    properties([
       ['State', state(run.state)],
       ['Started', run.started_at && localTime(run.started_at)],
       ['Duration', run.started_at && [duration(measureSeconds(run)), speed]],

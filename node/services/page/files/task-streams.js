@@ -4,7 +4,7 @@ import { button } from './act.js';
 import { Problem, get, hasRole, post, taskPath } from './api.js';
 import { h } from './dom.js';
 import {
-  badge, capitalize, card, count, facts, formatError, lasting, localTime, nameHost, number, state, table,
+  badge, capitalize, card, count, formatError, lasting, localTime, nameHost, number, properties, state, table,
 } from './show.js';
 import { renderCopyAge } from './task-cells.js';
 import { renderStreamOutcome } from './task-compare.js';
@@ -104,7 +104,7 @@ function renderStream(task, stream, comparison) {
     renderCardTitle(title, null, renderReloadButton(task, stream)),
     stream.error && h('p.notice.bad', null, renderSentence(formatError(nameHost(stream.error, stream.fault)))),
     stream.warnings.map((warning) => h('p.notice', null, renderSentence(warning))),
-    facts([
+    properties([
       ['Rows written', [number(stream.rows), since]],
       ['In the last run', stream.mode !== 'changes' && count(stream.records.written, 'row')],
       ['Data as of', renderCopyAge(stream)],

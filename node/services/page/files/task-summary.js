@@ -3,7 +3,7 @@
 import { normalButton } from './act.js';
 import { get, hasRole, taskPath } from './api.js';
 import { h } from './dom.js';
-import { amount, bytes, card, count, duration, facts, formatError, nameHost, when } from './show.js';
+import { amount, bytes, card, count, duration, formatError, nameHost, properties, when } from './show.js';
 import { isStreaming } from './task-cells.js';
 import { renderCoverage } from './task-coverage.js';
 import { readComparison, renderCardTitle, renderSentence, taskAddress } from './task-parts.js';
@@ -115,7 +115,7 @@ function renderLatestRun(task) {
 
 function renderDetails({ spec, changes, ...task }, nameNode) {
   const formatBytes = (value) => typeof value === 'number' && bytes(value);
-  return card('Details', facts([
+  return card('Details', properties([
     ['Reads', changes ? 'The change log' : task.source && MODES[task.mode]],
     ['Replication slot', changes?.slot],
     ['Log not yet read', formatBytes(changes?.lag_bytes)],

@@ -5,7 +5,7 @@ import { get, hasRole, taskPath } from './api.js';
 import { renderTaskLetters } from './dead-letters.js';
 import { h } from './dom.js';
 import { readDefinition } from './form.js';
-import { capitalize, card, facts, localTime, number, prose, state, table, tabs, when } from './show.js';
+import { capitalize, card, localTime, number, properties, prose, state, table, tabs, when } from './show.js';
 import { renderTaskSites } from './sites.js';
 import { describeSteps, nameTask, renderBatchLink, renderSchedule, renderStatus } from './task-cells.js';
 import { renderComparison } from './task-compare.js';
@@ -58,7 +58,7 @@ function renderHead(current, mesh) {
     h('div.title', null,
       h('div.task-name', null, h('h1', null, nameTask(current)), badges),
       h('div.actions', null, hasRole('operator') && [renderAcceptButton(current), renderButtons(current)])),
-    facts([
+    properties([
       ...listWorkFacts(current),
       ['Batch', current.batch && renderBatchLink(current)],
       ['Schedule', schedule],

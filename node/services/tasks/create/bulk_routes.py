@@ -138,9 +138,9 @@ class BulkSubmit:
                 self._page_tasks.add_source(spec.spec.source)
                 self._unshared_commits.add_task(spec.spec)
 
-        for batch, members in self._split_by_batch(checked).items():
+        for batch, tasks in self._split_by_batch(checked).items():
             batch_suffix = "" if batch == self._batch else f"/in-{batch}"
-            for suffix, specs in split_group(members):
+            for suffix, specs in split_group(tasks):
                 key = f"{self._key}/{start // GROUP_SIZE}{suffix}{batch_suffix}"
                 if specs[0][1].spec.after_batch is None:
                     self._pending.add(asyncio.create_task(self._submit_group(specs, key, batch)))

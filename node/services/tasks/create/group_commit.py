@@ -3,7 +3,7 @@ outcome.
 
 A group takes the submits of one turn of the event loop. So no submit waits for a timer, and groups grow with the load.
 
-A submit with an Idempotency-Key cannot join: its id derives from that key. A member of a group is answered with a key
+A submit with an Idempotency-Key cannot join: its id derives from that key. A submit in a group is answered with a key
 that names the group and its place there. If the client sends that key later, the task is found by it.
 """
 
@@ -20,8 +20,8 @@ from node.spec.check import CheckedSpec
 from state.facts import AwaitedTaskBatch
 
 MAX_GROUP_SIZE = 64
-"""Maximum members of a group. Their answers must fit into one message."""
-_MEMBER_KEY = re.compile(r"(group-[0-9a-f]{32})-([0-9]{1,2})")
+"""The most submits in a group. Their answers must fit into one message."""
+_GROUPED_KEY = re.compile(r"(group-[0-9a-f]{32})-([0-9]{1,2})")
 
 
 class SubmitTerms(NamedTuple):
@@ -72,9 +72,9 @@ def can_join_group(checked: CheckedSpec) -> bool:
     return checked.name is None and spec.schedule is None and spec.after_batch is None and spec.mode == "full"
 
 
-def parse_member_key(key: str) -> tuple[str, int] | None:
+def parse_grouped_key(key: str) -> tuple[str, int] | None:
     """Return the key of the group and the index in it, or None for a key that a client has made."""
-    match = _MEMBER_KEY.fullmatch(key)
+    match = _GROUPED_KEY.fullmatch(key)
     return None if match is None else (match[1], int(match[2]))
 
 
@@ -91,7 +91,7 @@ class GroupCommitter:
     async def join_group(self, terms: SubmitTerms, spec: bytes) -> tuple[str, StoredTasks]:
         """Return the key of this task and its part of the response.
 
-        A refusal of the submission is raised to all members.
+        A refusal of the submission is raised to all submits of the group.
         """
         group = self._open.get(terms)
         if group is None or len(group.specs) == MAX_GROUP_SIZE:

@@ -37,7 +37,7 @@ from node.services.tasks.create.group_commit import (
     StoredTasks,
     SubmitTerms,
     can_join_group,
-    parse_member_key,
+    parse_grouped_key,
 )
 from node.services.tasks.create.losses import TaskLosses, should_keep_rows
 from node.services.tasks.hosts.addresses import AddressChecks
@@ -93,7 +93,7 @@ class CreateTasks(Call[StoredTasks], name="submit", kw_only=True):
     who: str = ""
 
 
-class FindGroupMember(Call[StoredTasks], name="submitted"):
+class FindGroupedTask(Call[StoredTasks], name="submitted"):
     """Any node -> a replica: answer a resent submit whose task was stored in a group. Refused with 404 if unknown."""
 
     id: str
@@ -381,9 +381,9 @@ class TaskSubmits:
         if specs[0].name is not None:
             groups = [group for spec in specs for group in self._place_groups(terms, key, [spec.data], spec.name)]
         else:
-            # A client resends a task that was stored in a group with the key that it got for that member.
-            member = parse_member_key(key)
-            known = await self._find_resent_member(terms, *member, canonical[0]) if member else None
+            # A client resends a task that was stored in a group with the key that it got for it then.
+            place = parse_grouped_key(key)
+            known = await self._find_resent_task(terms, *place, canonical[0]) if place else None
             if known:
                 return self._build_submit_result(terms, key, known, specs)
             groups = self._place_groups(terms, key, canonical)
@@ -430,12 +430,12 @@ class TaskSubmits:
         groups = self._place_groups(terms, key, specs)
         return await self._write_groups(terms, key, groups, reserved=len(specs), each=True)
 
-    async def _find_resent_member(self, terms: SubmitTerms, key: str, index: int, spec: bytes) -> StoredTasks | None:
-        """Find a resent member of the group with this key. Return None if no replica knows it."""
+    async def _find_resent_task(self, terms: SubmitTerms, key: str, index: int, spec: bytes) -> StoredTasks | None:
+        """Find a resent task of the group with this key. Return None if no replica knows it."""
         (group,) = self._place_groups(terms, key, [spec])
         task = TaskId(group.slot, group.id, index)
         try:
-            return await self._replicas.read(task.slot, FindGroupMember(str(task), spec, terms.durability))
+            return await self._replicas.read(task.slot, FindGroupedTask(str(task), spec, terms.durability))
         except Refused as refused:
             if refused.problem.status != 404:
                 raise
@@ -575,7 +575,7 @@ class TaskCreator:
         return tasks
 
     @handles
-    async def _find_group_member(self, call: FindGroupMember) -> StoredTasks:
+    async def _find_grouped_task(self, call: FindGroupedTask) -> StoredTasks:
         reader = self._store.open_possibly_deleted_task(call.id)
         if reader.raw_spec != call.spec:
             raise _build_key_reused_error()

@@ -44,13 +44,7 @@ from node.core.task_view import TaskReader, format_timestamp
 from node.execution.host.change_rules import can_replay_letters, choose_change_modes
 from node.replication_slots import REPLICATION_SLOT_LAG
 from node.service import ServiceHost
-from node.services.tasks.queries.listing import (
-    MAX_NAME_PATTERN,
-    PageCursor,
-    SlotSearch,
-    TaskLists,
-    parse_offset,
-)
+from node.services.tasks.queries.listing import MAX_NAME_PATTERN, PageCursor, SlotSearch, TaskLists, parse_offset
 from node.services.tasks.queries.read import TaskCall
 from node.services.tasks.queries.site_summaries import add_site_summaries
 from node.services.tasks.storage.replicas import READ_TASK, PathTask, Replicas

@@ -9,16 +9,7 @@ import pytest
 from collect_node import Client, RunResult
 from node.cli.app import run_command
 from tests.node.running import RunningNode
-from tests.support.command_line import (
-    SLOW,
-    YEARLY,
-    Capture,
-    make_copy_spec,
-    make_spec,
-    run_cli,
-    write_spec,
-    write_task,
-)
+from tests.support.command_line import SLOW, YEARLY, Capture, make_copy_spec, make_spec, run_cli, write_spec, write_task
 
 pytestmark = [pytest.mark.slow, pytest.mark.core]
 

@@ -15,12 +15,7 @@ from pyarrow import csv
 
 from node.core.forecast.prediction import MovingAverage
 from tests.scenarios import flights
-from tests.support.anomaly_scores import (
-    MIN_DETECTION_PERCENT,
-    Series,
-    make_volume_baseline,
-    score_detection,
-)
+from tests.support.anomaly_scores import MIN_DETECTION_PERCENT, Series, make_volume_baseline, score_detection
 from tests.support.outside_data import needs_flights
 
 DAYS = [dt.date(2013, 1, 1) + dt.timedelta(day) for day in range(365)]

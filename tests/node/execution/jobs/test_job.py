@@ -4,6 +4,7 @@ import gc
 from collections.abc import Callable
 from typing import Any
 
+from node.execution.host.plugins import JobPlugins
 from node.execution.jobs.job import JobRun
 from node.execution.pipeline.pipeline import Pipeline
 from tests.node.execution.conftest import JobHarness, job
@@ -29,7 +30,7 @@ async def test_a_job_and_its_pipeline_are_freed_without_the_garbage_collector(
     try:
         assert (await bench.run(job({}, store()[0], kind="solo"))).state == "done"
         gc.collect()
-        assert not [each for each in gc.garbage if isinstance(each, JobRun | Pipeline)]
+        assert not [each for each in gc.garbage if isinstance(each, JobRun | JobPlugins | Pipeline)]
     finally:
         gc.set_debug(0)
         gc.garbage.clear()

@@ -12,27 +12,14 @@ from typing import Any
 
 import pytest
 
-from collect_node.plugin import (
-    Erasable,
-    Erasure,
-    Record,
-    RunSummary,
-    ShardPlan,
-)
+from collect_node.plugin import Erasable, Erasure, Record, RunSummary, ShardPlan
 from node.core.protocol.jobs import FixedPlan, JobKey, JobReport, TaskPast
 from node.execution.jobs import small_runs
 from node.execution.jobs.planning import agree_on_plan
 from plugins.sql.writing.sink import SqlSink
 from state.facts import FIRST_RUN
 from tests.plugins.databases import Session, open_session, shared
-from tests.support.group_commits import (
-    TABLE,
-    TRIGGERS,
-    PagesSource,
-    Worker,
-    count_stored,
-    create_worker,
-)
+from tests.support.group_commits import TABLE, TRIGGERS, PagesSource, Worker, count_stored, create_worker
 
 __all__ = ["shared"]
 

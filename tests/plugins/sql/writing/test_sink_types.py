@@ -15,16 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from collect_node.plugin import (
-    Batch,
-    Checkpoint,
-    Field,
-    JsonText,
-    Permanent,
-    Schema,
-    build_schema,
-    parse_type,
-)
+from collect_node.plugin import Batch, Checkpoint, Field, JsonText, Permanent, Schema, build_schema, parse_type
 from plugins.postgresql import copy as postgresql_copy
 from plugins.sql.writing.schema_manager import MAX_ALTER_ATTEMPTS, SchemaManager
 from tests.plugins.generated_types import FLAT_TYPES, TYPES, generate_values
